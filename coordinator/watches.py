@@ -5,6 +5,7 @@ count waiters before they wait.
 """
 
 import asyncio
+from itertools import chain, islice
 from typing import Final
 
 from coordinator.core.state import ClusterState
@@ -15,35 +16,43 @@ Topic = tuple[str, str | None]
 EVENTS: Final = "/events"
 """Stands where an executor's name does, none of which has a slash."""
 
+WOKEN_MAX: Final = 4_096
+"""Of one turn of the loop; they are answered in the next, well within an election timeout however
+many wait. Not fewer: who was told asks again at once, ahead of those who were not. With 64 a turn
+the last of 8,000 routers knew after 0.9 s instead of 0.35."""
+
 
 class Watch:
     """One that waits. Whoever asked for it ends it."""
 
-    __slots__ = ("_timer", "_topic", "_watches", "moved")
+    __slots__ = ("_watches", "moved", "timer", "topic")
 
     def __init__(self, watches: "Watches", topic: Topic, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()
         self._watches = watches
-        self._topic = topic
+        self.topic = topic
         self.moved: asyncio.Future[bool] = loop.create_future()
         """Whether the topic moved on; False at the timeout or at a stop."""
-        self._timer = loop.call_later(timeout_s, _resolve, self.moved)
+        self.timer = loop.call_later(timeout_s, _resolve, self.moved)
 
     def end(self) -> None:
         """Wait no more. What was not told by now is told no more."""
-        self._timer.cancel()
+        self.timer.cancel()
         self.moved.cancel()
-        self._watches.drop(self._topic, self.moved)
+        self._watches.drop(self)
 
 
 class Watches:
     """Futures by topic, woken after the state moved on."""
 
     def __init__(self) -> None:
-        self._waiting: dict[Topic, dict[asyncio.Future[bool], int]] = {}
+        self._waiting: dict[Topic, dict[Watch, int]] = {}
+        """With the revision that each has seen."""
+        self._due_first: dict[Watch, None] = {}
+        self._due_routers: dict[Watch, None] = {}
+        """There is news for these, and their turn has not come."""
+        self._is_waking = False
         self._closed = False
-        self.count = 0
-        """How many wait now."""
 
     @property
     def is_closed(self) -> bool:
@@ -56,18 +65,15 @@ class Watches:
         The caller has looked at the present state without an `await` since.
         """
         watch = Watch(self, topic, timeout_s)
-        self._waiting.setdefault(topic, {})[watch.moved] = seen
-        self.count += 1
+        self._waiting.setdefault(topic, {})[watch] = seen
         return watch
 
-    def drop(self, topic: Topic, moved: asyncio.Future[bool]) -> None:
+    def drop(self, watch: Watch) -> None:
         """It waits no more."""
-        waiting = self._waiting.get(topic)
-        if waiting is None or waiting.pop(moved, None) is None:
-            return
-        self.count -= 1
-        if not waiting:
-            del self._waiting[topic]
+        self._due(watch.topic).pop(watch, None)
+        waiting = self._waiting.get(watch.topic)
+        if waiting is not None and waiting.pop(watch, None) is not None and not waiting:
+            del self._waiting[watch.topic]
 
     async def wait(self, topic: Topic, seen: int, timeout_s: float) -> bool:
         """The same for a task: whether it moved before the timeout, or a stop."""
@@ -80,20 +86,40 @@ class Watches:
             watch.end()
 
     def wake(self, state: ClusterState) -> None:
-        """Wake everyone whose topic has moved past what they have seen."""
+        """Wake everyone whose topic has moved past what they have seen, a share each turn.
+
+        Executors, who have to act, come before routers, who look on.
+        """
         for topic, waiting in list(self._waiting.items()):
             revision = _revision(state, topic)
-            for future, seen in list(waiting.items()):
+            for watch, seen in list(waiting.items()):
                 # A vanished namespace wakes its waiters too: they answer that it is gone.
-                if (revision is None or revision > seen) and not future.done():
-                    future.set_result(True)
+                if revision is None or revision > seen:
+                    del waiting[watch]
+                    watch.timer.cancel()  # it would say that nothing happened
+                    self._due(topic)[watch] = None
+            if not waiting:
+                del self._waiting[topic]
+        if not self._is_waking:
+            self._wake_some()
+
+    def _due(self, topic: Topic) -> dict[Watch, None]:
+        return self._due_routers if topic[1] is None else self._due_first
+
+    def _wake_some(self) -> None:
+        for watch in [*islice(chain(self._due_first, self._due_routers), WOKEN_MAX)]:
+            del self._due(watch.topic)[watch]
+            if not watch.moved.done():
+                watch.moved.set_result(True)
+        self._is_waking = bool(self._due_first or self._due_routers)
+        if self._is_waking:
+            asyncio.get_running_loop().call_soon(self._wake_some)
 
     def close(self) -> None:
         """Release everyone, and let nobody wait any more."""
         self._closed = True
-        for waiting in self._waiting.values():
-            for future in waiting:
-                _resolve(future)
+        for watch in chain(*self._waiting.values(), self._due_first, self._due_routers):
+            _resolve(watch.moved)
 
 
 def _revision(state: ClusterState, topic: Topic) -> int | None:

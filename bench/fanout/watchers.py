@@ -19,6 +19,8 @@ WATCHERS: Final = 2
 REACH_S: Final = 60.0
 """Until all have to be told, on however busy a machine."""
 LOOK_S: Final = 0.05
+READ_S: Final = 1.0
+"""After which nodes have surely read what thousands have just sent."""
 
 
 class Watchers:
@@ -66,8 +68,9 @@ class Watchers:
         async with asyncio.timeout(REACH_S):
             while True:
                 if sum(one.waiting for one in await self.told()) == self.routers:
-                    return
+                    break
                 await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(READ_S)
 
     async def reached(self, revision: int) -> Seen:
         """Wait until every router was told of this revision or of a later one."""

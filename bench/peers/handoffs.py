@@ -31,6 +31,9 @@ from client import Executor, Operator, Shard
 EXECUTORS: Final = ("executor-0", "executor-1")
 SHARDS: Final = 20
 MOVES: Final = 200
+REST_S: Final = 0.05
+"""Between two moves. An executor of the client kit asks for news fifty times a second at most, and
+a move is news to it twice; moves without a pause would measure that."""
 MOVED_S: Final = 10.0
 NAMESPACE: Final = "moved"
 
@@ -209,9 +212,11 @@ async def _read(session: aiohttp.ClientSession, url: str, key: str) -> tuple[dic
 
 async def moved(served: Served) -> Moved:
     """One shard after the other to the executor that does not own it."""
-    took_s = []
-    before_s = cpu_s(served.pids)
+    took_s: list[float] = []
+    spent_s = 0.0
     for number in range(MOVES):
+        await asyncio.sleep(REST_S)
+        before_s = cpu_s(served.pids)
         key = str(number % SHARDS)
         first, second = EXECUTORS
         to = second if served.starts.owners[key] == first else first
@@ -219,7 +224,8 @@ async def moved(served: Served) -> Moved:
         await served.order(key, to)
         await served.starts.until(key, to)
         took_s.append(time.monotonic() - ordered_at)
-    return Moved(median(took_s), (cpu_s(served.pids) - before_s) / MOVES)
+        spent_s += cpu_s(served.pids) - before_s
+    return Moved(median(took_s), spent_s / MOVES)
 
 
 System = Callable[[Path], AbstractAsyncContextManager[Served]]

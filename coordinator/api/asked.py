@@ -5,7 +5,8 @@ Only that: no aiohttp request, no task. It must not know any single route.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 from coordinator.api.bodies import Decode
 from coordinator.api.call import Desk
@@ -15,6 +16,9 @@ from coordinator.api.rights import Caller
 from coordinator.core.namespace import NamespaceState
 from coordinator.leadership import Confirmed
 from coordinator.watches import Topic
+
+_cursor: Final = lru_cache(maxsize=1_024)(parse)
+"""Thousands of routers come with the same one."""
 
 
 @dataclass(slots=True)
@@ -31,6 +35,8 @@ class Asked:
     received_at: float
     """Monotonic seconds when it was whole: what counts of a heartbeat."""
     decode: Decode | None
+    is_msgpack: bool = False
+    """Whether the caller wants msgpack where the route offers it."""
     payload: bytes = b""
     confirmed: Confirmed | None = None
     """A quorum's word that came after it, where the route or the caller wants one."""
@@ -43,7 +49,7 @@ class Asked:
     @property
     def cursor(self) -> Cursor | None:
         """The cursor the caller has seen."""
-        return parse(self.query.get("after", ""))
+        return _cursor(self.query.get("after", ""))
 
     @property
     def wait_s(self) -> float:
@@ -66,8 +72,16 @@ class Told(NamedTuple):
     """What was read for it, of a local read: the answer says how fresh that is."""
 
 
+class Shared(NamedTuple):
+    """A 200 whose body is the same for all who ask alike, and encoded already."""
+
+    body: bytes
+    headers: Mapping[str, str]
+    read: NamespaceState
+
+
 class Wait(NamedTuple):
-    """Nothing is new: a 304 after the wait, unless there is news before."""
+    """Nothing is new: a 304 after the wait, or what the route answers once there is news."""
 
     topic: Topic
     seen: int
@@ -79,7 +93,7 @@ class Wait(NamedTuple):
 Likely = Callable[[Desk, Mapping[str, str]], bool]
 """Whether the path alone lets a route expect its usual answer: what asks for more would wait for a
 quorum's word twice."""
-Usual = Callable[[Asked], Told | Wait | None]
+Usual = Callable[[Asked], Told | Shared | Wait | None]
 """What a route answers at once or waits for; None where there is more to it: a refusal, a commit.
 
 Then the ordinary way looks at the request anew, so nothing may have been changed.

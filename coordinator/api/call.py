@@ -8,6 +8,7 @@ import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar
 
 from aiohttp import web
@@ -39,6 +40,12 @@ STATUS_AGE_S: Final = 0.05
 """How old the consensus status in a header may be: it is a figure of tenths of seconds."""
 
 Body = TypeVar("Body")
+
+
+@lru_cache(maxsize=8)
+def _signature(cluster_id: str | None, leader_url: str | None) -> Mapping[str, str]:
+    told = {"X-Cluster-Id": cluster_id, "X-Leader": leader_url}
+    return {name: text for name, text in told.items() if text is not None}
 
 
 @dataclass(slots=True)
@@ -76,11 +83,9 @@ class Desk:
         return self.replica.consensus.leader_api_url
 
     @property
-    def signature(self) -> dict[str, str]:
+    def signature(self) -> Mapping[str, str]:
         """The headers that tell everybody who is known of the cluster."""
-        told = (self.replica.state.cluster_id, self.leader_url)
-        names = zip(("X-Cluster-Id", "X-Leader"), told, strict=True)
-        return {name: text for name, text in names if text is not None}
+        return _signature(self.replica.state.cluster_id, self.leader_url)
 
     @property
     def origins(self) -> tuple[str, ...]:

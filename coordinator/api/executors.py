@@ -5,6 +5,7 @@ leader's; this module must not know when an incarnation is over.
 """
 
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -35,11 +36,16 @@ _ELSEWHERE: Final = "the token is limited to executors on other hosts"
 PATIENCE_S: Final = 0.02
 """Of a heartbeat: a hundredth of the usual interval. A thousand executors that beat every two
 seconds would otherwise want five hundred rounds a second of all nodes; so they share fifty."""
+SET_MAX: Final = 1_000
+"""Shards of a set that the express lane writes, 100 KB in a millisecond: a set that turns out to be
+too large for it is written twice."""
 LABEL_NAME_BYTES_MAX = 128
 LABEL_VALUE_BYTES_MAX = 1024
 CAPACITY_MIN = 1e-9
 """What less is taken for: with the heaviest load there is, a smaller one makes utilisations whose
 square is no number, and then no question about the whole namespace could be answered."""
+_known_profile: Final = lru_cache(maxsize=4_096)(ExecutorProfile)
+"""An executor says the same of itself all day. Not for those with labels, which may be 36 KB."""
 
 
 async def heartbeat(call: Call[HeartbeatRequest]) -> web.Response:
@@ -153,7 +159,7 @@ def _profile(body: HeartbeatRequest) -> ExecutorProfile:
             raise invalid("labels", f"a name has more than {LABEL_NAME_BYTES_MAX} bytes")
         if len(value.encode()) > LABEL_VALUE_BYTES_MAX:
             raise invalid(f"labels.{name}", f"has more than {LABEL_VALUE_BYTES_MAX} bytes")
-    return ExecutorProfile(
+    return (ExecutorProfile if body.labels else _known_profile)(
         host=body.host,
         address=body.address,
         zone=body.zone,
@@ -206,19 +212,24 @@ async def assignments(call: Call[None]) -> web.Response:
             return web.Response(status=304, headers=call.freshness(namespace))
         namespace = call.placed(call.namespace_of(name))
         _check_incarnation(namespace, executor, incarnation)
-    answer = AssignmentsAnswer(
-        cursor=call.cursor_of(namespace),
+    return call.answer_read(_set_of(call.desk, namespace, executor, incarnation), namespace)
+
+
+def _set_of(
+    desk: Desk, namespace: NamespaceState, executor: str, incarnation: str
+) -> AssignmentsAnswer:
+    return AssignmentsAnswer(
+        cursor=desk.cursor_of(namespace),
         lease_ttl_s=namespace.info.policy.lease_ttl_s,
         assignments=[
             AssignmentRecord(key, epoch, state)
             for key, epoch, state in namespace.assignments(executor, incarnation)
         ],
     )
-    return call.answer_read(answer, namespace)
 
 
-def usual_assignments(asked: Asked) -> Wait | None:
-    """Of an incarnation that knows its newest set and waits for the next one."""
+def usual_assignments(asked: Asked) -> Told | Wait | None:
+    """Of an incarnation that knows a set and waits for the next one."""
     name, executor = asked.path["namespace"], asked.path["executor"]
     namespace, cursor = asked.placed(), asked.cursor
     if namespace is None or cursor is None:
@@ -228,9 +239,11 @@ def usual_assignments(asked: Asked) -> Wait | None:
     _check_incarnation(namespace, executor, incarnation)
     if cursor.revision > namespace.revision:
         return None  # this node has to catch up first
-    if not _knows_all(asked.desk, namespace, executor, cursor):
+    if _knows_all(asked.desk, namespace, executor, cursor):
+        return Wait((name, executor), cursor.revision, asked.wait_s, namespace)
+    if len(namespace.owned(executor)) > SET_MAX:
         return None
-    return Wait((name, executor), cursor.revision, asked.wait_s, namespace)
+    return Told(_set_of(asked.desk, namespace, executor, incarnation), namespace)
 
 
 def _knows_all(desk: Desk, namespace: NamespaceState, executor: str, cursor: Cursor) -> bool:

@@ -1,7 +1,7 @@
 """The express lane: what a fleet asks all day, answered without a task, a request or a response.
 
 aiohttp makes two tasks' turns, a request and a response of each call, which is most of what a
-heartbeat, a look-up or a long poll that hears nothing new costs. Of the routes that say what their
+heartbeat, a look-up or a long poll costs. Of the routes that say what their
 usual answer is (`Route.usual`) this module takes the calls that are plain, and writes that answer
 itself. It decides what is plain, and refuses nothing: whatever it does not answer with 200 or 304,
 the ordinary way (`serve`) looks at anew, so there is one place for every check that can fail. It
@@ -11,17 +11,19 @@ must not know any single route.
 import logging
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 from aiohttp import HttpVersion11, hdrs
 from aiohttp.helpers import rfc822_formatted_time
 from aiohttp.http import SERVER_SOFTWARE, RawRequestMessage
 from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 
-from coordinator.api.asked import Asked, Told, Usual, Wait
+from coordinator.api.asked import Asked, Shared, Told, Usual, Wait
 from coordinator.api.bodies import Decode
 from coordinator.api.call import Desk
 from coordinator.api.encoding import JSON, MSGPACK, encoded
+from coordinator.api.outgoing import LARGE_BYTES
 from coordinator.api.parameters import wants_proof
 from coordinator.api.problems import Refusal
 from coordinator.api.request_ids import HEADER as ID_HEADER
@@ -31,6 +33,7 @@ from coordinator.api.serve import decoder_of
 from coordinator.api.shelf import Shape
 from coordinator.api.waiting import Talk, Waiting
 from coordinator.consensus import ConsensusError
+from coordinator.leadership import Confirmed
 
 log = logging.getLogger("coordinator.api")
 
@@ -39,6 +42,11 @@ SPECIAL: Final = (hdrs.ORIGIN, hdrs.EXPECT, hdrs.CONTENT_ENCODING)
 _PLAIN_QUERY: Final = re.compile(r"[A-Za-z0-9._:@=&-]*")
 """Nothing in it has to be decoded."""
 _NO_QUERY: Final[Mapping[str, str]] = {}
+TARGETS_MAX: Final = 4_096
+"""Request lines whose reading is kept: each executor sends the same two all day, and all routers of
+a namespace the same one."""
+TARGET_CHARS_MAX: Final = 640
+"""Of one that the lane takes, so that those which are kept are a few MB whoever sent them."""
 
 
 class Lane:
@@ -72,6 +80,16 @@ class Lane:
         return None if any(name not in query for name in self._required) else query
 
 
+class Target(NamedTuple):
+    """What a request line says, whoever sends it and when."""
+
+    lane: Lane
+    path: Mapping[str, str]
+    query: Mapping[str, str]
+    is_proven: bool
+    """Whether its answer needs a quorum's word."""
+
+
 class Express:
     """The lanes of one node."""
 
@@ -85,23 +103,22 @@ class Express:
                 if lane.key in self._lanes:
                     raise ValueError(f"two lanes would take {route.method} {route.path}")
                 self._lanes[lane.key] = lane
-        self._told: dict[str, str] = {}
+        self._target = lru_cache(TARGETS_MAX)(self._read_target)
+        self._told: Mapping[str, str] = {}
         self._signature = ""
 
     def take(
         self, message: RawRequestMessage, payload: StreamReader, talk: Talk
     ) -> bytes | Waiting | None:
         """The answer; or what will tell `talk` of one; or None: it is none of these."""
-        raw_path, _, raw_query = message.path.partition("?")
-        parts = raw_path.split("/")
-        lane = self._lanes.get((message.method, len(parts), parts[-1]))
-        if lane is None or not _is_plain(message, payload, has_body=lane.decode is not None):
+        if len(message.path) > TARGET_CHARS_MAX:
             return None
-        path = lane.shape.variables(parts)
-        query = lane.query_of(raw_query) if raw_query else _NO_QUERY
-        if path is None or query is None:
+        target = self._target(message.method, message.path)
+        if target is None:
             return None
-        is_proven = lane.route.leader is Leader.MUST or wants_proof(query)
+        lane, path, query, is_proven = target
+        if not _is_plain(message, payload, has_body=lane.decode is not None):
+            return None
         if is_proven and not self._desk.leader.is_leading:
             return None
         is_likely = lane.route.is_likely
@@ -111,7 +128,16 @@ class Express:
         if caller is None:
             return None
         received_at = self._desk.clock.monotonic()
-        asked = Asked(self._desk, path, query, message.headers, caller, received_at, lane.decode)
+        asked = Asked(
+            self._desk,
+            path,
+            query,
+            message.headers,
+            caller,
+            received_at,
+            lane.decode,
+            lane.route.answers_msgpack(message.headers),
+        )
         if is_proven:
             return self._when_proven(lane, asked, payload, talk)
         found = self._answer(lane, asked)
@@ -119,61 +145,90 @@ class Express:
             return self._when_news(lane, asked, payload, talk, found)
         return found
 
+    def _read_target(self, method: str, text: str) -> Target | None:
+        """None of one that no lane takes, or that has to be decoded."""
+        raw_path, _, raw_query = text.partition("?")
+        parts = raw_path.split("/")
+        lane = self._lanes.get((method, len(parts), parts[-1]))
+        if lane is None or "%" in text or "#" in text or "/." in text:
+            return None
+        path = lane.shape.variables(parts)
+        query = lane.query_of(raw_query) if raw_query else _NO_QUERY
+        if path is None or query is None:
+            return None
+        return Target(lane, path, query, lane.route.leader is Leader.MUST or wants_proof(query))
+
     def _when_proven(
         self, lane: Lane, asked: Asked, payload: StreamReader, talk: Talk
     ) -> Waiting | None:
         """Answered after a quorum's word."""
+        waiting = Waiting(asked, payload, is_short=True)
 
-        def answer() -> bytes | None:
-            if len(asked.payload) > lane.route.body_bytes_max:
-                return None
-            found = self._answer(lane, asked)
-            return None if isinstance(found, Wait) else found
+        # It must not refer to `waiting`, which refers to it: in a cycle each body would stay until
+        # a collection, and for much longer once it was set aside (`garbage`).
+        def told(confirmed: Confirmed | None) -> None:
+            asked.confirmed = confirmed
+            talk.answered(None if confirmed is None else self._proven(lane, asked, payload))
 
-        waiting = Waiting(asked, payload, talk, answer, is_short=True)
         try:
-            waiting.wait(self._desk.leader.when_confirmed(waiting.confirmed, lane.route.patience_s))
+            waiting.wait(self._desk.leader.when_confirmed(told, lane.route.patience_s))
         except ConsensusError:
             return None
         return waiting
 
+    def _proven(self, lane: Lane, asked: Asked, payload: StreamReader) -> bytes | None:
+        """The answer after a quorum's word. The body is decoded only now.
+
+        The records of all who wait for the same word would push each other out of the processor's
+        caches, and its first use would be as slow as to decode it.
+        """
+        if lane.decode is not None:
+            asked.payload = payload.read_nowait()
+            if len(asked.payload) > lane.route.body_bytes_max:
+                return None
+        return self._final(lane, asked)
+
     def _when_news(
         self, lane: Lane, asked: Asked, payload: StreamReader, talk: Talk, wait: Wait
     ) -> Waiting | None:
-        """A long poll, of which only that nothing happened is answered here."""
+        """A long poll."""
         if wait.wait_s <= 0.0:
             return None
-        door, method = self._desk.door, lane.route.method
+        waiting = Waiting(asked, payload, is_short=False)
 
-        def answer() -> bytes | None:
-            # Whose token was withdrawn while it waited is not told that nothing happened, either.
-            try:
-                if door.recognised(method, asked.headers, asked.path, lane.route) is None:
-                    return None
-                return self._unchanged(lane, asked, wait)
-            except Exception as fault:  # noqa: BLE001 - as in `_answer`
-                self._leave(lane, asked, fault)
-                return None
+        def told(has_news: bool) -> None:  # noqa: FBT001 - a callback
+            talk.answered(self._looked(lane, asked, wait, has_news=has_news))
 
-        waiting = Waiting(asked, payload, talk, answer, is_short=False)
         try:
-            waiting.wait(
-                self._desk.polls.begin(
-                    wait.topic,
-                    wait.seen,
-                    wait.wait_s,
-                    lambda has_news: waiting.looked(has_news=has_news),
-                )
-            )
+            waiting.wait(self._desk.polls.begin(wait.topic, wait.seen, wait.wait_s, told))
         except Refusal:
             return None
         return waiting
+
+    def _looked(self, lane: Lane, asked: Asked, wait: Wait, *, has_news: bool) -> bytes | None:
+        """The answer of a long poll that is over: what is new by now, or that nothing is."""
+        try:
+            # Whose token was withdrawn while it waited is not told that nothing happened, either.
+            door = self._desk.door
+            if door.recognised(lane.route.method, asked.headers, asked.path, lane.route) is None:
+                return None
+            return self._final(lane, asked) if has_news else self._unchanged(lane, asked, wait)
+        except Exception as fault:  # noqa: BLE001 - as in `_answer`
+            self._leave(lane, asked, fault)
+            return None
+
+    def _final(self, lane: Lane, asked: Asked) -> bytes | None:
+        """The answer of one that has waited; whoever is to wait again does so the ordinary way."""
+        found = self._answer(lane, asked)
+        return None if isinstance(found, Wait) else found
 
     def _answer(self, lane: Lane, asked: Asked) -> bytes | Wait | None:
         """The usual answer as it goes over the wire; None where it is not the usual one."""
         try:
             found = lane.usual(asked)
-            return self._written(lane, asked, found) if isinstance(found, Told) else found
+            if found is None or isinstance(found, Wait):
+                return found
+            return self._written(lane, asked, found)
         except Exception as fault:  # noqa: BLE001 - whatever it is, the ordinary way meets it, too
             self._leave(lane, asked, fault)
             return None
@@ -188,17 +243,23 @@ class Express:
 
     # -- how an answer is written ----------------------------------------------------------
 
-    def _written(self, lane: Lane, asked: Asked, told: Told) -> bytes:
-        as_msgpack = lane.route.answers_msgpack(asked.headers)
-        body = encoded(told.record, as_msgpack=as_msgpack)
+    def _written(self, lane: Lane, asked: Asked, told: Told | Shared) -> bytes | None:
+        if isinstance(told, Shared):
+            body, about = told.body, _lines(told.headers)
+        else:
+            body = encoded(told.record, as_msgpack=asked.is_msgpack)
+            about = f"Content-Type: {MSGPACK if asked.is_msgpack else JSON}\r\n"
+        if len(body) > LARGE_BYTES:
+            return None  # the ordinary way hands it over piece by piece, as the caller reads
         freshness = "" if told.read is None else _lines(self._desk.freshness(told.read))
         header = (
-            f"HTTP/1.1 200 OK\r\nContent-Type: {MSGPACK if as_msgpack else JSON}\r\n{freshness}"
+            f"HTTP/1.1 200 OK\r\n{about}{freshness}"
             f"Content-Length: {len(body)}\r\n{self._signed(asked)}"
         )
         meters = self._desk.replica.meters
         meters.answered[lane.route.path, 200] += 1
-        meters.took(lane.route.path, meters.monotonic() - asked.received_at)
+        if "wait" not in asked.query:  # how long a poll waits says nothing
+            meters.took(lane.route.path, meters.monotonic() - asked.received_at)
         return header.encode() + body
 
     def _unchanged(self, lane: Lane, asked: Asked, wait: Wait) -> bytes:
@@ -209,7 +270,7 @@ class Express:
     def _signed(self, asked: Asked) -> str:
         """The headers of every answer to somebody who is known, and the end of the header."""
         told = self._desk.signature
-        if told != self._told:
+        if told is not self._told:
             self._told, self._signature = told, _lines(told)
         return (
             f"{ID_HEADER}: {self._request_ids.of(asked.headers)}\r\n{self._signature}"
@@ -224,15 +285,15 @@ def _is_plain(message: RawRequestMessage, payload: StreamReader, *, has_body: bo
         or message.should_close
         or message.upgrade
         or message.chunked
-        or "%" in message.path
-        or "#" in message.path
-        or "/." in message.path
         or not payload.is_eof()  # not all of it came with its header
         or (payload is EMPTY_PAYLOAD) is has_body
     ):
         return False
-    return not any(special in message.headers for special in SPECIAL)
+    return not any(map(message.headers.__contains__, SPECIAL))
 
 
 def _lines(headers: Mapping[str, Any]) -> str:
-    return "".join(f"{name}: {text}\r\n" for name, text in headers.items())
+    lines = ""
+    for name, text in headers.items():  # two or three: a generator would take twice as long
+        lines += f"{name}: {text}\r\n"
+    return lines

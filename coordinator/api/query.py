@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -78,6 +79,7 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
     return key
 
 
+@lru_cache(maxsize=64)
 def duration_s(text: str, path: str, *, upper_s: float) -> float:
     """Seconds of `30`, `30s`, `500ms` or `5m`, from 0 to `upper_s`, or a refusal."""
     found = _DURATION.fullmatch(text)

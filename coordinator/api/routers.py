@@ -9,14 +9,14 @@ from typing import Any, Final, Literal
 
 from aiohttp import web
 
-from coordinator.api.asked import Asked, Told, Wait
+from coordinator.api.asked import Asked, Shared, Told, Wait
 from coordinator.api.call import Call, Desk
 from coordinator.api.cursor import Cursor, Standing
-from coordinator.api.encoding import JSON, MSGPACK
 from coordinator.api.problems import Refusal, invalid, refused
 from coordinator.api.query import boolean
 from coordinator.api.records import NextOwner, OwnerAnswer
 from coordinator.api.rights import Right
+from coordinator.api.tables import Table, takes_gzip
 from coordinator.core.commands import Refused
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.routing import is_routable
@@ -136,25 +136,37 @@ async def routing(call: Call[None]) -> web.Response:
                 return web.Response(status=304, headers=call.freshness(namespace))
             namespace = call.placed(call.namespace_of(name))
         after = None if standing is Standing.NEW else cursor.revision
-    media = MSGPACK if call.is_msgpack else JSON
-    wants_gzip = "gzip" in call.request.headers.get("Accept-Encoding", "")
     table = await call.desk.tables.encoded(
-        namespace, call.desk.cluster_id, after, as_msgpack=call.is_msgpack, as_gzip=wants_gzip
+        namespace,
+        call.desk.cluster_id,
+        after,
+        as_msgpack=call.is_msgpack,
+        as_gzip=takes_gzip(call.request.headers),
     )
-    headers = {"Content-Type": media, "Vary": "Accept, Accept-Encoding"}
-    if table.is_gzip:
-        headers["Content-Encoding"] = "gzip"
-    return call.answer_bytes(table.body, 200, headers | call.freshness(namespace))
+    headers = table.headers(is_msgpack=call.is_msgpack) | call.freshness(namespace)
+    return call.answer_bytes(table.body, 200, headers)
 
 
-def usual_routing(asked: Asked) -> Wait | None:
-    """Of a router that has the whole table and waits for what changes in it."""
+def usual_routing(asked: Asked) -> Shared | Wait | None:
+    """Of a router that has the table as it was, and waits for what changes in it."""
     namespace, cursor = asked.placed(), asked.cursor
     if namespace is None or cursor is None:
         return None
-    if cursor.standing(asked.desk.cluster_id, namespace.revision) is not Standing.LEVEL:
+    standing = cursor.standing(asked.desk.cluster_id, namespace.revision)
+    if standing is Standing.LEVEL:
+        return Wait((asked.path["namespace"], None), cursor.revision, asked.wait_s, namespace)
+    if standing is not Standing.BEHIND:
         return None
-    return Wait((asked.path["namespace"], None), cursor.revision, asked.wait_s, namespace)
+    table = asked.desk.tables.begun(
+        namespace,
+        asked.desk.cluster_id,
+        cursor.revision,
+        as_msgpack=asked.is_msgpack,
+        as_gzip=takes_gzip(asked.headers),
+    )
+    if not isinstance(table, Table):
+        return None  # the ordinary way waits for it
+    return Shared(table.body, table.headers(is_msgpack=asked.is_msgpack), namespace)
 
 
 async def level_with(call: Call[Any], name: str, cursor: Cursor) -> NamespaceState:

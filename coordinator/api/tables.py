@@ -6,10 +6,11 @@ know who asks.
 
 import asyncio
 import gzip
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from coordinator.api.encoding import encoded
+from coordinator.api.encoding import JSON, MSGPACK, encoded
 from coordinator.api.records import RoutedExecutor, RoutingAnswer
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.routing import changes_after
@@ -33,6 +34,19 @@ class Table:
     body: bytes
     is_gzip: bool
 
+    def headers(self, *, is_msgpack: bool) -> dict[str, str]:
+        """Those that say how it is encoded."""
+        told = {
+            "Content-Type": MSGPACK if is_msgpack else JSON,
+            "Vary": "Accept, Accept-Encoding",
+        }
+        return told | {"Content-Encoding": "gzip"} if self.is_gzip else told
+
+
+def takes_gzip(headers: Mapping[str, str]) -> bool:
+    """Whether a caller who sent these headers reads what is compressed."""
+    return "gzip" in headers.get("Accept-Encoding", "")
+
 
 _Asked = tuple[int | None, bool, bool]
 
@@ -55,6 +69,20 @@ class Tables:
         as_gzip: bool,
     ) -> Table:
         """The table since `after`, or all of it; the same bytes for everybody who asks alike."""
+        table = self.begun(namespace, cluster_id, after, as_msgpack=as_msgpack, as_gzip=as_gzip)
+        # Shielded: many share it, and one of them leaving must not take it from the others.
+        return table if isinstance(table, Table) else await asyncio.shield(table)
+
+    def begun(
+        self,
+        namespace: NamespaceState,
+        cluster_id: str,
+        after: int | None,
+        *,
+        as_msgpack: bool,
+        as_gzip: bool,
+    ) -> "Table | asyncio.Task[Table]":
+        """The same at once, or as a task where compressing it takes long."""
         if after is not None and after < namespace.ring.floor:
             after = None  # all of it for everybody who is too far behind, and encoded once
         cursor = f"{cluster_id}:{namespace.revision}"
@@ -76,8 +104,7 @@ class Tables:
                 self._kept.clear()
                 self._kept[name] = (cursor, kept := {})
             table = kept[asked] = _finished(plain, as_gzip=as_gzip)
-        # Shielded: many share it, and one of them leaving must not take it from the others.
-        return table if isinstance(table, Table) else await asyncio.shield(table)
+        return table
 
 
 def _finished(plain: bytes, *, as_gzip: bool) -> "Table | asyncio.Task[Table]":

@@ -28,6 +28,11 @@ class Poll:
         self._watch = watch
         self._leave: Callable[[], None] | None = leave
 
+    @property
+    def is_open(self) -> bool:
+        """Whether somebody still waits for it."""
+        return self._leave is not None
+
     def forget(self) -> None:
         """Nobody waits any more: its seat is free."""
         leave, self._leave = self._leave, None
@@ -67,7 +72,8 @@ class Polls:
         poll = Poll(watch, self._leave_seat)
 
         def tell(moved: asyncio.Future[bool]) -> None:
-            if not moved.cancelled():
+            # One that is forgotten between its waking and this may have asked anew by now.
+            if poll.is_open:
                 poll.forget()
                 told(moved.result() or self._watches.is_closed)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gzip
 import json
 import socket
 import time
@@ -79,9 +80,11 @@ class Answer:
 
     @property
     def body(self) -> Any:
+        is_packed = self.headers.get("Content-Encoding") == "gzip"
+        plain = gzip.decompress(self.raw) if is_packed else self.raw
         if self.headers.get("Content-Type") == "application/msgpack":
-            return msgspec.msgpack.decode(self.raw)
-        return json.loads(self.raw)
+            return msgspec.msgpack.decode(plain)
+        return json.loads(plain)
 
     @property
     def reason(self) -> str | None:

@@ -1,12 +1,14 @@
-"""Long polls that hear of nothing hold no task, and are otherwise as all others."""
+"""Long polls hold no task, and are otherwise as all others."""
 
 import asyncio
+import gc
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from coordinator.api import DESK, EXPRESS, conversation
+from coordinator.api.waiting import Waiting
 from coordinator.node import Node
 from tests.api.keys import Keys
 from tests.api.lanes import counted, escaped, get, line, names, shown
@@ -236,3 +238,38 @@ async def test_a_node_that_stops_says_so_to_who_waits():
         await node.stop()
         answers = await asyncio.gather(*polls)
         assert {(answer.status, answer.reason) for answer in answers} == {(503, "shutting_down")}
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
+@pytest.mark.parametrize("coding", ["identity", "gzip"])
+async def test_both_ways_tell_the_same_news(
+    api: Caller, taken: Counter[bool], accept: str, coding: str
+):
+    ns, assigned, table = await followed(api)
+    keys = [f"shard-{number}" for number in range(100)]
+    await api.post(f"{ns}/shards", {"keys": keys})
+    await api.owner(ns, keys[-1])
+    headers = {"Accept": accept, "Accept-Encoding": coding}
+    for path in (assigned, table):
+        taken.clear()
+        plain = await api.get(f"{path}&wait=5s", **headers)
+        ordinary = await api.get(by_the_ordinary_way(f"{path}&wait=5s"), **headers)
+        assert taken == {True: 1, False: 1}
+        assert "shard-99" in str(plain.body)
+        assert shown(plain) == shown(ordinary)
+
+
+async def test_what_waited_in_the_lane_is_freed_without_a_collection(
+    api: Caller, taken: Counter[bool]
+):
+    ns, _, table = await followed(api)
+    taken.clear()
+    gc.collect()
+    gc.disable()
+    try:
+        await api.beat(ns, "e1")
+        await api.get(f"{table}&wait=10ms")
+        assert taken == {True: 2}
+        assert not [one for one in gc.get_objects(0) if type(one) is Waiting]
+    finally:
+        gc.enable()

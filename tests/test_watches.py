@@ -1,0 +1,78 @@
+"""Who waits is woken once there is something to see, executors first, never all in one turn."""
+
+import asyncio
+
+from coordinator.core.state import ClusterState
+from coordinator.watches import EVENTS, WOKEN_MAX, Topic, Watch, Watches
+from tests.core.builders import NS, fleet, space, start
+
+LONG_S = 60.0
+ROUTERS: Topic = (NS, None)
+
+
+def waiting(watches: Watches, topic: Topic, state: ClusterState, count: int) -> list[Watch]:
+    return [watches.begin(topic, space(state).revision, LONG_S) for _ in range(count)]
+
+
+def woken(some: list[Watch]) -> int:
+    return sum(one.moved.done() for one in some)
+
+
+async def test_many_are_woken_a_share_each_turn_and_executors_first() -> None:
+    state, watches = fleet(2, 2), Watches()
+    routers = waiting(watches, ROUTERS, state, 3 * WOKEN_MAX)
+    (executor,) = waiting(watches, (NS, "e1"), state, 1)
+    start(state, "0", "e2")
+    watches.wake(state)
+    assert executor.moved.done()
+    assert woken(routers) == WOKEN_MAX - 1
+    turns = 0
+    while woken(routers) < len(routers):
+        before = woken(routers)
+        await asyncio.sleep(0)
+        assert woken(routers) - before <= WOKEN_MAX
+        turns += 1
+    assert turns <= 4
+    for one in (*routers, executor):
+        one.end()
+    assert not watches._waiting
+
+
+async def test_news_while_some_are_yet_to_be_woken_forget_nobody() -> None:
+    state, watches = fleet(2, 2), Watches()
+    routers = waiting(watches, ROUTERS, state, 2 * WOKEN_MAX)
+    start(state, "0", "e2")
+    watches.wake(state)
+    (late,) = waiting(watches, ROUTERS, state, 1)
+    routers[-1].end()  # gone before its turn
+    start(state, "1", "e1")
+    watches.wake(state)
+    watches.wake(state)
+    assert len(watches._due_routers) == WOKEN_MAX
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert late.moved.done()
+    assert woken(routers) == len(routers)
+    assert not watches._due_routers
+
+
+async def test_only_what_a_topic_is_about_wakes_who_waits_for_it() -> None:
+    state, watches = fleet(3, 3), Watches()
+    (executor,) = waiting(watches, (NS, "e3"), state, 1)
+    (gone,) = waiting(watches, ("elsewhere", None), state, 1)
+    (events,) = waiting(watches, (NS, EVENTS), state, 1)
+    start(state, "0", "e2")
+    watches.wake(state)
+    assert not executor.moved.done()
+    assert gone.moved.done(), "its namespace is no more"
+    assert events.moved.done()
+    watches.close()
+    assert executor.moved.result() is False
+
+
+async def test_who_has_news_in_time_is_told_them_however_late_its_turn_comes() -> None:
+    state, watches = fleet(2, 2), Watches()
+    hasty = [watches.begin(ROUTERS, space(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)]
+    start(state, "0", "e2")
+    watches.wake(state)
+    assert all(await asyncio.gather(*[one.moved for one in hasty]))
