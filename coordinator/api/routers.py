@@ -16,7 +16,7 @@ from coordinator.api.problems import Refusal, invalid, refused
 from coordinator.api.query import boolean
 from coordinator.api.records import NextOwner, OwnerAnswer
 from coordinator.api.rights import Right
-from coordinator.api.tables import Table, takes_gzip
+from coordinator.api.tables import Table, Wanted, takes_gzip
 from coordinator.core.commands import Refused
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.routing import is_routable
@@ -136,14 +136,11 @@ async def routing(call: Call[None]) -> web.Response:
                 return web.Response(status=304, headers=call.freshness(namespace))
             namespace = call.placed(call.namespace_of(name))
         after = None if standing is Standing.NEW else cursor.revision
-    table = await call.desk.tables.encoded(
-        namespace,
-        call.desk.cluster_id,
-        after,
-        as_msgpack=call.is_msgpack,
-        as_gzip=takes_gzip(call.request.headers),
-    )
-    headers = table.headers(is_msgpack=call.is_msgpack) | call.freshness(namespace)
+    wanted = Wanted(after, call.is_msgpack, takes_gzip(call.request.headers))
+    freshness = call.freshness(namespace)
+    table = await call.desk.tables.encoded(namespace, call.desk.cluster_id, wanted)
+    freshness["X-Revision"] = str(table.revision)
+    headers = table.headers(is_msgpack=call.is_msgpack) | freshness
     return call.answer_bytes(table.body, 200, headers)
 
 
@@ -157,13 +154,8 @@ def usual_routing(asked: Asked) -> Shared | Wait | None:
         return Wait((asked.path["namespace"], None), cursor.revision, asked.wait_s, namespace)
     if standing is not Standing.BEHIND:
         return None
-    table = asked.desk.tables.begun(
-        namespace,
-        asked.desk.cluster_id,
-        cursor.revision,
-        as_msgpack=asked.is_msgpack,
-        as_gzip=takes_gzip(asked.headers),
-    )
+    wanted = Wanted(cursor.revision, asked.is_msgpack, takes_gzip(asked.headers))
+    table = asked.desk.tables.begun(namespace, asked.desk.cluster_id, wanted)
     if not isinstance(table, Table):
         return None  # the ordinary way waits for it
     return Shared(table.body, table.headers(is_msgpack=asked.is_msgpack), namespace)

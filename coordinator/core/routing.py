@@ -5,12 +5,14 @@ cursors' text form, of waiting or of encoding.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordinator.core.shard import Fate, Shard
 from coordinator.core.types import Executor
+from coordinator.core.view import ShardsView
 
 if TYPE_CHECKING:
     from coordinator.core.namespace import NamespaceState
@@ -35,6 +37,15 @@ class Routing:
     """Keys of a delta that have no owner any more and are not parked."""
     executors: dict[str, Executor]
     """Every executor named in `owners` and `moving`, and in a delta those that changed."""
+
+
+class Rows(NamedTuple):
+    """What a routing table says of some shards; see `Routing`."""
+
+    owners: dict[str, tuple[str, int]]
+    moving: dict[str, str]
+    parked: list[str]
+    ownerless: list[str]
 
 
 class ChangeRing:
@@ -86,45 +97,55 @@ def changes_after(namespace: "NamespaceState", revision: int | None) -> Routing:
     if revision is not None and revision <= namespace.revision:
         changed = namespace.ring.since(revision)
     if changed is None:
-        return _table(namespace, namespace.shards, namespace.executors, is_snapshot=True)
-    shards, executors = changed
+        return _table(namespace, namespace.shards.items(), namespace.executors, is_snapshot=True)
+    keys, executors = changed
+    shards = zip(keys, map(namespace.shards.get, keys), strict=True)
     return _table(namespace, shards, executors, is_snapshot=False)
+
+
+def whole_in_slices(namespace: "NamespaceState", size: int) -> Iterator[Rows]:
+    """The rows of the whole table as it is at this call, of `size` shards at a time.
+
+    The namespace may change between any two of them.
+    """
+    view = ShardsView(namespace.shards)
+    namespace.follow(view)
+    shards = ((shard.key, shard) for shard in view)
+    return map(_rows, iter(lambda: [*islice(shards, size)], []))
 
 
 def _table(
     namespace: "NamespaceState",
-    keys: Iterable[str],
+    shards: Iterable[tuple[str, Shard | None]],
     executor_ids: Iterable[str],
     *,
     is_snapshot: bool,
 ) -> Routing:
-    owners: dict[str, tuple[str, int]] = {}
-    moving: dict[str, str] = {}
-    parked: list[str] = []
-    removed: list[str] = []
-    named: set[str] = set(executor_ids)
-    for key in keys:
-        shard = namespace.shards.get(key)
-        if shard is None:
-            removed.append(key)
-        elif shard.fate is Fate.PARKED:
-            parked.append(key)
-        elif shard.executor is not None and is_routable(shard):
-            owners[key] = (shard.executor, shard.epoch)
-            named.add(shard.executor)
-            if shard.target is not None:
-                moving[key] = shard.target
-                named.add(shard.target)
-        elif not is_snapshot:
-            removed.append(key)
+    owners, moving, parked, ownerless = _rows(shards)
+    named = {*executor_ids, *moving.values(), *(executor for executor, _ in owners.values())}
     executors = {
         executor: record
         for executor in sorted(named)
         if (record := namespace.executors.get(executor)) is not None
     }
+    removed = [] if is_snapshot else ownerless
     return Routing(is_snapshot, namespace.revision, owners, moving, parked, removed, executors)
+
+
+def _rows(shards: Iterable[tuple[str, Shard | None]]) -> Rows:
+    rows = owners, moving, parked, ownerless = Rows({}, {}, [], [])
+    for key, shard in shards:
+        if shard is None:
+            ownerless.append(key)
+        elif shard.executor is not None and is_routable(shard):
+            owners[key] = (shard.executor, shard.epoch)
+            if shard.marks.target is not None:
+                moving[key] = shard.marks.target
+        else:
+            (parked if shard.fate is Fate.PARKED else ownerless).append(key)
+    return rows
 
 
 def is_routable(shard: Shard) -> bool:
     """Whether a router may be sent to the shard's owner now."""
-    return shard.executor is not None and shard.fate is None
+    return shard.executor is not None and shard.marks.fate is None

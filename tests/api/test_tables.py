@@ -3,14 +3,16 @@ import gzip
 import json
 from typing import Any
 
+import msgspec
 import pytest
 
 from coordinator.api import tables
-from coordinator.api.tables import Table, Tables
-from coordinator.core.commands import CreateNamespace, DeclareShards
+from coordinator.api.tables import Table, Tables, Wanted
+from coordinator.core.commands import CreateNamespace, DeclareShards, ParkShard
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.state import NAMESPACES_MAX, ClusterState
 from coordinator.core.types import NamespaceKind, Policy
+from tests.core.builders import NS, applied, fleet, space, start
 
 
 def a_state(*names: str, shards: int = 0) -> ClusterState:
@@ -31,13 +33,8 @@ def a_state(*names: str, shards: int = 0) -> ClusterState:
 async def table(
     kept: Tables, namespace: NamespaceState, after: int | None = None, **how: bool
 ) -> Table:
-    return await kept.encoded(
-        namespace,
-        "c",
-        after,
-        as_msgpack=how.get("as_msgpack", False),
-        as_gzip=how.get("as_gzip", False),
-    )
+    wanted = Wanted(after, how.get("as_msgpack", False), how.get("as_gzip", False))
+    return await kept.encoded(namespace, "c", wanted)
 
 
 async def test_all_who_ask_alike_share_the_same_bytes():
@@ -97,13 +94,13 @@ async def test_namespaces_that_are_gone_do_not_pile_up():
 @pytest.mark.parametrize("is_large", [False, True], ids=["at once", "off the loop"])
 async def test_compression_happens_once_for_all(monkeypatch: pytest.MonkeyPatch, is_large: object):
     calls: list[int] = []
-    compress = gzip.compress
+    compress = tables._compressed
 
-    def counted(data: bytes, *args: int, **kwargs: float) -> bytes:
-        calls.append(len(data))
-        return compress(data, *args, **kwargs)
+    def counted(pieces: list[bytes]) -> bytes:
+        calls.append(len(pieces))
+        return compress(pieces)
 
-    monkeypatch.setattr(gzip, "compress", counted)
+    monkeypatch.setattr(tables, "_compressed", counted)
     monkeypatch.setattr(tables, "COMPRESS_FROM_BYTES", 10)
     if is_large:
         monkeypatch.setattr(tables, "OFF_LOOP_FROM_BYTES", 20)
@@ -129,3 +126,59 @@ async def test_what_is_kept_is_bounded_in_bytes_as_well(monkeypatch: pytest.Monk
         assert await table(kept, state.namespaces[name]) is made
         held = [each for _, by_cursor in kept._kept.values() for each in by_cursor.values()]
         assert sum(len(each.body) for each in held if isinstance(each, Table)) <= 5 * size + 99
+
+
+def park(state: ClusterState, key: str) -> None:
+    applied(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
+
+
+def read(made: Table, *, as_msgpack: bool = False) -> Any:
+    plain = gzip.decompress(made.body) if made.is_gzip else made.body
+    return msgspec.msgpack.decode(plain) if as_msgpack else json.loads(plain)
+
+
+@pytest.mark.parametrize("size", [1, 7, 40])
+@pytest.mark.parametrize("as_gzip", [False, True])
+@pytest.mark.parametrize("as_msgpack", [False, True])
+async def test_a_table_in_slices_is_that_of_its_beginning_whatever_changes_meanwhile(
+    monkeypatch: pytest.MonkeyPatch, size: int, *, as_gzip: bool, as_msgpack: bool
+):
+    state = fleet(2, 200)
+    start(state, "0", "e2")
+    park(state, "1")
+    at_once = read(await table(Tables(), space(state)))
+    assert (len(at_once["owners"]), at_once["moving"], at_once["parked"]) == (
+        199,
+        {"0": "e2"},
+        ["1"],
+    )
+    monkeypatch.setattr(tables, "AT_ONCE_MAX", 0)
+    monkeypatch.setattr(tables, "SLICE_SHARDS", size)
+    making = Tables().begun(space(state), "c", Wanted(None, as_msgpack, as_gzip))
+    assert isinstance(making, asyncio.Task)
+    for turn in range(200 // size - 2):
+        await asyncio.sleep(0)
+        assert not making.done()
+        park(state, str(199 - turn))
+    made = await making
+    assert made.is_gzip is as_gzip
+    assert read(made, as_msgpack=as_msgpack) == at_once
+
+
+async def test_who_asks_after_a_change_gets_no_table_from_before_it_and_all_such_share_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(tables, "AT_ONCE_MAX", 0)
+    monkeypatch.setattr(tables, "SLICE_SHARDS", 1)
+    state, kept = fleet(2, 50), Tables()
+    asking = []
+    for key in "01234":
+        park(state, key)
+        asking.append(asyncio.ensure_future(table(kept, space(state))))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    first, *later = await asyncio.gather(*asking)
+    assert read(first)["parked"] == ["0"]
+    assert sorted(read(later[0])["parked"]) == [*"01234"]
+    assert {id(one) for one in later} == {id(await table(kept, space(state)))}
+    assert not kept._making
