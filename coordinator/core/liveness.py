@@ -167,15 +167,23 @@ class LeaseBook:
         heard_at = self._heard_at.get(executor)
         if heard_at is None:
             return False
-        return now - heard_at > min(ttl_s, self._length_s(executor)) / 2
+        silent_s = now - heard_at
+        if silent_s <= self._lately_s(ttl_s):
+            return False
+        return silent_s > ttl_s / 2 or silent_s > self._length_s(executor) / 2
 
     def silent(self, ttl_s: float, now: float) -> set[str]:
         """All that are."""
-        # Asked of thousands at each step of a leader, and nearly all were heard just now. A little
-        # less than half of the shortest, or what was rounded off would hide somebody.
-        enough_s = 0.49 * min(ttl_s, self._shortest_s)
+        enough_s = self._lately_s(ttl_s)
         quiet = [one for one, heard_at in self._heard_at.items() if now - heard_at > enough_s]
         return {one for one in quiet if self.is_silent(one, ttl_s, now)}
+
+    def _lately_s(self, ttl_s: float) -> float:
+        """Who was heard within this is not silent, whatever its lease: so are nearly all.
+
+        A little less than half of the shortest, or what was rounded off would hide somebody.
+        """
+        return 0.49 * min(ttl_s, self._shortest_s)
 
     def _length_s(self, executor: str) -> float:
         """Of the longest lease of an executor, from when it was last heard; it may be below 0."""

@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from math import exp, inf
-from typing import Final, cast
+from typing import cast
 
-from coordinator.core.means import RUN_MAX, Mean, MeanTable, Run, observed_s, weight_of
+from coordinator.core.means import RUN_MAX, UNMEASURED, MeanTable, Run, observed_s, weight_of
 
 # A report above this is cut to it: sums of a million such loads, and their squares, stay finite,
 # so that one absurd figure cannot stop the planner. Real units are cores or calls a second.
@@ -36,10 +36,7 @@ STRAINED_REPORTS = 3
 _ABSENT = -1.0
 
 
-_UNMEASURED: Final[Mean] = (0.0, 0.0, 0.0)
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProcessSignals:
     """An executor process's own word on saturation, which the cap on its load cannot clip."""
 
@@ -56,7 +53,7 @@ def _is_strained(before: ProcessSignals | None, signals: ProcessSignals) -> bool
     return (signals.backlog or 0.0) >= was > 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Sheet:
     """The shards of one report that named a load of each, and their means: as they are now."""
 
@@ -102,8 +99,7 @@ class LoadBook:
         self._runs: dict[str, Run] = {}
         # Of each executor whose last report had a load of every shard: those shards, side by side.
         self._folds = 0
-        self._folded: dict[str, int] = {}
-        self._restores = 0
+        self._changed: set[str] | None = None
 
     def __len__(self) -> int:
         return len(self._means)
@@ -161,12 +157,12 @@ class LoadBook:
                 continue
             elif load > LOAD_MAX:
                 load = LOAD_MAX
-            total, weight, _ = means.get(key) or _UNMEASURED
+            total, weight, _ = means.get(key) or UNMEASURED
             keys.append(key)
             totals.append(total * kept + fresh * load)
             weights.append(weight * kept + fresh)
         if keys:  # a report of nothing changes nothing
-            self._folded[executor] = self._folds
+            self._note_changed(executor)
         if 0 < len(keys) == len(owned) <= RUN_MAX:
             self._runs[executor] = means.lay(tuple(owned), totals, weights, now)
             return
@@ -175,12 +171,18 @@ class LoadBook:
             means.put(key, (total, weight, now))
 
     def fold_again(
-        self, executor: str, keys: tuple[str, ...], loads: list[float | None], now: float
+        self,
+        executor: str,
+        keys: tuple[str, ...],
+        loads: list[float | None],
+        now: float,
+        gained: Sequence[str] = (),
     ) -> bool:
         """`fold` of a report that names the same shards in the same order, and a load of each.
 
-        All must be on record as this executor's. So nearly all reports are, and it takes a third
-        of the time. False, and nothing is taken in, when it is not one of these.
+        Behind them it may name `gained` ones; `loads` are of both. All must be on record as this
+        executor's. So nearly all reports are, and it takes a third of the time. False, and nothing
+        is taken in, when it is not one of these.
         """
         run = self._runs.get(executor)
         if run is None or not run.is_of(keys):
@@ -192,10 +194,17 @@ class LoadBook:
         except TypeError:
             return False
         fresh = self._window(executor, now)
-        if fresh is not None:
-            run.fold(figures, 1.0 - fresh, fresh, now)
-            self._folded[executor] = self._folds
+        if fresh is None:
+            return not gained
+        if gained:
+            self._means.widen(run, gained)
+        run.fold(figures, 1.0 - fresh, fresh, now)
+        self._note_changed(executor)
         return True
+
+    def named(self, executor: str) -> tuple[str, ...]:
+        """The shards of the report that was just folded again; no copy of them."""
+        return tuple(self._runs[executor].keys)
 
     def sheet(self, executor: str) -> Sheet | None:
         """The shards of the executor's last report, if all were measured and none elsewhere since.
@@ -219,7 +228,7 @@ class LoadBook:
         self._reported_at.pop(executor, None)
         self._process.pop(executor, None)
         self._strained.pop(executor, None)
-        self._folded.pop(executor, None)
+        self._note_changed(executor)
         self._runs.pop(executor, None)
 
     def let_go(self) -> Iterator[None]:
@@ -227,9 +236,14 @@ class LoadBook:
         self._runs.clear()
         yield from self._means.let_go()
 
-    def version(self, executor: str) -> tuple[int, int]:
-        """Changes whenever the mean of a shard may have, of those on record as this executor's."""
-        return (self._restores, self._folded.get(executor, 0))
+    def take_changed(self) -> set[str] | None:
+        """Executors of whose shards a mean may have changed since the last call; None for any."""
+        changed, self._changed = self._changed, set()
+        return changed
+
+    def _note_changed(self, executor: str) -> None:
+        if self._changed is not None:
+            self._changed.add(executor)
 
     def forget(self, key: str) -> None:
         """The shard was retired."""
@@ -299,10 +313,7 @@ class LoadBook:
 
     def entries(self, keys: Iterable[str]) -> list[tuple[str, float, float]]:
         """(key, mean, weight) of those that were measured: all that a new leader needs."""
-        found = [(key, self._means.get(key)) for key in keys]
-        return [
-            (key, mean[0] / mean[1], min(1.0, mean[1])) for key, mean in found if mean is not None
-        ]
+        return self._means.entries(keys)
 
     def restore(
         self, entries: Iterable[tuple[str, float, float]], now: float, *, age_s: float = 0.0
@@ -313,7 +324,7 @@ class LoadBook:
         went by unmeasured counts for nothing. Loads not yet measured here count as reported at
         `now`: usable at once, and stale again if nothing follows.
         """
-        self._restores += 1
+        self._changed = None
         faded = exp(-age_s / self._horizon_s)
         for key, value, known in entries:
             if not (0.0 < known <= 1.0 and 0.0 <= value <= LOAD_MAX):

@@ -10,12 +10,15 @@ numbers in arrays, written from one end to the other. Must not know where shards
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from math import expm1, fsum, inf, log1p
-from operator import truediv
+from operator import getitem, truediv
+from struct import pack
 from typing import Final
 
 Mean = tuple[float, float, float]
 """Sum of past windows under exponential weights, the total of those weights, and when the last
 window ended."""
+
+UNMEASURED: Final[Mean] = (0.0, 0.0, 0.0)
 
 _SHIFT: Final = 20
 """A place is one integer, run and index: a million of them cost no collection anything."""
@@ -40,10 +43,16 @@ def observed_s(weight: float, horizon_s: float) -> float:
     return inf if weight >= 1.0 else -horizon_s * log1p(-weight)
 
 
+def _doubles(figures: list[float]) -> "array[float]":
+    """In a third of the time that an array takes to read a list."""
+    return array("d", pack(f"{len(figures)}d", *figures))
+
+
 class Run:
     """Shards side by side. Those that were put elsewhere since have left their places empty."""
 
     __slots__ = (
+        "_hash",
         "_total",
         "ended",
         "even",
@@ -67,6 +76,7 @@ class Run:
         """No window of any of them ended before; it may have ended later."""
         self.live = 0
         self._total: float | None = None
+        self._hash: int | None = None
 
     @property
     def is_whole(self) -> bool:
@@ -91,15 +101,19 @@ class Run:
         self.even = self._total = None
 
     def is_of(self, keys: tuple[str, ...]) -> bool:
-        """Whether it holds just these shards, in this order."""
-        return self.is_whole and self.keys == keys
+        """Whether it holds just these shards, in this order.
+
+        By their hash, which a decoded report has at hand, while the names here lie all over memory.
+        Once in 2^64 changed reports loads would be counted for other shards of the same executor.
+        """
+        return self.is_whole and len(keys) == self.live and hash(keys) == self._hash
 
     def fill(
         self, keys: tuple[str, ...], totals: list[float], weights: list[float], ended: float
     ) -> None:
         """All of its shards, which it is made of."""
-        self.keys, self.live = keys, len(keys)
-        self.totals, self.weights = array("d", totals), array("d", weights)
+        self.keys, self.live, self._hash = keys, len(keys), hash(keys)
+        self.totals, self.weights = _doubles(totals), _doubles(weights)
         self.ended = array("d", (ended,)) * len(keys)
         self.heard_at = ended
         if min(weights) == max(weights):
@@ -111,11 +125,11 @@ class Run:
         totals = [
             total * kept + fresh * load for total, load in zip(self.totals, loads, strict=True)
         ]
-        self.totals = array("d", totals)
+        self.totals = _doubles(totals)
         # Added up while they are at hand, which is as good as for nothing.
         if self.even is None:
             weights = [weight * kept + fresh for weight in self.weights]
-            self.weights = array("d", weights)
+            self.weights = _doubles(weights)
             self._total = sum(map(truediv, totals, weights))
         else:
             self.even = self.even * kept + fresh
@@ -134,7 +148,7 @@ class Run:
         self.ended.append(mean[2])
         self.heard_at = min(self.heard_at, mean[2])
         self.live += 1
-        self._total = None
+        self._total = self._hash = None
 
     def seal(self) -> None:
         """No more are to be appended, for now.
@@ -143,6 +157,7 @@ class Run:
         a million shards that alone took a tenth of a second.
         """
         self.keys = tuple(self.keys)
+        self._hash = hash(self.keys)
 
 
 class MeanTable:
@@ -231,10 +246,35 @@ class MeanTable:
             self._shrink(self._runs[number], count)
         return run
 
+    def widen(self, run: Run, keys: Iterable[str]) -> None:
+        """Bring these shards behind those of a run that is about to be folded; none lies in it."""
+        for key in keys:
+            mean = self.get(key) or UNMEASURED
+            place = self._places.get(key)
+            self._append(run, key, mean)
+            if place is not None:
+                self._shrink(self._runs[place >> _SHIFT], 1)
+        run.seal()
+        run.touched()
+
     def means_of(self, keys: Sequence[str]) -> list[float] | None:
         """The mean loads of these shards, in their order; None if one was never measured."""
         places = self._places_of(keys)
         return None if places is None else self._means_at(places)
+
+    def entries(self, keys: Iterable[str]) -> list[tuple[str, float, float]]:
+        """Key, mean load and weight of those that were measured.
+
+        Column by column: these lie anywhere, and a processor waits for many places of memory at
+        once only in a loop that does little else.
+        """
+        measured = [*filter(self._places.__contains__, keys)]
+        places = [*map(self._places.__getitem__, measured)]
+        runs = [self._runs[place >> _SHIFT] for place in places]
+        ats = [place & _INDEX for place in places]
+        totals = [*map(getitem, [run.totals for run in runs], ats)]
+        weights = [*map(getitem, [run.weights for run in runs], ats)]
+        return [*zip(measured, map(truediv, totals, weights), weights, strict=True)]
 
     def look_up(self, keys: Sequence[str], oldest: float) -> tuple[list[float], int] | None:
         """The mean loads, and how many have a window that ended at or after that time."""

@@ -136,7 +136,7 @@ class NamespaceState:
         """Whether the executor's shards are owed elsewhere: it is drained, or leaves for good."""
         if executor.profile.status is ExecutorStatus.LEAVING:
             return self.return_window_s(executor) <= 0.0
-        return self.drain_of(executor) is not None
+        return bool(self.drains) and self.drain_of(executor) is not None
 
     def accepts(self, executor: Executor) -> bool:
         """Whether the executor may be given shards now: nobody is while claims are taken."""

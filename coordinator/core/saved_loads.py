@@ -68,7 +68,7 @@ def packed(entries: Sequence[Entry]) -> bytes:
     count = len(entries)
     names = "\0".join([key for key, _, _ in entries]).encode()
     means = struct.pack(f"<{count}f", *[mean for _, mean, _ in entries])
-    weights = [max(1, min(_WEIGHT_ONE, round(weight * _WEIGHT_ONE))) for _, _, weight in entries]
+    weights = [round(one * _WEIGHT_ONE) or 1 if one < 1.0 else _WEIGHT_ONE for _, _, one in entries]
     raw = _COUNT.pack(count) + means + struct.pack(f"<{count}H", *weights) + names
     return zlib.compress(raw, 1)
 

@@ -1,6 +1,7 @@
 """What a leader remembers and answers by itself: heartbeats, loads, deadlines, facts, reasons."""
 
 import gc
+import random
 from dataclasses import replace
 from itertools import pairwise
 
@@ -857,3 +858,28 @@ def test_names_that_were_reported_are_kept_once() -> None:
     assert sheet is not None
     assert sheet.keys[0] is own
     assert mind.reported["e1"] is sheet.keys
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_reports_of_a_set_that_changes_come_to_the_same_by_the_short_way(seed: int) -> None:
+    chance, state = random.Random(seed), fleet(3, 30)
+    short, long = begun(state), begun(state)
+    keys = [*space(state).shards]
+    said: dict[str, list[str]] = {name: [] for name in space(state).executors}
+    for turn in range(1, 80):
+        name, key = chance.choice([*said]), chance.choice(keys)
+        if chance.random() < 0.4 and shard(state, key).executor != name:
+            start(state, key, name)
+            release(state, key)
+        if chance.random() < 0.7:  # or it has not heard of its new set yet
+            said[name] = [*space(state).owned(name)]
+        held = {one: Held(1, chance.random()) for one in said[name]}
+        long.steady.clear()
+        for mind in (short, long):
+            mind.hear(space(state), beat(name, turn, shards=held, received_at=NOW + turn))
+        assert short.loads.entries(keys) == long.loads.entries(keys)
+        assert (short.reported, len(short.strays)) == (long.reported, len(long.strays))
+        loads = long.loads.loads_of([*space(state).owned(name)])
+        tally = short.tallies.of(space(state), name)
+        assert (tally.count, tally.unmeasured) == (len(loads), loads.count(None))
+        assert tally.load == pytest.approx(sum(filter(None, loads)))

@@ -152,12 +152,11 @@ def test_the_short_way_comes_to_the_same_figures_as_the_long_one(reported) -> No
     for loads, gap_s in reported:
         now += gap_s
         listed = dict(zip(keys, loads, strict=True))
-        long.restore([], now)  # nothing, but it shows that both are asked in between
         long.fold("e", listed, keys, now)
         if not short.fold_again("e", keys, loads, now):
             short.fold("e", listed, keys, now)
         assert short.entries(keys) == long.entries(keys)
-        assert short.version("e")[1] == long.version("e")[1]
+        assert short.take_changed() == long.take_changed()
 
 
 def test_the_short_way_takes_only_what_it_can_vouch_for() -> None:
@@ -169,8 +168,10 @@ def test_the_short_way_takes_only_what_it_can_vouch_for() -> None:
     assert not book.fold_again("e", ("b", "a"), [1.0, 2.0], 4.0)
     assert not book.fold_again("e", ("a",), [1.0], 4.0)
     assert book.smoothed("a") == 1.0
+    book.take_changed()
     assert book.fold_again("e", ("a", "b"), [1.0, 2.0], 2.0)  # a repetition: no window, no change
-    assert book.version("e") == (0, 1)
+    assert not book.fold_again("e", ("a", "b"), [1.0, 2.0, 3.0], 2.0, ["c"])
+    assert book.take_changed() == set()
     book.forget("b")
     assert not book.fold_again("e", ("a", "b"), [1.0, 2.0], 6.0)
 

@@ -92,7 +92,7 @@ class Controller:
             take_sample(namespace, mind, now, at_ms)
             if not mind.is_at_work or not mind.is_calm(namespace, now):
                 planned = self._plan(namespace, mind, now, at_ms)
-                next_wake = self._next_wake(namespace, mind, now)
+                next_wake = now if planned else self._next_wake(namespace, mind, now)
                 mind.calm = (-1 if planned else namespace.revision, min(next_wake, now + IDLE_S))
             else:
                 # Nothing else can be due yet, and to make sure of that takes as long as a slice.

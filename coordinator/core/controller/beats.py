@@ -28,7 +28,7 @@ class Held(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # not frozen, which takes four times as long to make
 class Beat:
     """One heartbeat. `shards` maps the keys held to epoch and load."""
 

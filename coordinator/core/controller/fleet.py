@@ -44,9 +44,9 @@ def see(namespace: NamespaceState, mind: Mind, now: float) -> Fleet:
     """The fleet as it will stand once the open handoffs are through."""
     leaving = moving_out(namespace)
     tallies = mind.tallies.of_all(namespace, leaving)
-    has_unmeasured = bool(namespace.vacant) or any(one.unmeasured for one in tallies.values())
-    median = mind.loads.median() if has_unmeasured else 0.0
-    executors = [namespace.executors[name] for name in sorted(namespace.executors)]
+    unmeasured = {executor: one.unmeasured for executor, one in tallies.items()}
+    median = mind.loads.median() if namespace.vacant or any(unmeasured.values()) else 0.0
+    executors = [namespace.executors[name] for name in tallies]
     silent = mind.leases.silent(namespace.info.policy.lease_ttl_s, now)
     seats = _seats(namespace, mind, executors, leaving, silent)
     newest = namespace.info.newest_version if is_mixed(namespace, mind, now) else ""
@@ -55,7 +55,7 @@ def see(namespace: NamespaceState, mind: Mind, now: float) -> Fleet:
         loads={e: one.load + one.unmeasured * median for e, one in tallies.items()},
         counts={executor: one.count for executor, one in tallies.items()},
         median=median,
-        unmeasured={executor: one.unmeasured for executor, one in tallies.items()},
+        unmeasured=unmeasured,
         newest=frozenset(one.id for one in executors if newest and one.profile.version == newest),
         ramping=ramping(namespace, mind, now),
     )
@@ -84,7 +84,7 @@ def _seats(
             or not known[1].is_open
             or name in silent
             or not namespace.accepts(record)
-            or known[1].in_flight != _in_flight(namespace, name, outgoing)
+            or known[1].in_flight != (_in_flight(namespace, name, outgoing) if leaving else 0)
         ):
             seat = seat_of(namespace, record, outgoing, is_silent=name in silent)
             known = (record, seat)

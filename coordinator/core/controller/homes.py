@@ -59,6 +59,8 @@ def homes_for(mind: Mind, fleet: Fleet, shards: list[Shard], without: str = "") 
             fleet.place(by_key[one.key], one.target, one.load)
         owed = frozenset(found.owed)
         pieces = [piece for piece in pieces if piece.key in owed]
+        if not pieces:
+            break
     return homes
 
 

@@ -5,6 +5,7 @@ incarnation and re-homing its heaviest shards is one command.
 """
 
 from dataclasses import replace
+from operator import attrgetter
 
 from coordinator.core.commands import CloseIncarnation, Command, ContinueEnding, InheritShards
 from coordinator.core.controller.crashes import weight_of
@@ -77,9 +78,8 @@ def plan_losses(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -
 
 def _ended(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -> list[Command]:
     """Go on with an end that was too large for one command, one of them at a time."""
-    record = next(
-        (one for _, one in sorted(namespace.executors.items()) if one.ending is not None), None
-    )
+    ending = [one for one in namespace.executors.values() if one.ending is not None]
+    record = min(ending, key=attrgetter("id"), default=None)
     if record is None:
         return []
     placements: tuple[Placement, ...] = ()

@@ -219,7 +219,6 @@ class Mind:
             self.strays.unchanged(beat.executor, beat.received_at)
         elif not is_repeated:
             self._fold(namespace, beat)
-            self.tallies.heard(namespace, beat.executor)
         return True
 
     def _is_unsaid(self, beat: Beat) -> bool:
@@ -231,10 +230,11 @@ class Mind:
         return beat.shards is None and not beat.joining and beat.executor not in self.reported
 
     def _fold(self, namespace: NamespaceState, beat: Beat) -> None:
-        shards = beat.shards or {}
+        shards, owned = beat.shards or {}, namespace.owned(beat.executor)
         if self._is_folded_again(namespace, beat.executor, shards, beat.received_at):
+            if len(shards) < len(owned):
+                self.tallies.heard(namespace, beat.executor)
             return
-        owned = namespace.owned(beat.executor)
         before = self.reported.get(beat.executor, ())
         # A shard granted a moment ago is not in the report yet: that is no news, not a zero.
         # Nor is one that it stopped as it was told to, before its word of that was heard.
@@ -258,18 +258,32 @@ class Mind:
             self.steady[beat.executor] = namespace.assignments_revision(beat.executor)
         else:
             self.steady.pop(beat.executor, None)
+        self.tallies.heard(namespace, beat.executor)
 
     def _is_folded_again(
         self, namespace: NamespaceState, executor: str, shards: Mapping[str, Held], at: float
     ) -> bool:
-        """Take in a report of the same shards as the last one, all of which are still its own.
+        """Take in a report of the same shards as the last one, or of more, all of them its own.
 
-        So nearly all are: nothing is missing, and nothing is astray.
+        So nearly all are, also while the shards of lost executors come to everybody else: nothing
+        is missing, and nothing is astray.
         """
-        if self.steady.get(executor) != namespace.assignments_revision(executor):
+        if executor not in self.steady:
             return False
+        revision = namespace.assignments_revision(executor)
+        keys, before = tuple(shards), self.reported[executor]
+        gained: tuple[str, ...] = ()
+        if self.steady[executor] != revision or len(keys) != len(before):
+            if not shards.keys() <= namespace.owned(executor).keys():
+                return False
+            gained = tuple(namespace.shards[key].key for key in keys[len(before) :])
         loads = [held.load for held in shards.values()]
-        return self.loads.fold_again(executor, tuple(shards), loads, at)
+        if not self.loads.fold_again(executor, keys[: len(before)], loads, at, gained):
+            return False
+        self.steady[executor] = revision
+        if gained:
+            self.reported[executor] = self.loads.named(executor)
+        return True
 
     def stood_still(self, gap_s: float) -> None:
         """The leader could hear nobody for so long: it counts against no one."""

@@ -7,6 +7,7 @@ that has just begun. Must not know which shards are to be placed or moved.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import ceil
+from typing import NamedTuple
 
 from coordinator.core.controller.mind import Mind
 from coordinator.core.namespace import NamespaceState
@@ -16,8 +17,7 @@ _ROUNDING = 1.0 + 1e-9
 """A smoothed load may be a little more than the load that was reported all the time."""
 
 
-@dataclass(frozen=True, slots=True)
-class Filling:
+class Filling(NamedTuple):
     """How much an executor may hold for now."""
 
     share: float
@@ -34,13 +34,15 @@ def note_arrivals(namespace: NamespaceState, mind: Mind, now: float) -> None:
     """
     has_owners = namespace.has_owners or bool(namespace.reservations)
     may_be_new = has_owners and namespace.info.window is None
-    present = {(one.id, one.incarnation) for one in namespace.executors.values()}
-    for gone in [one for one in mind.arrivals if one not in present]:
-        del mind.arrivals[gone]
-    for record in namespace.executors.values():
-        if (record.id, record.incarnation) not in mind.arrivals:
-            is_new = may_be_new and not namespace.owned(record.id)
-            mind.arrivals[record.id, record.incarnation] = now if is_new else None
+    present = [(one.id, one.incarnation) for one in namespace.executors.values()]
+    if present == [*mind.arrivals]:  # as at nearly every step
+        return
+    known, mind.arrivals = mind.arrivals, {}
+    for one in present:
+        if one in known:
+            mind.arrivals[one] = known[one]
+        else:
+            mind.arrivals[one] = now if may_be_new and not namespace.owned(one[0]) else None
 
 
 def ramping(namespace: NamespaceState, mind: Mind, now: float) -> dict[str, Filling]:

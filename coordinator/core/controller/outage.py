@@ -6,6 +6,7 @@ An inheritance takes nothing away, since it moves nothing, and goes on.
 """
 
 from dataclasses import dataclass
+from operator import attrgetter
 
 from coordinator.core.commands import (
     Command,
@@ -81,18 +82,19 @@ def look_out(
     """
     counted = [
         record
-        for _, record in sorted(namespace.executors.items())
+        for record in namespace.executors.values()
         if _counts(record) and not is_given_up(mind, record)
     ]
     unheard = mind.leases.silent(namespace.info.policy.lease_ttl_s, now)
-    silent = tuple(
+    silent = [
         record
         for record in counted
         if record.id in unheard
         or (are_unheard_silent and (record.id, record.incarnation) not in mind.sequences)
-    )
+    ]
+    silent.sort(key=attrgetter("id"))
     ratio = namespace.info.policy.mass_failure_ratio
-    return Outlook(silent, len(counted), mass_failure(len(silent), len(counted), ratio))
+    return Outlook(tuple(silent), len(counted), mass_failure(len(silent), len(counted), ratio))
 
 
 def is_silent(namespace: NamespaceState, mind: Mind, record: Executor, now: float) -> bool:

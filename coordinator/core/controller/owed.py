@@ -5,6 +5,7 @@ Not counted in the balancer's budget; drains have a limit of their own.
 
 from collections.abc import Iterator
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
@@ -132,8 +133,9 @@ def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -
 
 def _owed_shards(namespace: NamespaceState) -> Iterator[tuple[Shard, Cause]]:
     """Owned shards that belong elsewhere, and why."""
-    for _, record in sorted(namespace.executors.items()):
-        if record.predecessor is not None or record.evicted or not namespace.is_emptied(record):
+    emptied = filter(namespace.is_emptied, namespace.executors.values())
+    for record in sorted(emptied, key=attrgetter("id")):
+        if record.predecessor is not None or record.evicted:
             continue
         is_leaving = record.profile.status is ExecutorStatus.LEAVING
         for key in sorted(namespace.owned(record.id)):

@@ -7,6 +7,7 @@ count where they are going. Must not know what the figures are for.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from math import fsum
 
 from coordinator.core.load import LoadBook, Sheet
@@ -14,7 +15,7 @@ from coordinator.core.namespace import NamespaceState
 from coordinator.core.shard import Shard
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Tally:
     """What one executor will hold once the open handoffs are through."""
 
@@ -23,12 +24,14 @@ class Tally:
     """Of the measured ones."""
     unmeasured: int
 
-    def changed(self, load: float | None, by: int) -> "Tally":
-        """With one shard more, or less."""
+    def change(self, load: float | None, by: int) -> None:
+        """One shard more, or less."""
+        self.count += by
         if load is None:
-            return Tally(self.count + by, self.load, self.unmeasured + by)
-        # What was counted may have been measured again since: a little, until the next report.
-        return Tally(self.count + by, max(0.0, self.load + by * load), self.unmeasured)
+            self.unmeasured += by
+        else:
+            # What was counted may have been measured again since: a little, until the next report.
+            self.load = max(0.0, self.load + by * load)
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -39,18 +42,18 @@ class Tallies:
     steady: Mapping[str, int]
     """The revision of each executor's set at which all that it reported was its own."""
     _space: NamespaceState | None = None
-    _known: dict[str, tuple[tuple[int, int], Tally]] = field(default_factory=dict)
-    """By executor: which report it was counted with, and the tally as it is now."""
+    _known: dict[str, Tally] = field(default_factory=dict)
+    """Of the executors that were counted since their last report."""
 
     def of_all(self, namespace: NamespaceState, leaving: Mapping[str, int]) -> dict[str, Tally]:
         """Of every executor, by id; `leaving` has those that give up a shard just now."""
         self._follow(namespace)
-        for gone in [one for one in self._known if one not in namespace.executors]:
-            del self._known[gone]
-        return {
-            executor: self._of(namespace, executor, leaving)
+        known = self._known
+        self._known = {
+            executor: known.get(executor) or self._counted(namespace, executor, leaving)
             for executor in sorted(namespace.executors)
         }
+        return self._known.copy()
 
     def heard(self, namespace: NamespaceState, executor: str) -> None:
         """Count anew, now, what a report changed, if its sheet does not tell.
@@ -68,10 +71,14 @@ class Tallies:
         return self._of(namespace, executor, moving_out(namespace))
 
     def _follow(self, namespace: NamespaceState) -> None:
-        if self._space is not namespace:
+        """Forget the tallies that reports have overtaken."""
+        changed = self.loads.take_changed()
+        if changed is None or self._space is not namespace:
             self._space = namespace
             self._known.clear()
             namespace.follow(self)
+        for executor in changed or ():
+            self._known.pop(executor, None)
 
     def keep(self, key: str, was: Shard | None, becomes: Shard | None) -> None:
         """The shard is about to change; None stands for one that is new, or goes."""
@@ -81,39 +88,41 @@ class Tallies:
         load = self.loads.smoothed(key)
         for executor, by in ((source, -1), (target, 1)):
             if executor in self._known:
-                stamp, tally = self._known[executor]
-                self._known[executor] = (stamp, tally.changed(load, by))
+                self._known[executor].change(load, by)
 
     def sheet(
         self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]
     ) -> Sheet | None:
         """What its last report came to, if that is just what it will hold."""
-        if executor in leaving or namespace.incoming(executor):
-            return None
-        if self.steady.get(executor) != namespace.assignments_revision(executor):
-            return None
-        sheet = self.loads.sheet(executor)
+        sheet = self._kept(namespace, executor, leaving)
         is_all = sheet is not None and len(sheet.keys) == len(namespace.owned(executor))
-        return sheet if is_all else None
+        return sheet if is_all and not namespace.incoming(executor) else None
+
+    def _kept(
+        self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]
+    ) -> Sheet | None:
+        """What its last report came to, if it will hold all of that, and perhaps more."""
+        is_steady = self.steady.get(executor) == namespace.assignments_revision(executor)
+        return self.loads.sheet(executor) if is_steady and executor not in leaving else None
 
     def _of(self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]) -> Tally:
-        stamp = self.loads.version(executor)
-        known = self._known.get(executor)
-        if known is None or known[0] != stamp:
-            known = (stamp, self._counted(namespace, executor, leaving))
-            self._known[executor] = known
-        return known[1]
+        if executor not in self._known:
+            self._known[executor] = self._counted(namespace, executor, leaving)
+        return self._known[executor]
 
     def _counted(
         self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]
     ) -> Tally:
-        """All that it will hold, looked up only if its last report does not tell."""
+        """All that it will hold, looked up only as far as its last report does not tell."""
         sheet = self.sheet(namespace, executor, leaving)
         if sheet is not None:
             return Tally(len(sheet.keys), sheet.total, 0)
         keys = held_keys(namespace, executor, leaving)
-        measured = [load for load in self.loads.loads_of(keys) if load is not None]
-        return Tally(len(keys), fsum(measured), len(keys) - len(measured))
+        kept = self._kept(namespace, executor, leaving)
+        untold = keys if kept is None else [*filterfalse(set(kept.keys).__contains__, keys)]
+        measured = [load for load in self.loads.loads_of(untold) if load is not None]
+        load = fsum(measured) + (0.0 if kept is None else kept.total)
+        return Tally(len(keys), load, len(untold) - len(measured))
 
 
 def _place(shard: Shard | None) -> str:

@@ -7,7 +7,7 @@ limits used up) stays owed.
 
 from collections.abc import Iterable, Mapping
 from hashlib import blake2s
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from math import fsum
 
 from coordinator.core.planner.limits import RampUse
@@ -106,21 +106,21 @@ class _Fleet:
         best: tuple[float, float, int] | None = None
         for capacity, heap in self._heaps.items():
             while heap:
-                entry = heappop(heap)
-                if self._ramps.is_full(self.seats[entry[2]].executor):
-                    continue  # out of it for good: a thousand of them at each shard is a standstill
-                passed_over.append((heap, entry))
-                if self._is_allowed(entry[2], piece):
-                    merit = ((entry[0] + added) / capacity, entry[1], entry[2])
+                first, second, at = heap[0]
+                if self._is_allowed(at, piece):
+                    merit = ((first + added) / capacity, second, at)
                     best = merit if best is None else min(best, merit)
                     break
-        chosen = -1 if best is None else best[2]
+                entry = heappop(heap)
+                # Who is full is out for good: a thousand of them at each shard is a standstill.
+                if not self._ramps.is_full(self.seats[at].executor):
+                    passed_over.append((heap, entry))
         if best is not None:
-            self._count_in(chosen, piece)
+            self._count_in(best[2], piece)
+            heapreplace(self._heaps[self.seats[best[2]].capacity], self._entry(best[2]))
         for heap, entry in passed_over:
-            at = entry[2]
-            heappush(heap, self._entry(at) if at == chosen else entry)
-        return None if best is None else self.seats[chosen].executor
+            heappush(heap, entry)
+        return None if best is None else self.seats[best[2]].executor
 
     def _entry(self, at: int) -> _Entry:
         first, second = self._merits
