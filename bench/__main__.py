@@ -1,7 +1,7 @@
 """All benches, one after the other: `python -m bench [NAME ...] [--quick] [--keep]`.
 
 Each is a process of its own that leaves its JSON lines in `bench/results/NAME.jsonl`. Then the
-table and the picture in `bench/README.md` are made from all that lies there (`--keep` leaves them
+tables and the pictures in both READMEs are made from all that lies there (`--keep` leaves them
 as they are). Exit status 0 only when every bench reached its bars.
 """
 
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from bench.report import RESULTS, write
+from bench.report import RESULTS, write, write_main
 from bench.rows import module_of, progress
 
 BENCHES: Final[dict[str, tuple[str, ...]]] = {
@@ -22,13 +22,16 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "api": (),
     "peers": (),
     "fanout": (),
+    "fanout-1000": ("--routers", "1000"),
+    "fanout-10000": ("--routers", "10000"),
     "idle": (),
     "failover": (),
     "failover-silent": ("--silent",),
     "moves": (),
     "planner": (),
     "kit": (),
-    "scale": ("--shards", "100000"),
+    "scale": (),
+    "scale-fixed": ("--kind", "fixed", "--no-growth"),
     "soak": ("--minutes", "5"),
 }
 """Those that need nothing but this checkout, in the order of the table; peers that are not
@@ -40,11 +43,11 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "peers": ("--rounds", "1", "--seconds", "1"),
     "fanout": ("--routers", "1000", "--changes", "2"),
     "idle": ("--executors", "100", "--seconds", "5"),
-    "failover-silent": BENCHES["failover-silent"],
     "scale": ("--shards", "2000", "--executors", "50", "--no-growth"),
     "soak": ("--minutes", "1"),
 }
-"""To see that everything runs; figures of such a run are worth little."""
+"""To see that everything runs; figures of such a run are worth little, and are written into no
+page. They come behind the bench's own arguments, and so count instead of those."""
 
 
 def run(name: str, arguments: tuple[str, ...]) -> bool:
@@ -68,15 +71,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="bench", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(BENCHES)}")
     parser.add_argument("--quick", action="store_true", help="short rounds and small fleets")
-    parser.add_argument("--keep", action="store_true", help="leave bench/README.md as it is")
+    parser.add_argument("--keep", action="store_true", help="leave the READMEs as they are")
     args = parser.parse_args()
     unknown = [name for name in args.names if name not in BENCHES]
     if unknown:
         parser.error(f"no bench is called {', '.join(unknown)}")
-    table = QUICK if args.quick else BENCHES
-    failed = [name for name in args.names or BENCHES if not run(name, table.get(name, ()))]
-    if not args.keep:
-        progress(f"written: {os.path.relpath(write(Path(__file__).parent, tuple(BENCHES)))}")
+    quick = QUICK if args.quick else {}
+    failed = [
+        name
+        for name in args.names or BENCHES
+        if not run(name, BENCHES[name] + quick.get(module_of(name), ()))
+    ]
+    if not args.keep and not args.quick:
+        here, names = Path(__file__).parent, tuple(BENCHES)
+        for path in (write(here, names), write_main(here.with_name("README.md"), names)):
+            progress(f"written: {os.path.relpath(path)}")
     if failed:
         progress(f"below their bars, or broken: {', '.join(failed)}")
     return 1 if failed else 0

@@ -1,7 +1,7 @@
-"""The figures of a run as a table and a picture in `bench/README.md`.
+"""The figures of a run as tables and pictures in `bench/README.md`, the main ones in `README.md`.
 
-Decides what is shown of them: every row that stands beside something. Must not know what is
-measured; what a row means its bench says.
+Decides what is shown of them, and where. Must not know what is measured; what a row means its
+bench says.
 """
 
 import json
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.chart import LogAxis, bars, save, shares
-from bench.rows import Row, Spread, module_of
+from bench.rows import Row, Spread, Table, module_of, shown
 
 RESULTS: Final = Path(__file__).with_name("results")
 PICTURE: Final = "figures.svg"
@@ -27,6 +27,23 @@ END: Final = "<!-- end of figures -->"
 SHORTEST_S: Final = 1e-4
 """Where the axis of a picture begins at the least."""
 LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "pysyncobj")
+MAIN: Final = {
+    ("api", "heartbeats_100_json_3_nodes"): "heartbeats with 100 loads, of the leader's processor",
+    ("api", "lookups_local_3_nodes"): "owner look-ups",
+    ("peers", "heartbeats_per_core_s_etcd_http"): "heartbeats, of all servers' processors",
+    ("peers", "heartbeats_per_core_s_etcd_grpc"): "the same",
+    ("peers", "heartbeats_per_core_s_redis"): "the same",
+    ("fanout", "last_router_knows"): "until 8,000 routers know of a change",
+    ("idle", "leader"): "the leader of 1,000 executors at rest",
+    ("scale", "memory_max_open_1000000_on_1000"): "a node with a million shards",
+    ("scale", "loss_of_a_tenth_lag_p99_open_1000000_on_1000"): (
+        "its loop lag (p99, processor time) while 100 executors are lost"
+    ),
+    ("scale", "loss_of_one_rehomed_after_expiry_open_1000000_on_1000"): (
+        "until a lost executor's 1,000 shards have owners"
+    ),
+}
+"""By bench and row, what the project's README calls it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +56,16 @@ class Ended:
     summary: dict[str, Any]
     at: float
     """Wall seconds of its end."""
+
+    @property
+    def tables(self) -> list[Table]:
+        """Those that it made of its rows by itself."""
+        return [Table(**one) for one in self.summary.get("tables", ())]
+
+    @property
+    def listed(self) -> tuple[Row, ...]:
+        """The rows that get a line each."""
+        return () if self.tables else self.rows
 
 
 def read(folder: Path, names: Iterable[str]) -> list[Ended]:
@@ -60,32 +87,46 @@ def write(folder: Path, names: tuple[str, ...]) -> Path:
     save(folder / PICTURE, picture(ended))
     if measured := samples(ended):
         save(folder / SPREADS, distributions(measured))
-    path = folder / "README.md"
+    return _put(folder / "README.md", table(ended))
+
+
+def write_main(path: Path, names: tuple[str, ...]) -> Path:
+    """The same of the few figures on the project's first page."""
+    rows = {(one.name, row.name): row for one in read(RESULTS, names) for row in one.rows}
+    lines = [[words, *_cells(rows[name])] for name, words in MAIN.items() if name in rows]
+    found = Table(["", "ours", "beside", "its value", "times better"], lines)
+    return _put(path, f"{found.markdown()}\n\n{machine()}.\n")
+
+
+def _cells(row: Row) -> list[str]:
+    if row.peer is None or row.peer_value is None or row.ratio is None:
+        return [shown(row.value, row.unit), "", "", ""]
+    beside = shown(row.peer_value, row.unit)
+    return [shown(row.value, row.unit), row.peer, beside, shown(row.ratio, "")]
+
+
+def _put(path: Path, text: str) -> Path:
     before, begun, rest = path.read_text(encoding="utf-8").partition(BEGIN)
     _, closed, after = rest.partition(END)
     if not begun or not closed:
         raise ValueError(f"{path} has no place for figures: {BEGIN} ... {END}")
-    path.write_text(f"{before}{BEGIN}\n{table(ended)}\n{END}{after}", encoding="utf-8")
+    path.write_text(f"{before}{BEGIN}\n{text}\n{END}{after}", encoding="utf-8")
     return path
 
 
 def table(ended: list[Ended]) -> str:
-    """Each row that has a peer, and on what machine when."""
+    """Each row that has a peer, the others folded away, and on what machine when."""
+    rows = [(f"`{one.name}`", row) for one in ended for row in one.listed]
+    beside = [[bench, row.name, *_cells(row)] for bench, row in rows if row.peer]
+    alone = [[bench, row.name, shown(row.value, row.unit)] for bench, row in rows if not row.peer]
     lines = [
-        "",
-        f"{machine()}. A ratio says how many times better than what stands beside it.",
-        "",
-        "| bench | figure | value | beside | its value | ratio |",
-        "|---|---|---|---|---|---|",
+        f"\n{machine()}. A ratio says how many times better than what stands beside it.",
+        Table(["bench", "figure", "value", "beside", "its value", "ratio"], beside).markdown(),
+        "\n<details><summary>Latencies, and what else stands beside nothing</summary>",
+        Table(["bench", "figure", "value"], alone).markdown(),
+        "\n</details>",
+        *(own.markdown() for one in ended for own in one.tables),
     ]
-    for one in ended:
-        for row in one.rows:
-            if row.peer is not None and row.peer_value is not None and row.ratio is not None:
-                value, peer_value = shown(row.value, row.unit), shown(row.peer_value, row.unit)
-                lines.append(
-                    f"| `{one.name}` | {row.name} | {value} | {row.peer} | {peer_value}"
-                    f" | {row.ratio:.3g} |"
-                )
     for one in ended:
         at = datetime.fromtimestamp(one.at, UTC).strftime("%Y-%m-%d %H:%M UTC")
         told = "every bar held" if one.summary.get("ok") else missed(one.summary)
@@ -102,12 +143,6 @@ def table(ended: list[Ended]) -> str:
 def missed(summary: dict[str, Any]) -> str:
     """Which bars were not reached."""
     return "missed " + "; ".join(summary.get("missed", [])) if summary.get("missed") else "broken"
-
-
-def shown(value: float, unit: str) -> str:
-    """A figure for people."""
-    figure = f"{value:,.0f}" if abs(value) >= 1_000 else f"{value:.4g}"
-    return f"{figure} {unit}"
 
 
 def machine() -> str:
@@ -131,7 +166,7 @@ def picture(ended: list[Ended]) -> str:
     found = [
         (f"{one.name}: {row.name}", row.ratio)
         for one in ended
-        for row in one.rows
+        for row in one.listed
         if row.ratio is not None and row.ratio > 0.0
     ]
     return bars("How many times better than what stands beside it", found)

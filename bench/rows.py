@@ -41,6 +41,25 @@ class Spread:
     """Ascending."""
 
 
+@dataclass(frozen=True, slots=True)
+class Table:
+    """Rows as their bench wants them shown, where they are too many for a line each."""
+
+    head: list[str]
+    lines: list[list[str]]
+
+    def markdown(self) -> str:
+        """With an empty line before it."""
+        every = [self.head, ["---"] * len(self.head), *self.lines]
+        return "".join(f"\n| {' | '.join(cells)} |" for cells in every)
+
+
+def shown(value: float, unit: str) -> str:
+    """A figure for people."""
+    figure = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+    return f"{figure} {unit}".rstrip()
+
+
 def higher_is_better(name: str, value: float, unit: str, peer: str, peer_value: float) -> Row:
     """A rate beside a peer's rate."""
     return Row(name, value, unit, peer, peer_value, _quotient(value, peer_value))

@@ -32,7 +32,6 @@ PASSING: Final = {503, 504}
 """No leader for a moment, an outcome not known yet, or claims that are still heard."""
 PLACE_S: Final = 120.0
 """A hundred thousand shards on a busy machine."""
-ASK_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +101,7 @@ async def done(nodes: Nodes, method: str, path: str, body: object = None) -> byt
     async with asyncio.timeout(PLACE_S):
         while True:
             status, answer = await nodes.ask(
-                method, f"{nodes.urls[0]}{path}", body=body, timeout_s=ASK_S
+                method, f"{nodes.urls[0]}{path}", body=body, timeout_s=PLACE_S
             )
             if status in {200, 201}:
                 return answer

@@ -1,10 +1,11 @@
 """Long-polling routers: how soon the last of them knows of a change, and what that sends.
 
 `python -m bench.fanout [--json] [--routers N] [--changes N]`. Three nodes, each with a third of the
-routers; a change is a shard that is parked or freed again. Counted is from before the order is sent
-until the last router has its answer, so the commit is part of it. The same with a hundred times as
-many shards shows what a change sends; then the leader is killed, and a change made after that has
-to reach everybody, those who lost their node too.
+routers, while 1,000 executors that own the shards heartbeat and poll at the leader; a change is a
+shard that is parked. Counted is from before the order is sent until the last router has its answer,
+so the commit is part of it. The same with a hundredth of the shards shows what a change sends; then
+the leader is killed, and a change made after that has to reach everybody, those who lost their
+node too.
 """
 
 import argparse
@@ -21,16 +22,19 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from bench.api.target import Fleet, furnish
 from bench.cluster import Nodes
 from bench.cpu import cpu_s
 from bench.fanout.routers import Watch
 from bench.fanout.watchers import LOOK_S, REACH_S, Watchers
+from bench.idle import living
 from bench.processes import Processes
 from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
 
-SHARDS: Final = (1_000, 100_000)
-POLICY: Final = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.5}
-"""For so long a new namespace hears who held its shards before."""
+SMALL: Final = Fleet("fanout-small", 10, 100)
+LARGE: Final = Fleet("fanout-large", 1_000, 100)
+PATIENT: Final = {"handoff": {"release_timeout_s": 600.0}}
+"""These executors acknowledge no release, and one that is overdue would be another change."""
 KNOWN_WITHIN_S: Final = 0.5
 ROUTERS: Final = 8_000
 EVEN_BYTES: Final = 1.05
@@ -58,26 +62,27 @@ class Bench:
         self._nodes = nodes
         self._routers = routers
         self._keys = itertools.count()
+        self._cursor = ""
 
-    async def of_shards(self, shards: int, changes: int) -> tuple[Watchers, str, list[Change]]:
-        """A namespace of so many shards, its routers, and some changes."""
-        namespace = f"fanout-{shards}"
-        kind = {"kind": "fixed", "shard_count": shards, "policy": POLICY}
-        await self._insist("PUT", namespace, kind)
-        table = await self._insist("GET", f"{namespace}/routing")
+    async def of_fleet(self, fleet: Fleet, changes: int) -> tuple[Watchers, list[Change]]:
+        """The routers of its namespace, and some changes."""
+        namespace = fleet.namespace
+        await self._insist("PATCH", namespace, {"policy": PATIENT})
+        self._cursor = (await self._insist("GET", f"{namespace}/routing"))["cursor"]
         path = f"/v1/namespaces/{namespace}/routing"
-        watch = Watch(self._nodes.urls, path, table["cursor"], self._routers)
+        watch = Watch(self._nodes.urls, path, self._cursor, self._routers)
         watchers = await Watchers.start(self._folder, self._processes, namespace, watch)
         found = []
         for number in range(changes):
             await watchers.open()
             found.append(await self.change(watchers, namespace))
             progress(
-                f"{shards:7,} shards  change {number + 1}  first {found[-1].first_s * 1e3:6.1f} ms"
+                f"{fleet.shards:7,} shards  change {number + 1}"
+                f"  first {found[-1].first_s * 1e3:6.1f} ms"
                 f"  last {found[-1].last_s * 1e3:7.1f} ms"
                 f"  {found[-1].bytes_per_router:,.0f} bytes each"
             )
-        return watchers, namespace, found
+        return watchers, found
 
     async def change(self, watchers: Watchers, namespace: str) -> Change:
         """Park one shard and see everybody told."""
@@ -85,8 +90,9 @@ class Bench:
         before_s, began = cpu_s(pids), time.monotonic()
         key = next(self._keys)
         await self._insist("POST", f"{namespace}/shards/{key}/drain", {"reason": "bench.fanout"})
-        table = await self._insist("GET", f"{namespace}/routing")
-        seen = await watchers.reached(int(table["cursor"].rpartition(":")[2]))
+        news = await self._insist("GET", f"{namespace}/routing?after={self._cursor}&wait=5s")
+        self._cursor = news["cursor"]
+        seen = await watchers.reached(int(self._cursor.rpartition(":")[2]))
         return Change(
             last_s=seen.last_at - began,
             first_s=seen.first_at - began,
@@ -127,11 +133,15 @@ async def run(folder: Path, routers: int, changes: int) -> list[Row]:
         try:
             await nodes.start_all()
             bench = Bench(folder, processes, nodes, routers)
-            few, _, small = await bench.of_shards(SHARDS[0], changes)
+            await furnish(nodes, SMALL)
+            held = await furnish(nodes, LARGE)
+            await living.begin(folder, processes, nodes.api[await nodes.leader()], LARGE, held)
+            few, small = await bench.of_fleet(SMALL, changes)
             await few.stop()
-            many, namespace, large = await bench.of_shards(SHARDS[1], changes)
+            many, large = await bench.of_fleet(LARGE, changes)
+            (await living.end(processes)).check()
             await many.open()
-            herd_s = await bench.herd(many, namespace)
+            herd_s = await bench.herd(many, LARGE.namespace)
             told = await many.told()
         finally:
             await nodes.close()
@@ -156,7 +166,7 @@ def rows_of(routers: int, small: list[Change], large: list[Change], herd_s: floa
             "bytes_per_change",
             median(one.bytes_per_router for one in large),
             "bytes",
-            f"with {SHARDS[0]:,} shards instead of {SHARDS[1]:,}",
+            f"with {SMALL.shards:,} shards instead of {LARGE.shards:,}",
             median(one.bytes_per_router for one in small),
         ),
         Row(
@@ -189,6 +199,7 @@ def main() -> int:
         "ok": not faults,
         "nodes": 3,
         "routers": args.routers,
+        "executors": LARGE.executors,
         **machine(),
         "missed": faults,
         "seconds": round(time.monotonic() - began, 1),

@@ -7,27 +7,23 @@ The balancer is on. Exit status 0 only below a quarter of a core on the leader a
 
 import argparse
 import asyncio
-import random
 import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from bench.api import target
-from bench.api.target import Fleet, Held
+from bench.api.target import Fleet
 from bench.cluster import Nodes
 from bench.cpu import cpu_s
-from bench.idle.executors import Executor, Live, Lived
+from bench.idle import living
+from bench.idle.executors import Lived
 from bench.processes import Processes
 from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
 
 EXECUTORS: Final = 1_000
 LOADS: Final = 100
-INTERVAL_S: Final = 2.0
-"""The heartbeat interval that policies have unless told otherwise."""
 LEADER_MAX: Final = 25.0
 FOLLOWER_MAX: Final = 5.0
 """Percent of a core."""
@@ -35,16 +31,7 @@ BARS: Final = (Bar("leader", 1.0), Bar("follower", 1.0))
 PROMISED: Final = "what is promised"
 SETTLE_S: Final = 3.0
 """After the last executor came: what its coming cost is not what it costs to live."""
-READY_S: Final = 120.0
 TRIES: Final = 3
-
-
-class Even(random.Random):
-    """Gives every shard the same load: there is nothing to move."""
-
-    def random(self) -> float:
-        """Half of one."""
-        return 0.5
 
 
 async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, float], Lived]:
@@ -61,8 +48,9 @@ async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, f
             await _balance(nodes, fleet)
             for _ in range(TRIES):
                 leader = await nodes.leader()
-                lives = Live(nodes.api[leader], INTERVAL_S, _executors(fleet, held))
-                found, lived = await _look(folder, processes, nodes, lives, seconds)
+                await living.begin(folder, processes, nodes.api[leader], fleet, held)
+                found = await _look(processes, nodes, seconds)
+                lived = await living.end(processes)
                 if await nodes.leader() == leader:
                     break
                 progress("the lead went to another node meanwhile")
@@ -70,49 +58,25 @@ async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, f
                 raise RuntimeError("no leader stayed for long enough to be looked at")
         finally:
             await nodes.close()
-    if lived.failed:
-        raise RuntimeError(f"{lived.failed} requests failed: {lived.example}")
+    lived.check()
     return {leader: found.pop(leader), **found}, lived
 
 
-async def _look(
-    folder: Path, processes: Processes, nodes: Nodes, lives: Live, seconds: float
-) -> tuple[dict[str, float], Lived]:
-    """Let the executors live and look at the nodes for a while."""
-    file = folder / "live.json"
-    file.write_bytes(msgspec.json.encode(lives))
-    argv = [sys.executable, "-m", "bench.idle.executors", str(file)]
-    driver = await processes.start("executors", argv, has_output=True)
-    if driver.stdout is None or driver.stdin is None:
-        raise RuntimeError("the driver cannot be asked")
-    async with asyncio.timeout(READY_S):
-        await driver.stdout.readline()
-    progress(f"{len(lives.executors):,} executors live")
+async def _look(processes: Processes, nodes: Nodes, seconds: float) -> dict[str, float]:
+    """Percent of a core of each node, for a while."""
     await asyncio.sleep(SETTLE_S)
     pids = {name: processes.running[name].pid for name in nodes.names}
     before_s = {name: cpu_s([pid]) for name, pid in pids.items()}
     began = time.monotonic()
     await asyncio.sleep(seconds)
     spent_s = time.monotonic() - began
-    found = {n: (cpu_s([pid]) - before_s[n]) / spent_s * 100.0 for n, pid in pids.items()}
-    driver.stdin.close()
-    async with asyncio.timeout(READY_S):
-        lived = msgspec.json.decode(await driver.stdout.readline(), type=Lived)
-    await processes.kill("executors")
-    return found, lived
+    return {n: (cpu_s([pid]) - before_s[n]) / spent_s * 100.0 for n, pid in pids.items()}
 
 
 async def _balance(nodes: Nodes, fleet: Fleet) -> None:
     """Let the balancer look at it as everywhere."""
-    policy = {"balancer": {"mode": "on"}, "heartbeat_interval_s": INTERVAL_S}
+    policy = {"balancer": {"mode": "on"}, "heartbeat_interval_s": living.INTERVAL_S}
     await target.done(nodes, "PATCH", f"/v1/namespaces/{fleet.namespace}", {"policy": policy})
-
-
-def _executors(fleet: Fleet, held: Held) -> list[Executor]:
-    return [
-        Executor(request, f"{fleet.path(name)}/assignments?incarnation={name}")
-        for name, (request,) in zip(held, target.heartbeats(fleet, held, Even()), strict=True)
-    ]
 
 
 def rows_of(found: dict[str, float]) -> list[Row]:

@@ -45,6 +45,11 @@ class Lived(msgspec.Struct):
     failed: int = 0
     example: str = ""
 
+    def check(self) -> None:
+        """Raises RuntimeError if any request failed."""
+        if self.failed:
+            raise RuntimeError(f"{self.failed} requests failed: {self.example}")
+
 
 class Line(asyncio.Protocol):
     """One connection of an executor: asks, takes the whole answer, and knows when to ask again."""

@@ -3,8 +3,9 @@ grow.
 
 `python -m bench.scale [--json] [--shards N ...] [--executors N] [--kind open|fixed] [--no-growth]`.
 For each number of shards a cluster is filled, its shards are placed, every executor reports a load
-for each of its shards over HTTP, passes are planned (and nothing moved), snapshots are made, a
-member loses its memory and comes back, one executor is lost, then a tenth of them. `lag` is how
+for each of its shards over HTTP, passes are planned (and nothing moved), a router asks for the
+whole table, snapshots are made, a member loses its memory and comes back, one executor is lost,
+then a tenth of them, and a member restarts from a journal. `lag` is how
 long a node's loop stood still: processor time between two turns, the worst of the three nodes, for
 on a busy machine the clock says what others did; `wall` rows are by the clock. `growth` fits a line
 through the logarithms of costs from a thousand shards to a million. Exit status 0 only when the
@@ -19,13 +20,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
+from statistics import linear_regression
 from typing import Final
 
 from bench.failover.__main__ import tail_of_logs
 from bench.processes import Processes
-from bench.rows import Row, lower_is_better, progress, publish
-from bench.scale import growth
+from bench.rows import Row, Table, lower_is_better, progress, publish
+from bench.scale import growth, tables
 from bench.scale.run import Run, Size
 
 SIZES: Final = (100_000, 1_000_000)
@@ -85,18 +88,19 @@ async def measured(size: Size, entries: int) -> tuple[list[Row], list[str]]:
     return rows, broken
 
 
-def grown() -> tuple[list[Row], list[str]]:
-    """The exponent of each cost."""
+def grown() -> tuple[list[Row], list[str], Table]:
+    """The exponent of each cost, and what one more shard or executor adds to it."""
     rows: list[Row] = []
     lines = {f"{name}_by_shards": line for name, line in growth.by_shards(LARGEST).items()}
     lines |= {f"{name}_by_executors": line for name, line in growth.by_executors().items()}
     for name, points in lines.items():
         rows += _points(name, points)
-        line = growth.fitted([size for size, _ in points], [cost for _, cost in points])
-        rows.append(Row(f"exponent_{name}", line.exponent, ""))
+        sizes, costs = zip(*points, strict=True)
+        rows.append(Row(f"exponent_{name}", growth.fitted(sizes, costs).exponent, ""))
+        rows.append(Row(f"slope_{name}", 1e6 * linear_regression(sizes, costs).slope, "us"))
     names = {row.name for row in rows if row.name.startswith("exponent_")}
     bars = dict.fromkeys(names - {SCATTERED}, EXPONENT_MAX)
-    return judged(rows, bars)
+    return *judged(rows, bars), tables.of_growth(lines, rows)
 
 
 def _points(name: str, points: Sequence[tuple[int, float]]) -> Iterator[Row]:
@@ -117,12 +121,15 @@ def main() -> int:
     began = time.monotonic()
     rows: list[Row] = []
     broken: list[str] = []
+    laid_out: list[Table] = []
     for shards in told.shards:
         size = Size(shards, min(told.executors, shards), told.kind)
         found, said = asyncio.run(measured(size, told.entries))
         rows, broken = rows + found, broken + said
+        laid_out.append(tables.of_phases(size, found))
     if not told.no_growth:
-        found, said = grown()
+        found, said, table = grown()
+        laid_out.append(table)
         rows, broken = rows + found, broken + said
     summary = {
         "ok": not broken,
@@ -130,6 +137,8 @@ def main() -> int:
         "load_average": round(os.getloadavg()[0], 1),
         "seconds": math.ceil(time.monotonic() - began),
     }
+    if told.json:
+        summary["tables"] = [asdict(table) for table in laid_out]
     publish(rows, summary, as_json=told.json)
     return 1 if broken else 0
 

@@ -8,8 +8,8 @@ import asyncio
 import contextlib
 import random
 import time
-from dataclasses import dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -38,7 +38,8 @@ class Member:
     name: str
     life: int = 1
     sequence: int = 0
-    shards: dict[str, dict[str, Any]] = field(default_factory=dict)
+    shards: bytes = b"{}"
+    """Its report, encoded once: this process shares its cores with the nodes."""
     acknowledged_at: float = 0.0
     """When its last acknowledged heartbeat was sent, on the machine's monotonic clock."""
     is_silent: bool = False
@@ -51,7 +52,7 @@ class Member:
     def begin_anew(self) -> None:
         """Its lease was lost: what it held is not its any more."""
         self.life += 1
-        self.sequence, self.shards, self.acknowledged_at = 0, {}, 0.0
+        self.sequence, self.shards, self.acknowledged_at = 0, b"{}", 0.0
 
 
 class Executors:
@@ -94,17 +95,17 @@ class Executors:
         if self._session is not None:
             await self._session.close()
 
-    async def read_sets(self) -> int:
-        """What each is to hold; it reports a load for each shard from then on. How many in all."""
+    async def read_sets(self) -> None:
+        """What each is to hold; it reports a load for each shard from then on."""
         for member in self.members:
             url = f"{self._url(member)}/assignments?incarnation={member.incarnation}"
             async with self._asking().get(url) as answer:
                 found = msgspec.json.decode(await answer.read(), type=_Assignments)
-            member.shards = {
+            report = {
                 one.key: {"epoch": one.epoch, "load": round(self._rng.paretovariate(1.5), 3)}
                 for one in found.assignments
             }
-        return sum(len(member.shards) for member in self.members)
+            member.shards = msgspec.json.encode(report)
 
     async def _beats(self, members: list[Member]) -> None:
         pause_s = self._interval_s / len(members)
@@ -124,7 +125,7 @@ class Executors:
                 "incarnation": member.incarnation,
                 "sequence": member.sequence,
                 "joining": member.acknowledged_at == 0.0,
-                "shards": member.shards,
+                "shards": msgspec.Raw(member.shards),
             }
         )
         sent_at = time.monotonic()

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from bench.api.target import done
 from bench.cluster import Nodes
 from bench.processes import Processes
 from bench.rows import Row, progress
@@ -74,6 +75,8 @@ class Run:
     nodes: Nodes = field(init=False)
     executors: Executors = field(init=False)
     books: dict[str, Notebook] = field(init=False)
+    former: list[Notebook] = field(default_factory=list)
+    """Of lives that are over."""
 
     def __post_init__(self) -> None:
         self.nodes = Nodes(self.folder, self.processes)
@@ -94,12 +97,14 @@ class Run:
             await self._place()
             await self._beats()
             await self._plan()
+            await self._table()
             await self._snapshot()
             await self._catch_up()
             for number in range(LOSSES):
                 await self._lose(1, f"loss_of_one_{number + 1}")
             self._middle_loss()
             await self._lose(int(self.size.executors * LOST_RATIO), "loss_of_a_tenth")
+            await self._restart()
         finally:
             await self.executors.end()
             await self.nodes.close()
@@ -139,14 +144,18 @@ class Run:
         body: dict[str, Any] = {"kind": size.kind, "policy": {**NEW, "max_shards": 1_000_000}}
         if size.kind == "fixed":
             body["shard_count"] = size.shards
+        await self._until(self._leading)
+        empty_mb = self._memory()["max"]
         async with self.phase("declare"):
-            await self._ask("PUT", "", body)
+            # A million fixed shards are one command, which takes longer than an election.
+            await done(self.nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", body)
             if size.kind == "open":
                 for first in range(0, size.shards, DECLARED):
                     some = range(first, min(size.shards, first + DECLARED))
                     await self._ask("POST", "/shards", {"keys": [f"tenant-{n:07}" for n in some]})
             await self._until(lambda: self._leading_shards() == size.shards)
-        await self._ask("PATCH", "", {"policy": LASTING})
+        self.row("memory_per_shard", 1e6 * (self._memory()["max"] - empty_mb) / size.shards, "B")
+        await done(self.nodes, "PATCH", f"/v1/namespaces/{NAMESPACE}", {"policy": LASTING})
 
     async def _place(self) -> None:
         async with self.phase("place"):
@@ -183,6 +192,11 @@ class Run:
         self.row("passes", passes, "passes")
         self.row("pass_from_first_to_last_slice", seconds / max(1.0, passes), "s")
 
+    async def _table(self) -> None:
+        """A new router asks the leader for all owners."""
+        async with self.phase("whole_table"):
+            await self._ask("GET", "/routing", None)
+
     async def _snapshot(self) -> None:
         """Small writes until every node has made one more snapshot of it all."""
         before = {name: book.last.snapshot if book.last else 0 for name, book in self.books.items()}
@@ -215,12 +229,25 @@ class Run:
         One that is made meanwhile is sent as well, and until it is read there are two states.
         """
         await self._until(self._is_log_short)
+        async with self.phase("catch_up"):
+            await self._start_anew(life=2)
+
+    async def _restart(self) -> None:
+        """A member that has been given a journal is killed, and goes on from that."""
+        await self._until(self._is_log_short)
+        self.nodes.has_journal = True
+        await self._start_anew(life=3)
+        async with self.phase("restart"):
+            await self._start_anew(life=4)
+
+    async def _start_anew(self, life: int) -> None:
+        """Kill the first follower, start it, and wait until it has caught up."""
         leader = await self.nodes.leader()
         name = next(one for one in self.nodes.names if one != leader)
         await self.nodes.kill(name)
-        async with self.phase("catch_up"):
-            await self._start(name, life=2)
-            await self._until(lambda: self._has_caught_up(name, leader))
+        self.former.append(self.books[name])
+        await self._start(name, life)
+        await self._until(lambda: self._has_caught_up(name, leader))
 
     def _is_log_short(self) -> bool:
         """Whether no node has so many entries behind its snapshot that it makes another one."""
@@ -301,7 +328,8 @@ class Run:
 
     def _memory(self) -> dict[str, float]:
         """The most that any node held, and what the leader held last."""
-        held = [note.memory_mb for book in self.books.values() for note in book.read()]
+        books = [*self.former, *self.books.values()]
+        held = [note.memory_mb for book in books for note in book.read()]
         leader = self._leading()
         last = 0.0 if leader is None or leader.last is None else leader.last.memory_mb
         return {"max": max(held), "leader": last}

@@ -38,7 +38,7 @@ def test_only_benches_that_ran_are_told_of(results):
 def test_the_table_has_rows_with_a_peer_what_was_missed_and_what_was_skipped(results):
     told = table(read(results, ("api",)))
     assert "| `api` | beats | 4,572 1/s | bare | 9,663 1/s | 0.473 |" in told
-    assert "alone" not in told
+    assert told.index("<details>") < told.index("| `api` | alone | 1 s |")
     assert "missed beats: 0.473 where 0.6 is to be reached; skipped: etcd is not installed" in told
     assert "load average 1.5" in told
 
@@ -113,3 +113,21 @@ def test_a_distribution_rises_by_one_step_for_each_value_and_tenfolds_are_equall
 
 def test_what_is_run_quickly_is_run_at_all():
     assert QUICK.keys() <= BENCHES.keys()
+
+
+def test_a_bench_that_lays_its_rows_out_gets_no_line_for_each(results):
+    own = {**SUMMARY, "tables": [{"head": ["phase", "took"], "lines": [["plan", "2 s"]]}]}
+    (results / "scale.jsonl").write_text(f"{json.dumps(ROWS[0])}\n{json.dumps(own)}\n")
+    told = table(read(results, ("scale",)))
+    assert "\n\n| phase | took |\n| --- | --- |\n| plan | 2 s |\n" in told
+    assert "| beats |" not in told
+
+
+@pytest.mark.usefixtures("results")
+def test_the_first_page_has_the_main_figures_in_words(tmp_path, monkeypatch):
+    monkeypatch.setattr(report, "MAIN", {("api", "beats"): "in words", ("idle", "x"): "not run"})
+    page = tmp_path / "README.md"
+    page.write_text(f"{BEGIN}{END}")
+    told = report.write_main(page, ("api", "idle")).read_text()
+    assert "| in words | 4,572 1/s | bare | 9,663 1/s | 0.473 |" in told
+    assert "not run" not in told

@@ -1,0 +1,56 @@
+"""The process in which a fleet lives that only lives, for as long as something is measured."""
+
+import asyncio
+import random
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from bench.api import target
+from bench.api.target import Fleet, Held
+from bench.idle.executors import Executor, Live, Lived
+from bench.processes import Processes
+from bench.rows import progress
+
+INTERVAL_S: Final = 2.0
+"""The heartbeat interval that policies have unless told otherwise."""
+READY_S: Final = 120.0
+NAME: Final = "executors"
+
+
+class Even(random.Random):
+    """Gives every shard the same load: there is nothing to move."""
+
+    def random(self) -> float:
+        """Half of one."""
+        return 0.5
+
+
+async def begin(folder: Path, processes: Processes, url: str, fleet: Fleet, held: Held) -> None:
+    """Start it, and wait until every executor beats and polls at this node."""
+    executors = [
+        Executor(request, f"{fleet.path(name)}/assignments?incarnation={name}")
+        for name, (request,) in zip(held, target.heartbeats(fleet, held, Even()), strict=True)
+    ]
+    file = folder / "live.json"
+    file.write_bytes(msgspec.json.encode(Live(url, INTERVAL_S, executors)))
+    argv = [sys.executable, "-m", "bench.idle.executors", str(file)]
+    driver = await processes.start(NAME, argv, has_output=True)
+    assert driver.stdout is not None
+    async with asyncio.timeout(READY_S):
+        await driver.stdout.readline()
+    progress(f"{len(executors):,} executors live")
+
+
+async def end(processes: Processes) -> Lived:
+    """End it; what the executors did."""
+    driver = processes.running[NAME]
+    if driver.stdout is None or driver.stdin is None:
+        raise RuntimeError("the driver cannot be asked")
+    driver.stdin.close()
+    async with asyncio.timeout(READY_S):
+        lived = msgspec.json.decode(await driver.stdout.readline(), type=Lived)
+    await processes.kill(NAME)
+    return lived
