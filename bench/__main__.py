@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from bench.report import RESULTS, write, write_main
+from bench.report import RESULTS, read, write, write_main
 from bench.rows import module_of, progress
 
 BENCHES: Final[dict[str, tuple[str, ...]]] = {
@@ -50,18 +50,18 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
 page. They come behind the bench's own arguments, and so count instead of those."""
 
 
-def run(name: str, arguments: tuple[str, ...]) -> bool:
+def run(name: str, arguments: tuple[str, ...], folder: Path) -> bool:
     """One bench, to its end; whether its bars held. Its figures are kept either way."""
     began = time.monotonic()
     progress(f"== bench.{name} {' '.join(arguments)}".rstrip())
     argv = [sys.executable, "-m", f"bench.{module_of(name)}", "--json", *arguments]
     ended = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=False)
     if ended.stdout.strip():
-        RESULTS.mkdir(exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
         *rows, summary = ended.stdout.splitlines()
         told = json.dumps({**json.loads(summary), "arguments": " ".join(arguments)})
         kept = "\n".join([*rows, told, ""])
-        (RESULTS / f"{name}.jsonl").write_text(kept, encoding="utf-8")
+        (folder / f"{name}.jsonl").write_text(kept, encoding="utf-8")
     progress(f"== bench.{name} ended with {ended.returncode} in {time.monotonic() - began:.0f} s")
     return ended.returncode == 0
 
@@ -76,13 +76,15 @@ def main() -> int:
     unknown = [name for name in args.names if name not in BENCHES]
     if unknown:
         parser.error(f"no bench is called {', '.join(unknown)}")
-    quick = QUICK if args.quick else {}
+    quick, folder = (QUICK, RESULTS / "quick") if args.quick else ({}, RESULTS)
     failed = [
         name
         for name in args.names or BENCHES
-        if not run(name, BENCHES[name] + quick.get(module_of(name), ()))
+        if not run(name, BENCHES[name] + quick.get(module_of(name), ()), folder)
     ]
-    if not args.keep and not args.quick:
+    if len(read(RESULTS, BENCHES)) < len(BENCHES):
+        progress(f"figures are in {os.path.relpath(folder)}; the READMEs wait for all benches")
+    elif not args.keep and not args.quick:
         here, names = Path(__file__).parent, tuple(BENCHES)
         for path in (write(here, names), write_main(here.with_name("README.md"), names)):
             progress(f"written: {os.path.relpath(path)}")

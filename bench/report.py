@@ -28,19 +28,25 @@ SHORTEST_S: Final = 1e-4
 """Where the axis of a picture begins at the least."""
 LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "pysyncobj")
 MAIN: Final = {
-    ("api", "heartbeats_100_json_3_nodes"): "heartbeats with 100 loads, of the leader's processor",
+    ("api", "heartbeats_100_json_3_nodes"): "heartbeats of 100 shards each, at the leader",
     ("api", "lookups_local_3_nodes"): "owner look-ups",
-    ("peers", "heartbeats_per_core_s_etcd_http"): "heartbeats, of all servers' processors",
-    ("peers", "heartbeats_per_core_s_etcd_grpc"): "the same",
-    ("peers", "heartbeats_per_core_s_redis"): "the same",
+    ("peers", "heartbeats_per_core_s_etcd_http"): "heartbeats, all nodes counted",
+    ("peers", "heartbeats_per_core_s_etcd_grpc"): "heartbeats, all nodes counted",
+    ("peers", "heartbeats_per_core_s_redis"): "heartbeats, all nodes counted",
     ("fanout", "last_router_knows"): "until 8,000 routers know of a change",
     ("idle", "leader"): "the leader of 1,000 executors at rest",
     ("scale", "memory_max_open_1000000_on_1000"): "a node with a million shards",
     ("scale", "loss_of_a_tenth_lag_p99_open_1000000_on_1000"): (
-        "its loop lag (p99, processor time) while 100 executors are lost"
+        "loop lag (p99, processor time) while 100 of their 1,000 executors are lost"
+    ),
+    ("scale", "loss_of_a_tenth_told_after_expiry_open_1000000_on_1000"): (
+        "until those 100,000 shards have owners who know it"
     ),
     ("scale", "loss_of_one_rehomed_after_expiry_open_1000000_on_1000"): (
         "until a lost executor's 1,000 shards have owners"
+    ),
+    ("scale", "loss_of_one_2_told_after_expiry_open_1000000_on_1000"): (
+        "until the last of those owners knows it"
     ),
 }
 """By bench and row, what the project's README calls it."""
@@ -94,7 +100,7 @@ def write_main(path: Path, names: tuple[str, ...]) -> Path:
     """The same of the few figures on the project's first page."""
     rows = {(one.name, row.name): row for one in read(RESULTS, names) for row in one.rows}
     lines = [[words, *_cells(rows[name])] for name, words in MAIN.items() if name in rows]
-    found = Table(["", "ours", "beside", "its value", "times better"], lines)
+    found = Table(["", "ours", "beside", "its value", "ratio (above 1 is better)"], lines)
     return _put(path, f"{found.markdown()}\n\n{machine()}.\n")
 
 

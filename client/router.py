@@ -29,6 +29,7 @@ _log: Final = logging.getLogger(__name__)
 POLL_WAIT_S: Final = 20.0  # bounds how long a table can rest on a node that was cut off
 _POLL_SLACK_S: Final = 5.0  # a node may answer late by its jitter and the network
 _SNAPSHOT_TIMEOUT_S: Final = 30.0  # of a million shards over a slow link
+_SHARD_S: Final = 20e-6  # more for each that is known: who fell far behind is sent all of them
 _CONTACT_MAX_S: Final = 3.0  # a node without its leader for so long does not see changes
 LOOKUP_TIMEOUT_S: Final = 10.0
 # A burst of refusals by executors is one event of the fleet, not one per call.
@@ -242,6 +243,7 @@ class Router:
         after = None if cursor is None else str(cursor)
         call = calls.routing(self._namespace, after=after, wait_s=wait_s)
         timeout_s = wait_s + _POLL_SLACK_S if wait_s else _REFRESH_TIMEOUT_S
+        timeout_s += _SHARD_S * len(self._table)
         if cursor is None:
             timeout_s = _SNAPSHOT_TIMEOUT_S
         response = await self._connection.once(call, timeout_s=timeout_s)

@@ -5,7 +5,7 @@ count waiters before they wait.
 """
 
 import asyncio
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 from coordinator.core.state import ClusterState
@@ -17,9 +17,17 @@ EVENTS: Final = "/events"
 """Stands where an executor's name does, none of which has a slash."""
 
 WOKEN_MAX: Final = 4_096
-"""Of one turn of the loop; they are answered in the next, well within an election timeout however
-many wait. Not fewer: who was told asks again at once, ahead of those who were not. With 64 a turn
-the last of 8,000 routers knew after 0.9 s instead of 0.35."""
+"""Routers of one share: they get the same bytes, so that is well within an election timeout. Not
+fewer: who was told asks again at once, ahead of those who were not. With 64 a turn the last of
+8,000 knew after 0.9 s instead of 0.35."""
+SHARDS_MAX: Final = 500
+"""In the sets of the executors of one share, and the last one's. Each is written its whole set, at
+2 us a shard: when all of a million were due in one turn of the loop, that was an election."""
+PACE_S: Final = 0.005
+"""From one share to the next: sets of a thousand shards leave half of the loop to others."""
+
+_Queue = tuple[str, bool]
+"""A namespace, and whether it is its executors who wait: none stands behind those of another."""
 
 
 class Watch:
@@ -48,10 +56,8 @@ class Watches:
     def __init__(self) -> None:
         self._waiting: dict[Topic, dict[Watch, int]] = {}
         """With the revision that each has seen."""
-        self._due_first: dict[Watch, None] = {}
-        self._due_routers: dict[Watch, None] = {}
-        """There is news for these, and their turn has not come."""
-        self._is_waking = False
+        self._due: dict[_Queue, dict[Watch, int]] = {}
+        """There is news for these, and their share has not come; with how much each is of one."""
         self._closed = False
 
     @property
@@ -70,7 +76,7 @@ class Watches:
 
     def drop(self, watch: Watch) -> None:
         """It waits no more."""
-        self._due(watch.topic).pop(watch, None)
+        self._due.get(_queue(watch.topic), {}).pop(watch, None)
         waiting = self._waiting.get(watch.topic)
         if waiting is not None and waiting.pop(watch, None) is not None and not waiting:
             del self._waiting[watch.topic]
@@ -86,40 +92,51 @@ class Watches:
             watch.end()
 
     def wake(self, state: ClusterState) -> None:
-        """Wake everyone whose topic has moved past what they have seen, a share each turn.
-
-        Executors, who have to act, come before routers, who look on.
-        """
+        """Wake everyone whose topic has moved past what they have seen, many share by share."""
+        under_way = set(self._due)
         for topic, waiting in list(self._waiting.items()):
             revision = _revision(state, topic)
-            for watch, seen in list(waiting.items()):
-                # A vanished namespace wakes its waiters too: they answer that it is gone.
-                if revision is None or revision > seen:
-                    del waiting[watch]
-                    watch.timer.cancel()  # it would say that nothing happened
-                    self._due(topic)[watch] = None
+            # A vanished namespace wakes its waiters too: they answer that it is gone.
+            behind = [one for one, seen in waiting.items() if revision is None or revision > seen]
+            if not behind:
+                continue
+            due, size = self._due.setdefault(_queue(topic), {}), _size(state, topic)
+            for watch in behind:
+                del waiting[watch]
+                watch.timer.cancel()  # it would say that nothing happened
+                due[watch] = size
             if not waiting:
                 del self._waiting[topic]
-        if not self._is_waking:
-            self._wake_some()
+        # Executors, who have to act, come before routers, who look on.
+        for queue in sorted(self._due.keys() - under_way, reverse=True):
+            self._wake_some(queue)
 
-    def _due(self, topic: Topic) -> dict[Watch, None]:
-        return self._due_routers if topic[1] is None else self._due_first
-
-    def _wake_some(self) -> None:
-        for watch in [*islice(chain(self._due_first, self._due_routers), WOKEN_MAX)]:
-            del self._due(watch.topic)[watch]
+    def _wake_some(self, queue: _Queue) -> None:
+        due, room = self._due[queue], SHARDS_MAX if queue[1] else WOKEN_MAX
+        for watch in [*due]:
+            if room <= 0:
+                asyncio.get_running_loop().call_later(PACE_S, self._wake_some, queue)
+                return
+            room -= due.pop(watch)
             if not watch.moved.done():
                 watch.moved.set_result(True)
-        self._is_waking = bool(self._due_first or self._due_routers)
-        if self._is_waking:
-            asyncio.get_running_loop().call_soon(self._wake_some)
+        del self._due[queue]
 
     def close(self) -> None:
         """Release everyone, and let nobody wait any more."""
         self._closed = True
-        for watch in chain(*self._waiting.values(), self._due_first, self._due_routers):
+        for watch in chain(*self._waiting.values(), *self._due.values()):
             _resolve(watch.moved)
+
+
+def _queue(topic: Topic) -> _Queue:
+    return topic[0], topic[1] not in (None, EVENTS)
+
+
+def _size(state: ClusterState, topic: Topic) -> int:
+    """One for a waiter, and one more for each shard of its set."""
+    namespace = state.namespaces.get(topic[0])
+    return 1 if namespace is None or topic[1] is None else 1 + len(namespace.owned(topic[1]))
 
 
 def _revision(state: ClusterState, topic: Topic) -> int | None:

@@ -3,7 +3,7 @@
 import asyncio
 
 from coordinator.core.state import ClusterState
-from coordinator.watches import EVENTS, WOKEN_MAX, Topic, Watch, Watches
+from coordinator.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
 from tests.core.builders import NS, fleet, space, start
 
 LONG_S = 60.0
@@ -18,24 +18,32 @@ def woken(some: list[Watch]) -> int:
     return sum(one.moved.done() for one in some)
 
 
-async def test_many_are_woken_a_share_each_turn_and_executors_first() -> None:
+async def test_many_routers_are_woken_in_shares_and_no_executor_waits_behind_them() -> None:
     state, watches = fleet(2, 2), Watches()
     routers = waiting(watches, ROUTERS, state, 3 * WOKEN_MAX)
     (executor,) = waiting(watches, (NS, "e1"), state, 1)
     start(state, "0", "e2")
     watches.wake(state)
     assert executor.moved.done()
-    assert woken(routers) == WOKEN_MAX - 1
-    turns = 0
-    while woken(routers) < len(routers):
-        before = woken(routers)
-        await asyncio.sleep(0)
-        assert woken(routers) - before <= WOKEN_MAX
-        turns += 1
-    assert turns <= 4
-    for one in (*routers, executor):
-        one.end()
-    assert not watches._waiting
+    assert woken(routers) == WOKEN_MAX
+    await routers[WOKEN_MAX].moved
+    assert woken(routers) == 2 * WOKEN_MAX
+    assert await routers[-1].moved
+    assert (watches._waiting, watches._due) == ({}, {})
+
+
+async def test_executors_of_large_sets_are_woken_one_by_one_and_no_router_behind_them() -> None:
+    state, watches = fleet(3, 3 * SHARDS_MAX), Watches()
+    executors = [waiting(watches, (NS, name), state, 1)[0] for name in ("e1", "e2", "e3")]
+    routers = waiting(watches, ROUTERS, state, 2)
+    for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
+        start(state, key, target)
+    watches.wake(state)
+    watches.wake(state)
+    assert (woken(executors), woken(routers)) == (1, 2)
+    assert await executors[1].moved
+    watches.close()
+    assert await executors[2].moved is False
 
 
 async def test_news_while_some_are_yet_to_be_woken_forget_nobody() -> None:
@@ -48,12 +56,10 @@ async def test_news_while_some_are_yet_to_be_woken_forget_nobody() -> None:
     start(state, "1", "e1")
     watches.wake(state)
     watches.wake(state)
-    assert len(watches._due_routers) == WOKEN_MAX
-    await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    assert late.moved.done()
+    assert len(watches._due[NS, False]) == WOKEN_MAX
+    assert await late.moved
     assert woken(routers) == len(routers)
-    assert not watches._due_routers
+    assert not watches._due
 
 
 async def test_only_what_a_topic_is_about_wakes_who_waits_for_it() -> None:

@@ -4,8 +4,8 @@
 routers, while 1,000 executors that own the shards heartbeat and poll at the leader; a change is a
 shard that is parked. Counted is from before the order is sent until the last router has its answer,
 so the commit is part of it. The same with a hundredth of the shards shows what a change sends; then
-the leader is killed, and a change made after that has to reach everybody, those who lost their
-node too.
+the executors fall silent, the leader is killed, and a change made after that has to reach every
+router, those who lost their node too.
 """
 
 import argparse

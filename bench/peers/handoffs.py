@@ -213,10 +213,9 @@ async def _read(session: aiohttp.ClientSession, url: str, key: str) -> tuple[dic
 async def moved(served: Served) -> Moved:
     """One shard after the other to the executor that does not own it."""
     took_s: list[float] = []
-    spent_s = 0.0
+    before_s = cpu_s(served.pids)  # pauses included: what follows from a move is done in them
     for number in range(MOVES):
         await asyncio.sleep(REST_S)
-        before_s = cpu_s(served.pids)
         key = str(number % SHARDS)
         first, second = EXECUTORS
         to = second if served.starts.owners[key] == first else first
@@ -224,8 +223,7 @@ async def moved(served: Served) -> Moved:
         await served.order(key, to)
         await served.starts.until(key, to)
         took_s.append(time.monotonic() - ordered_at)
-        spent_s += cpu_s(served.pids) - before_s
-    return Moved(median(took_s), spent_s / MOVES)
+    return Moved(median(took_s), (cpu_s(served.pids) - before_s) / MOVES)
 
 
 System = Callable[[Path], AbstractAsyncContextManager[Served]]

@@ -5,7 +5,8 @@ grow.
 For each number of shards a cluster is filled, its shards are placed, every executor reports a load
 for each of its shards over HTTP, passes are planned (and nothing moved), a router asks for the
 whole table, snapshots are made, a member loses its memory and comes back, one executor is lost,
-then a tenth of them, and a member restarts from a journal. `lag` is how
+then a tenth of them (all poll for their sets at the leader by then), and a member restarts from a
+journal. `lag` is how
 long a node's loop stood still: processor time between two turns, the worst of the three nodes, for
 on a busy machine the clock says what others did; `wall` rows are by the clock. `growth` fits a line
 through the logarithms of costs from a thousand shards to a million. Exit status 0 only when the
@@ -34,7 +35,7 @@ from bench.scale.run import Run, Size
 SIZES: Final = (100_000, 1_000_000)
 ENTRIES: Final = 2_000
 """Per snapshot: a small part of the product's, so that a run has some."""
-PHASES: Final = ("plan", "snapshot", "catch_up", "loss_of_a_tenth")
+PHASES: Final = ("plan", "whole_table", "snapshot", "catch_up", "loss_of_a_tenth")
 """In which loops must go on turning."""
 LAG_P99_MS: Final = 20.0
 LAG_MAX_MS: Final = 100.0

@@ -15,9 +15,12 @@ import aiohttp
 import msgspec
 
 from bench.cluster import Nodes
+from client.assignments import POLL_WAIT_S
+from client.connection import NOT_MODIFIED
 
 CONNECTIONS: Final = 16
 ASK_S: Final = 30.0
+QUIET_S: Final = 1.0
 OK: Final = 200
 CLOSED: Final = 409
 
@@ -25,6 +28,10 @@ CLOSED: Final = 409
 class _Assignment(msgspec.Struct, frozen=True):
     key: str
     epoch: int
+
+
+class _Cursor(msgspec.Struct, frozen=True):
+    cursor: str
 
 
 class _Assignments(msgspec.Struct, frozen=True):
@@ -43,6 +50,8 @@ class Member:
     acknowledged_at: float = 0.0
     """When its last acknowledged heartbeat was sent, on the machine's monotonic clock."""
     is_silent: bool = False
+    told_at: float = 0.0
+    """When it was last told a set."""
 
     @property
     def incarnation(self) -> str:
@@ -72,7 +81,7 @@ class Executors:
     async def join(self) -> None:
         """All of them, at once."""
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=CONNECTIONS),
+            connector=aiohttp.TCPConnector(limit=0),
             timeout=aiohttp.ClientTimeout(total=ASK_S),
         )
         self._leader = self._nodes.api[await self._nodes.leader()]
@@ -86,6 +95,36 @@ class Executors:
             asyncio.create_task(self._beats(self.members[first::CONNECTIONS]))
             for first in range(min(CONNECTIONS, len(self.members)))
         ]
+
+    async def poll(self) -> None:
+        """Everybody's long poll for its set from now on; what it reports stays what it was."""
+        for member in self.members:
+            if not member.is_silent:
+                cursor = await self._news(member, "")
+                self._running.append(asyncio.create_task(self._polls(member, cursor)))
+
+    async def _polls(self, member: Member, cursor: str) -> None:
+        while not member.is_silent:
+            cursor = await self._news(member, cursor)
+
+    async def _news(self, member: Member, cursor: str) -> str:
+        """The cursor after one poll. Raises if a living executor is refused."""
+        query = f"incarnation={member.incarnation}&after={cursor}&wait={POLL_WAIT_S:g}s"
+        async with self._asking().get(f"{self._url(member)}/assignments?{query}") as answer:
+            if answer.status == NOT_MODIFIED or member.is_silent:
+                return cursor
+            answer.raise_for_status()
+            member.told_at = time.monotonic()
+            return msgspec.json.decode(await answer.read(), type=_Cursor).cursor
+
+    async def all_told(self) -> float:
+        """Wait until nobody is told anything any more; when the last one was."""
+        while time.monotonic() - (last := max(one.told_at for one in self.members)) < QUIET_S:  # noqa: ASYNC110 - nobody tells
+            await asyncio.sleep(QUIET_S / 4)
+        for task in self._running:
+            if task.done() and task.exception() is not None:
+                raise RuntimeError(f"an executor broke: {task.exception()!r}")
+        return last
 
     async def end(self) -> None:
         """No more of them."""

@@ -100,6 +100,7 @@ class Run:
             await self._table()
             await self._snapshot()
             await self._catch_up()
+            await self.executors.poll()
             for number in range(LOSSES):
                 await self._lose(1, f"loss_of_one_{number + 1}")
             self._middle_loss()
@@ -268,8 +269,10 @@ class Run:
             for one in lost:
                 one.is_silent = True
             await self._until(lambda: self._is_settled(len(living) - count))
+            told_at = await self.executors.all_told()
         over_at = max(one.acknowledged_at for one in lost) + LEASE_S * STRETCH
         self.row(f"{name}_rehomed_after_expiry", self._settled_at(began) - over_at, "s")
+        self.row(f"{name}_told_after_expiry", told_at - over_at, "s")
 
     def _middle_loss(self) -> None:
         name = "rehomed_after_expiry"

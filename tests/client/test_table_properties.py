@@ -6,7 +6,7 @@ import msgspec
 
 from client.protocol import RoutingAnswer
 from client.table import RoutingTable
-from coordinator.api.tables import Tables
+from coordinator.api.tables import Tables, Wanted
 from coordinator.codec import decode_snapshot, encode_snapshot
 from coordinator.core.routing import changes_after
 from coordinator.core.state import ClusterState
@@ -56,7 +56,7 @@ class Server:
         own = f"c{self._clusters}"
         namespace = space(self.behind if is_behind else self.state)
         after = int(revision) if cluster_id == own else None
-        table = await Tables().encoded(namespace, own, after, as_msgpack=False, as_gzip=False)
+        table = await Tables().encoded(namespace, own, Wanted(after, False, False))
         self.answers.append(table.body)
         return table.body
 
