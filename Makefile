@@ -57,7 +57,7 @@ browser: setup ## the dashboard in a real Chromium (apt install chromium); pictu
 	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
 	@$(BIN)/python -m pytest tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
-bench: setup ## every bench into bench/results/, an hour; tables and pictures into the READMEs (ARGS="api peers --quick")
+bench: setup ## every bench into bench/results/, 80 minutes; tables and pictures into the READMEs (ARGS="api peers --quick")
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
 	@$(BIN)/python -m bench $(ARGS)
 

@@ -32,7 +32,7 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "kit": (),
     "scale": (),
     "scale-fixed": ("--kind", "fixed", "--no-growth"),
-    "soak": ("--minutes", "5"),
+    "soak": ("--minutes", "30"),
 }
 """Those that need nothing but this checkout, in the order of the table; peers that are not
 installed are skipped by each. `balance` and `replay` take folders of data, `demo` is for people."""

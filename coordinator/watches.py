@@ -24,7 +24,7 @@ SHARDS_MAX: Final = 500
 """In the sets of the executors of one share, and the last one's. Each is written its whole set, at
 2 us a shard: when all of a million were due in one turn of the loop, that was an election."""
 PACE_S: Final = 0.005
-"""From one share to the next: sets of a thousand shards leave half of the loop to others."""
+"""Between two shares: sets of a thousand shards leave half of the loop to others."""
 
 _Queue = tuple[str, bool]
 """A namespace, and whether it is its executors who wait: none stands behind those of another."""
@@ -115,7 +115,8 @@ class Watches:
         due, room = self._due[queue], SHARDS_MAX if queue[1] else WOKEN_MAX
         for watch in [*due]:
             if room <= 0:
-                asyncio.get_running_loop().call_later(PACE_S, self._wake_some, queue)
+                loop = asyncio.get_running_loop()  # the pause begins behind their answers
+                loop.call_soon(loop.call_later, PACE_S, self._wake_some, queue)
                 return
             room -= due.pop(watch)
             if not watch.moved.done():

@@ -5,7 +5,7 @@ grow.
 For each number of shards a cluster is filled, its shards are placed, every executor reports a load
 for each of its shards over HTTP, passes are planned (and nothing moved), a router asks for the
 whole table, snapshots are made, a member loses its memory and comes back, one executor is lost,
-then a tenth of them (all poll for their sets at the leader by then), and a member restarts from a
+then a tenth of them (all poll for their sets by then), and a member restarts from a
 journal. `lag` is how
 long a node's loop stood still: processor time between two turns, the worst of the three nodes, for
 on a busy machine the clock says what others did; `wall` rows are by the clock. `growth` fits a line

@@ -9,6 +9,7 @@ import contextlib
 import random
 import time
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Final
 
 import aiohttp
@@ -97,20 +98,22 @@ class Executors:
         ]
 
     async def poll(self) -> None:
-        """Everybody's long poll for its set from now on; what it reports stays what it was."""
-        for member in self.members:
-            if not member.is_silent:
-                cursor = await self._news(member, "")
-                self._running.append(asyncio.create_task(self._polls(member, cursor)))
+        """Everybody's long poll for its set from now on, at any node as with the client kit.
 
-    async def _polls(self, member: Member, cursor: str) -> None:
+        What it reports stays what it was.
+        """
+        for member, node in zip(self.members, cycle(self._nodes.urls)):
+            cursor = await self._news(member, node, "")
+            self._running.append(asyncio.create_task(self._polls(member, node, cursor)))
+
+    async def _polls(self, member: Member, node: str, cursor: str) -> None:
         while not member.is_silent:
-            cursor = await self._news(member, cursor)
+            cursor = await self._news(member, node, cursor)
 
-    async def _news(self, member: Member, cursor: str) -> str:
+    async def _news(self, member: Member, node: str, cursor: str) -> str:
         """The cursor after one poll. Raises if a living executor is refused."""
         query = f"incarnation={member.incarnation}&after={cursor}&wait={POLL_WAIT_S:g}s"
-        async with self._asking().get(f"{self._url(member)}/assignments?{query}") as answer:
+        async with self._asking().get(f"{self._url(member, node)}/assignments?{query}") as answer:
             if answer.status == NOT_MODIFIED or member.is_silent:
                 return cursor
             answer.raise_for_status()
@@ -183,8 +186,8 @@ class Executors:
         with contextlib.suppress(TimeoutError):
             self._leader = self._nodes.api[await self._nodes.leader()]
 
-    def _url(self, member: Member) -> str:
-        return f"{self._leader}/v1/namespaces/{self._namespace}/executors/{member.name}"
+    def _url(self, member: Member, node: str = "") -> str:
+        return f"{node or self._leader}/v1/namespaces/{self._namespace}/executors/{member.name}"
 
     def _asking(self) -> aiohttp.ClientSession:
         if self._session is None:

@@ -179,6 +179,8 @@ class Conversation(web.RequestHandler):
         """Answer, and let go of a caller that still sends what was not wanted."""
         answered = await super().finish_response(request, resp, start_time)
         self._finished += 1  # what comes now has none before it
+        if isinstance(resp, web.Response):
+            resp.body = None  # aiohttp keeps a connection's last answer for as long as that is open
         if not resp.keep_alive:
             self._express = None  # nothing that comes now is answered
         is_unheard = not request.content.is_eof()

@@ -9,9 +9,6 @@ import msgspec
 JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"
 
-Blocks = list[bytes | memoryview]
-"""Bytes that are yet to be joined."""
-
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
 
@@ -26,25 +23,24 @@ class Pieces:
 
     def __init__(self, *, as_msgpack: bool) -> None:
         self._as_msgpack = as_msgpack
-        self._added = bytearray()
-        """One block, which goes back to the system: of a thousand small ones 40 MB stayed."""
+        self._pieces: list[bytes] = []
         self._count = 0
 
     def add(self, share: Mapping[str, object]) -> None:
         """More entries of the mapping, none of which came before."""
         if share:
             comma = b"," if self._count and not self._as_msgpack else b""
-            self._added += comma + self._entries(share)
+            self._pieces.append(comma + self._entries(share))
             self._count += len(share)
 
-    def closed(self, record: msgspec.Struct, field: str) -> Blocks:
+    def closed(self, record: msgspec.Struct, field: str) -> list[bytes]:
         """The bytes of a record of several fields, with all that was added as this one."""
         others = msgspec.structs.asdict(record)
         del others[field]
         before, name = self._entries(others), encoded(field, as_msgpack=self._as_msgpack)
         if self._as_msgpack:
-            return [_map(len(others) + 1), before, name, _map(self._count), memoryview(self._added)]
-        return [b"{", before, b",", name, b":{", memoryview(self._added), b"}}"]
+            return [_map(len(others) + 1), before, name, _map(self._count), *self._pieces]
+        return [b"{", before, b",", name, b":{", *self._pieces, b"}}"]
 
     def _entries(self, some: Mapping[str, object]) -> bytes:
         """Without what begins and ends a mapping."""

@@ -36,8 +36,8 @@ _ELSEWHERE: Final = "the token is limited to executors on other hosts"
 PATIENCE_S: Final = 0.02
 """Of a heartbeat: a hundredth of the usual interval. A thousand executors that beat every two
 seconds would otherwise want five hundred rounds a second of all nodes; so they share fifty."""
-SET_MAX: Final = 1_000
-"""Shards of a set that the express lane writes, 100 KB in a millisecond: a set that turns out to be
+SET_MAX: Final = 2_500
+"""Shards of a set that the express lane writes, some 200 KB of them: a set that turns out to be
 too large for it is written twice."""
 LABEL_NAME_BYTES_MAX = 128
 LABEL_VALUE_BYTES_MAX = 1024

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from coordinator.api.encoding import JSON, MSGPACK, Blocks, Pieces, encoded
+from coordinator.api.encoding import JSON, MSGPACK, Pieces, encoded
 from coordinator.api.records import RoutedExecutor, RoutingAnswer
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.routing import changes_after, whole_in_slices
@@ -147,20 +147,20 @@ def _finished(plain: bytes, revision: int, *, as_gzip: bool) -> Table | asyncio.
     return _joined([plain], revision, as_gzip=as_gzip)
 
 
-def _joined(pieces: Blocks, revision: int, *, as_gzip: bool) -> Table:
+def _joined(pieces: list[bytes], revision: int, *, as_gzip: bool) -> Table:
     if not as_gzip or sum(map(len, pieces)) <= COMPRESS_FROM_BYTES:
         return Table(b"".join(pieces), is_gzip=False, revision=revision)
     return Table(_compressed(pieces), is_gzip=True, revision=revision)
 
 
-def _compressed(pieces: Blocks) -> bytes:
+def _compressed(pieces: list[bytes]) -> bytes:
     packed = io.BytesIO()
     with gzip.GzipFile(fileobj=packed, mode="wb", compresslevel=1, mtime=0) as file:
         file.writelines(pieces)
     return packed.getvalue()
 
 
-async def _whole(namespace: NamespaceState, cursor: str, *, as_msgpack: bool) -> Blocks:
+async def _whole(namespace: NamespaceState, cursor: str, *, as_msgpack: bool) -> list[bytes]:
     """The whole table of this moment, a slice in each turn of the loop."""
     executors = {name: _routed(namespace, one) for name, one in sorted(namespace.executors.items())}
     answer = RoutingAnswer(

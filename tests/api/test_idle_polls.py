@@ -6,6 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from coordinator.api import DESK, EXPRESS, conversation
 from coordinator.api.waiting import Waiting
@@ -273,3 +274,9 @@ async def test_what_waited_in_the_lane_is_freed_without_a_collection(
         assert not [one for one in gc.get_objects(0) if type(one) is Waiting]
     finally:
         gc.enable()
+
+
+async def test_an_idle_connection_keeps_nothing_of_its_last_answer(api: Caller):
+    ns = await api.namespace()
+    told = (await api.get(ns)).raw
+    assert not [one for one in gc.get_objects() if type(one) is web.Response and one.body == told]

@@ -127,6 +127,21 @@ async def idle(_):
     await asyncio.sleep(30)
 
 
+async def test_who_knows_a_large_table_waits_for_as_long_as_all_of_it_may_take(monkeypatch):
+    monkeypatch.setattr("client.router._REFRESH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("client.router._SHARD_S", 20.0)
+
+    async def slow(request):
+        await asyncio.sleep(0.2)
+        return table(6, 6)(request)
+
+    async with (
+        serving(table(5, 5), problem(503, "recovering"), slow, idle) as node,
+        Router([node.url], namespace="jobs") as routes,
+    ):
+        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
+
+
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
         serving(table(5, 5), table(4, 4), table(6, 6), idle) as node,
