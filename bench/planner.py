@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, cast
 
-from bench.rows import Bar, Row, lower_is_better, missed, progress, publish
+from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
 from bench.snapshots.meter import Meter
 from coordinator.core.commands import AbortHandoffs, Command, Outcome, StartHandoffs
 from coordinator.core.controller import Beat, Controller, Pass
@@ -267,7 +267,7 @@ def main() -> int:
             rows += rows_of(shards, executors, promised_s, options.rounds)
     bars = [Bar(row.name, 1.0) for row in rows if row.peer is not None]
     said = missed(rows, bars)
-    summary: dict[str, Any] = {"missed": said}
+    summary: dict[str, Any] = {"ok": not said, **machine(), "missed": said}
     publish(rows, summary, as_json=options.json)
     return 1 if said else 0
 

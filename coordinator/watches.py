@@ -5,6 +5,7 @@ count waiters before they wait.
 """
 
 import asyncio
+from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
@@ -16,10 +17,9 @@ Topic = tuple[str, str | None]
 EVENTS: Final = "/events"
 """Stands where an executor's name does, none of which has a slash."""
 
-WOKEN_MAX: Final = 4_096
-"""Routers of one share: they get the same bytes, so that is well within an election timeout. Not
-fewer: who was told asks again at once, ahead of those who were not. With 64 a turn the last of
-8,000 knew after 0.9 s instead of 0.35."""
+WOKEN_MAX: Final = 1_024
+"""Routers of one share, who get the same bytes, in 50 ms on a slow core. To answer 3,300 at once,
+and to read their next polls, took a leader longer than its followers wait."""
 SHARDS_MAX: Final = 500
 """In the sets of the executors of one share, and the last one's. Each is written its whole set, at
 2 us a shard: when all of a million were due in one turn of the loop, that was an election."""
@@ -43,6 +43,11 @@ class Watch:
         """Whether the topic moved on; False at the timeout or at a stop."""
         self.timer = loop.call_later(timeout_s, _resolve, self.moved)
 
+    def wake(self) -> None:
+        """Its share has come."""
+        if not self.moved.done():
+            self.moved.set_result(not self._watches.is_closed)
+
     def end(self) -> None:
         """Wait no more. What was not told by now is told no more."""
         self.timer.cancel()
@@ -56,8 +61,8 @@ class Watches:
     def __init__(self) -> None:
         self._waiting: dict[Topic, dict[Watch, int]] = {}
         """With the revision that each has seen."""
-        self._due: dict[_Queue, dict[Watch, int]] = {}
-        """There is news for these, and their share has not come; with how much each is of one."""
+        self._due: dict[_Queue, dict[Callable[[], None], int]] = {}
+        """What is done for each whose share has not come, and how much of a share that is."""
         self._closed = False
 
     @property
@@ -76,7 +81,7 @@ class Watches:
 
     def drop(self, watch: Watch) -> None:
         """It waits no more."""
-        self._due.get(_queue(watch.topic), {}).pop(watch, None)
+        self._due.get(_queue(watch.topic), {}).pop(watch.wake, None)
         waiting = self._waiting.get(watch.topic)
         if waiting is not None and waiting.pop(watch, None) is not None and not waiting:
             del self._waiting[watch.topic]
@@ -104,30 +109,44 @@ class Watches:
             for watch in behind:
                 del waiting[watch]
                 watch.timer.cancel()  # it would say that nothing happened
-                due[watch] = size
+                due[watch.wake] = size
             if not waiting:
                 del self._waiting[topic]
         # Executors, who have to act, come before routers, who look on.
         for queue in sorted(self._due.keys() - under_way, reverse=True):
             self._wake_some(queue)
 
+    def line_up(self, topic: Topic, go_on: Callable[[], None]) -> bool:
+        """Whether a router that was just told is to wait for `go_on`, behind those that were not.
+
+        It asks again at once; heard before them, the last of 8,000 knew twice as late.
+        """
+        due = self._due.get(_queue(topic)) if topic[1] is None else None
+        if not due:
+            return False
+        due[go_on] = 1
+        return True
+
     def _wake_some(self, queue: _Queue) -> None:
         due, room = self._due[queue], SHARDS_MAX if queue[1] else WOKEN_MAX
-        for watch in [*due]:
+        for wake in [*due]:
             if room <= 0:
                 loop = asyncio.get_running_loop()  # the pause begins behind their answers
                 loop.call_soon(loop.call_later, PACE_S, self._wake_some, queue)
                 return
-            room -= due.pop(watch)
-            if not watch.moved.done():
-                watch.moved.set_result(True)
+            room -= due.pop(wake)
+            wake()
         del self._due[queue]
 
     def close(self) -> None:
         """Release everyone, and let nobody wait any more."""
         self._closed = True
-        for watch in chain(*self._waiting.values(), *self._due.values()):
-            _resolve(watch.moved)
+        for watch in chain(*self._waiting.values()):
+            watch.wake()
+        for due in self._due.values():
+            while due:
+                wake, _ = due.popitem()
+                wake()
 
 
 def _queue(topic: Topic) -> _Queue:

@@ -283,10 +283,19 @@ class Conversation(web.RequestHandler):
             if self._close:
                 super().close()  # now
         held, self._held = self._held, b""
-        if self._buffer_paused:
-            self._resume_reading_for_buffer()
+        self.read_on()
         if held:
             self.data_received(held)
+
+    def rest(self) -> None:
+        """Read nothing for now."""
+        if not self._buffer_paused:
+            self._pause_reading_for_buffer()
+
+    def read_on(self) -> None:
+        """Read again, if the connection is still there."""
+        if self._buffer_paused:
+            self._resume_reading_for_buffer()
 
     def _hand_on(self, waiting: Waiting, message: RawRequestMessage) -> None:
         payload, read = waiting.payload, waiting.asked.payload
@@ -306,8 +315,7 @@ class Conversation(web.RequestHandler):
     def _hold(self, data: bytes) -> None:
         """Keep what comes too early, and read no more until its turn: one read at most is kept."""
         self._held += data
-        if not self._buffer_paused:
-            self._pause_reading_for_buffer()
+        self.rest()
 
     def _begin_header(self) -> None:
         self._deadline = asyncio.get_running_loop().call_later(

@@ -197,7 +197,10 @@ class Express:
         waiting = Waiting(asked, payload, is_short=False)
 
         def told(has_news: bool) -> None:  # noqa: FBT001 - a callback
-            talk.answered(self._looked(lane, asked, wait, has_news=has_news))
+            answer = self._looked(lane, asked, wait, has_news=has_news)
+            talk.answered(answer)
+            if answer is not None and self._desk.replica.watches.line_up(wait.topic, talk.read_on):
+                talk.rest()
 
         try:
             waiting.wait(self._desk.polls.begin(wait.topic, wait.seen, wait.wait_s, told))

@@ -17,6 +17,12 @@ class Talk(Protocol):
     def answered(self, answer: bytes | None) -> None:
         """The answer of what waited; None: the ordinary way is to give it."""
 
+    def rest(self) -> None:
+        """Read nothing for now."""
+
+    def read_on(self) -> None:
+        """Read again, if the connection is still there."""
+
 
 class Forgettable(Protocol):
     """What would tell when the wait is over."""

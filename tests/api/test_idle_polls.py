@@ -280,3 +280,23 @@ async def test_an_idle_connection_keeps_nothing_of_its_last_answer(api: Caller):
     ns = await api.namespace()
     told = (await api.get(ns)).raw
     assert not [one for one in gc.get_objects() if type(one) is web.Response and one.body == told]
+
+
+async def test_routers_that_were_told_are_heard_again_behind_those_that_were_not(
+    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("coordinator.watches.WOKEN_MAX", 1)
+    ns, _, table = await followed(api)
+    order: list[str] = []
+
+    async def router(*, stays: bool) -> None:
+        async with line(node) as (reader, writer):
+            for name in ("first", "again") if stays else ("first",):
+                writer.write(get(f"{table}&wait=60s", name).replace(b"127.0.0.1", host_of(node)))
+                order.extend(await names(reader, 1))
+
+    routers = asyncio.gather(*[router(stays=number > 0) for number in range(6)])
+    await polling(node, 6)
+    await api.post(f"{ns}/shards", {"keys": ["a"]})
+    await routers
+    assert order == ["first"] * 6 + ["again"] * 5
