@@ -6,8 +6,9 @@ For each number of shards a cluster is filled, its shards are placed, every exec
 for each of its shards over HTTP, passes are planned (and nothing moved), a router asks for the
 whole table, snapshots are made, a member loses its memory and comes back, one executor is lost,
 then a tenth of them (all poll for their sets by then), and a member restarts from a
-journal. `lag` is how
-long a node's loop stood still: processor time between two turns, the worst of the three nodes, for
+journal.
+
+`lag` is how long a node's loop stood still, in processor time, the worst of the three nodes, for
 on a busy machine the clock says what others did; `wall` rows are by the clock. `growth` fits a line
 through the logarithms of costs from a thousand shards to a million. Exit status 0 only when the
 bars hold.
