@@ -28,8 +28,8 @@ SHORTEST_S: Final = 1e-4
 """Where the axis of a picture begins at the least."""
 LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "pysyncobj")
 MAIN: Final = {
-    ("api", "heartbeats_100_json_3_nodes"): "heartbeats of 100 shards each, at the leader",
-    ("api", "lookups_local_3_nodes"): "owner look-ups",
+    ("api", "heartbeats_100_json_1_node"): "heartbeats of 100 shards each, one node",
+    ("api", "lookups_local_1_node"): "owner look-ups, one node",
     ("peers", "heartbeats_per_core_s_etcd_http"): "heartbeats, all nodes counted",
     ("peers", "heartbeats_per_core_s_etcd_grpc"): "heartbeats, all nodes counted",
     ("peers", "heartbeats_per_core_s_redis"): "heartbeats, all nodes counted",
