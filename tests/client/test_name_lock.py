@@ -23,10 +23,13 @@ held = lock.take()
 lock.write(sys.argv[2])
 children = []
 if "children" in sys.argv:
+    heard, said = os.pipe()
     children.append(os.fork())
     if children[0] == 0:
+        os.write(said, b"!")
         time.sleep(20)
         os._exit(0)
+    os.read(heard, 1)  # it gives its copy up when it first runs, which may be late
     started = subprocess.Popen(["sleep", "20"], close_fds=False)
     children.append(started.pid)
 print(held, lock.predecessor, *children, flush=True)
