@@ -182,7 +182,7 @@ class Leadership:
         command = join_command(state, mind, beat, self._clock.wall_ms())
         outcome = await self._ending(state, mind, beat.executor, command)
         if isinstance(outcome, Applied):
-            mind.joined(state, beat.executor, self._clock.monotonic())
+            mind.joined(beat.executor)
             log.info("executor_joined namespace=%s executor=%s", state.info.name, beat.executor)
         return outcome
 

@@ -295,11 +295,8 @@ class Mind:
         for away in self.away_since:
             self.away_since[away] += gap_s
 
-    def joined(self, namespace: NamespaceState, executor: str, now: float) -> None:
+    def joined(self, executor: str) -> None:
         """An incarnation of this executor has just been let in."""
-        self.last_join_at = now
-        if len(namespace.executors) == 1:
-            self.first_join_at = now
         self.loads.restart(executor)
         self.reported.pop(executor, None)
         self.steady.pop(executor, None)

@@ -27,7 +27,7 @@ class Filling(NamedTuple):
 
 
 def note_arrivals(namespace: NamespaceState, mind: Mind, now: float) -> None:
-    """Remember who joined with nothing while others owned something, and since when.
+    """Remember when executors joined, and who did with nothing while others owned something.
 
     At the first placement of a namespace all are alike, and so are all that come while claims are
     taken; who inherits shards is warm already.
@@ -38,10 +38,13 @@ def note_arrivals(namespace: NamespaceState, mind: Mind, now: float) -> None:
     if present == [*mind.arrivals]:  # as at nearly every step
         return
     known, mind.arrivals = mind.arrivals, {}
+    if not known:
+        mind.first_join_at = now
     for one in present:
         if one in known:
             mind.arrivals[one] = known[one]
         else:
+            mind.last_join_at = now
             mind.arrivals[one] = now if may_be_new and not namespace.owned(one[0]) else None
 
 
