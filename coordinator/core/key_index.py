@@ -6,6 +6,7 @@ Decides that nobody who has none is listed. Must not know what the name stands f
 from typing import TypeVar
 
 _Name = TypeVar("_Name")
+_Value = TypeVar("_Value")
 
 
 def put_in(index: dict[_Name, dict[str, None]], name: _Name, key: str) -> None:
@@ -13,7 +14,7 @@ def put_in(index: dict[_Name, dict[str, None]], name: _Name, key: str) -> None:
     index.setdefault(name, {})[key] = None
 
 
-def take_out(index: dict[_Name, dict[str, None]], name: _Name, key: str) -> None:
+def take_out(index: dict[_Name, dict[str, _Value]], name: _Name, key: str) -> None:
     """List it no more; KeyError if it was not."""
     keys = index[name]
     del keys[key]

@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from math import expm1, fsum, inf, log1p
 from operator import getitem, truediv
-from struct import pack
+from struct import pack, pack_into
 from typing import Final
 
 Mean = tuple[float, float, float]
@@ -46,6 +46,10 @@ def observed_s(weight: float, horizon_s: float) -> float:
 def _doubles(figures: list[float]) -> "array[float]":
     """In a third of the time that an array takes to read a list."""
     return array("d", pack(f"{len(figures)}d", *figures))
+
+
+def _write(doubles: "array[float]", figures: list[float]) -> None:
+    pack_into(f"{len(figures)}d", doubles, 0, *figures)
 
 
 class Run:
@@ -121,21 +125,24 @@ class Run:
         self._total = sum(map(truediv, totals, weights))
 
     def fold(self, loads: Iterable[float], kept: float, fresh: float, now: float) -> None:
-        """A window of every shard, all of the same length."""
+        """A window of every shard, all of the same length.
+
+        Written in place: new arrays would be thousands of objects more for each collection.
+        """
         totals = [
             total * kept + fresh * load for total, load in zip(self.totals, loads, strict=True)
         ]
-        self.totals = _doubles(totals)
+        _write(self.totals, totals)
         # Added up while they are at hand, which is as good as for nothing.
         if self.even is None:
             weights = [weight * kept + fresh for weight in self.weights]
-            self.weights = _doubles(weights)
+            _write(self.weights, weights)
             self._total = sum(map(truediv, totals, weights))
         else:
             self.even = self.even * kept + fresh
-            self.weights = array("d", (self.even,)) * len(self.keys)
+            self.weights[:] = array("d", (self.even,)) * len(self.keys)
             self._total = sum(totals) / self.even
-        self.ended = array("d", (now,)) * len(self.keys)
+        self.ended[:] = array("d", (now,)) * len(self.keys)
         self.heard_at = now
 
     def append(self, key: str, mean: Mean) -> None:

@@ -14,10 +14,11 @@ from coordinator.core.covering import covering
 from coordinator.core.events import Event, EventRing
 from coordinator.core.image import NamespaceImage
 from coordinator.core.key_index import put_in, take_out
+from coordinator.core.key_order import KeyOrder
 from coordinator.core.orders import Cordon, Drain
 from coordinator.core.routing import ChangeRing
 from coordinator.core.saved_loads import SavedLoads
-from coordinator.core.sets import note_touched, standing
+from coordinator.core.sets import Assignment, note_touched, set_of, standing
 from coordinator.core.shard import HANDOFF_STATES, UNMARKED, Shard, ShardState
 from coordinator.core.struck import Struck
 from coordinator.core.table import Table, merge
@@ -40,7 +41,6 @@ CLOSED_MAX: Final = 4096
 older one is told that it expired, which makes it rejoin under a fresh incarnation."""
 
 Target = tuple[TargetKind, str]
-AssignmentState = Literal["run", "prepare", "release"]
 ExecutorView = Literal["active", "cordoned", "draining", "drained"]
 
 
@@ -61,6 +61,7 @@ class NamespaceState:
         "expiring",
         "in_flight",
         "info",
+        "key_order",
         "loads",
         "pinned",
         "reservations",
@@ -92,7 +93,8 @@ class NamespaceState:
         self.events = EventRing()
         self.tenures = TenureRing()
         self.loads = SavedLoads()
-        self._owned: dict[str, dict[str, None]] = {}
+        self._owned: dict[str, dict[str, int]] = {}
+        self.key_order = KeyOrder(self._owned)
         self._incoming: dict[str, dict[str, None]] = {}
         self._reserved: dict[str, dict[str, None]] = {}
         self._set_revision: dict[str, int] = {}
@@ -100,8 +102,8 @@ class NamespaceState:
 
     # -- reading -------------------------------------------------------------------------
 
-    def owned(self, executor: str) -> Mapping[str, None]:
-        """Keys of the shards the executor owns, open handoffs away from it included."""
+    def owned(self, executor: str) -> Mapping[str, int]:
+        """Epoch by key of the shards the executor owns, open handoffs away from it included."""
         return self._owned.get(executor, {})
 
     def incoming(self, executor: str) -> Mapping[str, None]:
@@ -167,9 +169,7 @@ class NamespaceState:
             return [self.executors[name]] if name in self.executors else []
         return [e for _, e in sorted(self.executors.items()) if e.profile.host == name]
 
-    def assignments(
-        self, executor: str, incarnation: str
-    ) -> list[tuple[str, int, AssignmentState]]:
+    def assignments(self, executor: str, incarnation: str) -> list[Assignment]:
         """The full set of (shard key, epoch, state) an incarnation shall hold, by key.
 
         Empty for an incarnation that is not the one on record, or while a superseded one may
@@ -180,19 +180,9 @@ class NamespaceState:
             return []
         if record.predecessor is not None:
             return []
-        found: list[tuple[str, int, AssignmentState]] = []
-        for key in self.owned(executor):
-            shard = self.shards[key]
-            found.append(
-                (key, shard.epoch, "release" if shard.state is ShardState.RELEASING else "run")
-            )
-        for key in self.incoming(executor):
-            shard = self.shards[key]
-            # Until the grant: a shard that leaves the set of its target would be cooled down again.
-            if shard.is_warm or shard.state is ShardState.PREPARING:
-                found.append((key, shard.epoch, "prepare"))
-        found.sort()
-        return found
+        owned, shard = self.owned(executor), self.shards.__getitem__
+        outgoing = owned.keys() & self.in_flight.keys()
+        return set_of(owned, map(shard, outgoing), map(shard, self.incoming(executor)))
 
     def assignments_revision(self, executor: str) -> int:
         """The last revision at which the executor's own set changed.
@@ -258,6 +248,7 @@ class NamespaceState:
         touched: dict[str, None] = {}
         left: Counter[Target] = Counter()
         followers = tuple(self._followers)
+        self.key_order.note(draft.shards)
         for key, shard in draft.shards.items():
             old = self.shards.get(key)
             self.tenures.note(key, old, shard, draft.at_ms)
@@ -288,21 +279,22 @@ class NamespaceState:
     def _index(self, shard: Shard) -> None:
         key = shard.key
         if shard.executor is not None:
-            put_in(self._owned, shard.executor, key)
+            self._owned.setdefault(shard.executor, {})[key] = shard.epoch
         if shard.state is ShardState.VACANT:
             if shard.reserved is None:
                 self.vacant[key] = None
         elif shard.state in HANDOFF_STATES:
             self.in_flight[key] = None
-        if shard.marks is UNMARKED:  # as nearly all are of very many that change at once
+        marks = shard.marks
+        if marks is UNMARKED:  # as nearly all are of very many that change at once
             return
-        if shard.target is not None:
-            put_in(self._incoming, shard.target, key)
-        if shard.reserved is not None:
-            put_in(self._reserved, shard.reserved, key)
-        if shard.pin is not None:
+        if marks.target is not None:
+            put_in(self._incoming, marks.target, key)
+        if marks.reserved is not None:
+            put_in(self._reserved, marks.reserved, key)
+        if marks.pin is not None:
             self.pinned[key] = None
-        if shard.pin_until_ms is not None:
+        if marks.pin_until_ms is not None:
             self.expiring[key] = None
         self.struck.add(shard)
 

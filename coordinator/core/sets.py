@@ -1,10 +1,37 @@
-"""Which part of a record executors' assignment sets show, so that only a change of it wakes them.
+"""What an executor's assignment set shows of a shard, so that only a change of that wakes it.
 
-Must not know what a set is made of: that is `NamespaceState.assignments`.
+Must not know who has a set at all: that is `NamespaceState.assignments`.
 """
 
-from coordinator.core.shard import UNMARKED, Shard
+from collections.abc import Iterable, Mapping
+from typing import Literal
+
+from coordinator.core.shard import UNMARKED, Shard, ShardState
 from coordinator.core.types import Executor
+
+AssignmentState = Literal["run", "prepare", "release"]
+Assignment = tuple[str, int, AssignmentState]
+"""Shard key, epoch, and what is to be done with it."""
+
+
+def set_of(
+    epochs: Mapping[str, int], outgoing: Iterable[Shard], incoming: Iterable[Shard]
+) -> list[Assignment]:
+    """By key, of the epochs of all that an executor owns and of the handoffs that it is part of.
+
+    No other record is looked at: among a million each is a wait for memory.
+    """
+    released = {shard.key for shard in outgoing if shard.state is ShardState.RELEASING}
+    found: list[Assignment] = [
+        (key, epochs[key], "release" if key in released else "run") for key in sorted(epochs)
+    ]
+    # Until the grant: a shard that leaves the set of its target would be cooled down again.
+    warming: list[Assignment] = [
+        (shard.key, shard.epoch, "prepare")
+        for shard in incoming
+        if shard.is_warm or shard.state is ShardState.PREPARING
+    ]
+    return sorted(found + warming) if warming else found
 
 
 def note_touched(touched: dict[str, None], old: Shard | None, new: Shard | None) -> None:

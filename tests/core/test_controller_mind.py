@@ -880,5 +880,5 @@ def test_reports_of_a_set_that_changes_come_to_the_same_by_the_short_way(seed: i
         assert (short.reported, len(short.strays)) == (long.reported, len(long.strays))
         loads = long.loads.loads_of([*space(state).owned(name)])
         tally = short.tallies.of(space(state), name)
-        assert (tally.count, tally.unmeasured) == (len(loads), loads.count(None))
+        assert (tally.shards, tally.unmeasured) == (len(loads), loads.count(None))
         assert tally.load == pytest.approx(sum(filter(None, loads)))

@@ -4,6 +4,9 @@ from dataclasses import replace
 
 from coordinator.core.controller import Mind
 from coordinator.core.controller.fleet import see
+from coordinator.core.controller.picture import taking_picture
+from coordinator.core.controller.roster import Roster
+from coordinator.core.planner import finished
 from tests.core.builders import (
     abort,
     applied,
@@ -29,8 +32,8 @@ def test_a_remembered_seat_is_what_would_be_seen_now() -> None:
 
     def looked(now: float = 1.0) -> dict[str, tuple[bool, bool, float, int]]:
         seen = see(space(state), mind, now).seats
-        mind.seats = {}
-        assert see(space(state), mind, now).seats == seen
+        assert vars(mind.roster) == vars(Roster().of(space(state)))
+        assert seen == finished(taking_picture(space(state), mind, now)).seats
         return {
             one.executor: (one.is_open, one.is_source, one.capacity, one.in_flight) for one in seen
         }
@@ -67,4 +70,4 @@ def test_who_was_remembered_and_is_gone_is_forgotten() -> None:
     see(space(state), mind, 1.0)
     del space(state).executors["e2"]
     see(space(state), mind, 1.0)
-    assert mind.seats.keys() == {"e1"}
+    assert mind.roster.seats.keys() == {"e1"}

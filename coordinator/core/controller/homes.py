@@ -5,6 +5,7 @@ their ramp, unless nobody else could take a shard. Must not know why a shard nee
 """
 
 from collections.abc import Iterator
+from itertools import chain
 from math import fsum
 
 from coordinator.core.controller.fleet import Fleet, owed_pieces
@@ -36,8 +37,9 @@ def homes_for(mind: Mind, fleet: Fleet, shards: list[Shard], without: str = "") 
 
     While the executor of a pin is away its shard serves elsewhere; it is owed back later.
     """
-    open_seats = [seat for seat in fleet.seats if seat.is_open and seat.executor != without]
-    names = {seat.executor for seat in open_seats}
+    names = fleet.open_seats.copy()
+    names.pop(without, None)
+    open_seats = [*names.values()]
     free = [shard for shard in shards if shard.pin not in names]
     homes: list[Placement] = []
     for shard in shards:
@@ -47,12 +49,7 @@ def homes_for(mind: Mind, fleet: Fleet, shards: list[Shard], without: str = "") 
     pieces = owed_pieces(fleet, mind, free)
     by_key = {shard.key: shard for shard in free}
     ownerless = [piece.load for piece in pieces if by_key[piece.key].executor is None]
-    fair = FairShare.of(
-        fsum([*fleet.loads.values(), *ownerless]),
-        sum(fleet.counts.values()) + len(ownerless),
-        open_seats,
-    )
-    for seats, ramps in _rounds(fleet, open_seats, fair, pieces):
+    for seats, ramps in chain(_rounds(fleet, open_seats, ownerless, pieces), [(open_seats, {})]):
         found = place(pieces, seats, fleet.loads, fleet.counts, ramps)
         for one in found.placed:
             homes.append(Placement(one.key, one.target))
@@ -65,13 +62,20 @@ def homes_for(mind: Mind, fleet: Fleet, shards: list[Shard], without: str = "") 
 
 
 def _rounds(
-    fleet: Fleet, seats: list[Seat], fair: FairShare, pieces: list[Piece]
+    fleet: Fleet, seats: list[Seat], ownerless: list[float], pieces: list[Piece]
 ) -> Iterator[tuple[list[Seat], dict[str, Ramp]]]:
-    """Who is asked, and how much each may be sent; what is left over goes to the next round.
+    """Who is asked before all are, and how much each may be sent; the rest goes to the next round.
 
     Whoever is asked before others, or instead of newcomers, is filled to twice its fair share at
     most: a single executor of a new version must not get all that a lost rack had.
     """
+    if not fleet.newest and not fleet.ramping:
+        return
+    fair = FairShare.of(
+        fsum([*fleet.loads.values(), *ownerless]),
+        sum(fleet.counts.values()) + len(ownerless),
+        seats,
+    )
     # Whoever holds no more than its fair share has room for the heaviest shard, which goes first.
     heaviest = max((piece.load for piece in pieces), default=0.0)
     smallest = fair.load * min((seat.capacity for seat in seats), default=0.0)
@@ -87,7 +91,6 @@ def _rounds(
     if any(seat.executor in fleet.ramping for seat in seats):
         fillings = {seat.executor: full for seat in seats} | fleet.ramping
         yield seats, {seat.executor: up_to(fillings[seat.executor], seat) for seat in seats}
-    yield seats, {}
 
 
 def fitting(placements: list[Placement]) -> list[Placement]:

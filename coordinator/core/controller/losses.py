@@ -5,7 +5,7 @@ incarnation and re-homing its heaviest shards is one command.
 """
 
 from dataclasses import replace
-from operator import attrgetter
+from itertools import chain, filterfalse
 
 from coordinator.core.commands import CloseIncarnation, Command, ContinueEnding, InheritShards
 from coordinator.core.controller.crashes import weight_of
@@ -18,6 +18,9 @@ from coordinator.core.namespace import NamespaceState
 from coordinator.core.rules import endings
 from coordinator.core.types import CloseCause, Executor, Placement
 
+AHEAD_S = 1.0
+"""A leader sleeps no longer: one step at least comes so soon before a loss."""
+
 
 def plan_losses(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -> list[Command]:
     """Commands for every incarnation whose lease has run out; marks them as closing.
@@ -28,6 +31,7 @@ def plan_losses(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -
     commands = _ended(namespace, mind, now, at_ms)
     if commands:
         return commands  # an end after the other: a step takes no longer for it
+    _get_ready(namespace, mind, now)
     gone: list[tuple[Executor, CloseCause]] = []
     expired = [
         one for one in mind.leases.expired(now) if not _is_spared(namespace, mind, *one, now)
@@ -78,8 +82,7 @@ def plan_losses(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -
 
 def _ended(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -> list[Command]:
     """Go on with an end that was too large for one command, one of them at a time."""
-    ending = [one for one in namespace.executors.values() if one.ending is not None]
-    record = min(ending, key=attrgetter("id"), default=None)
+    record = next(iter(mind.roster.of(namespace).ending), None)
     if record is None:
         return []
     placements: tuple[Placement, ...] = ()
@@ -118,15 +121,17 @@ def _adopt_unknown(namespace: NamespaceState, mind: Mind, now: float) -> None:
     It joined, and its heartbeat's answer was lost before it could be renewed; and it may have been
     superseded since. Without a lease nothing would ever end it.
     """
-    ttl_s, known = namespace.info.lease_bound_s, mind.leases.names()
-    for record in namespace.executors.values():
-        if record.predecessor is None and (record.id, record.incarnation) in known:
-            continue  # nearly all
-        if record.ending is not None:
-            continue  # nobody is waited for any more
-        for incarnation in (record.incarnation, record.predecessor):
-            if incarnation is not None and (record.id, incarnation) not in known:
-                mind.leases.renew(record.id, incarnation, ttl_s, now)
+    roster, is_known = mind.roster.of(namespace), mind.leases.names().__contains__
+    for executor, incarnation in filterfalse(is_known, chain(roster.present, roster.superseded)):
+        if namespace.executors[executor].ending is None:  # or nobody is waited for any more
+            mind.leases.renew(executor, incarnation, namespace.info.lease_bound_s, now)
+
+
+def _get_ready(namespace: NamespaceState, mind: Mind, now: float) -> None:
+    """Count what everybody holds shortly before a lease runs out, while no shard waits for it."""
+    ends_at = mind.leases.next_deadline()
+    if ends_at is not None and now < ends_at <= now + AHEAD_S:
+        see(namespace, mind, now)
 
 
 def close_command(
@@ -162,9 +167,8 @@ def _homes(
 
     Those on their way to an open executor arrive there, and those that are kept wait.
     """
-    open_names = {seat.executor for seat in fleet.seats if seat.is_open}
     owned = [namespace.shards[key] for key in endings.next_keys(namespace, record.id)[0]]
-    shards = [s for s in owned if s.fate is None and s.target not in open_names]
+    shards = [s for s in owned if s.fate is None and s.target not in fleet.open_seats]
     if is_kept:
         shards = [s for s in shards if s.pin not in (None, record.id)]
     return tuple(fitting(homes_for(mind, fleet, shards, record.id)))

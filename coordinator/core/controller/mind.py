@@ -18,16 +18,17 @@ from coordinator.core.controller.crashes import CrashBook
 from coordinator.core.controller.decisions import DecisionBook, Inputs
 from coordinator.core.controller.failures import FailureBook
 from coordinator.core.controller.load_record import LoadRecord
+from coordinator.core.controller.roster import Roster
 from coordinator.core.controller.strays import StrayBook
 from coordinator.core.controller.tallies import Tallies
 from coordinator.core.controller.tempo import HandoffId, Tempo
 from coordinator.core.liveness import LeaseBook
 from coordinator.core.load import LoadBook
 from coordinator.core.namespace import NamespaceState
-from coordinator.core.planner import MoveBudget, Plan, Rejection, Seat, Slices, Yardstick
+from coordinator.core.planner import MoveBudget, Plan, Rejection, Slices, Yardstick
 from coordinator.core.rules.executors import closed
 from coordinator.core.shard import Cause, Shard, ShardState
-from coordinator.core.types import CloseCause, Executor, ExecutorStatus, Policy
+from coordinator.core.types import CloseCause, ExecutorStatus, Policy
 
 HEARING_MAX_S: Final = 600.0
 """Of a horizon of hours, ten minutes must do: a fleet that lost its leader may need balance too."""
@@ -63,8 +64,7 @@ class Mind:
     """The revision of each executor's set at which all that it reported was its own."""
     tallies: Tallies
     """What every executor holds."""
-    seats: dict[str, tuple[Executor, Seat]] = field(default_factory=dict)
-    """How the planner saw each executor last, with the record that it is of."""
+    roster: Roster = field(default_factory=Roster)
     failures: FailureBook = field(default_factory=FailureBook)
     crashes: CrashBook = field(default_factory=CrashBook)
     strays: StrayBook = field(default_factory=StrayBook)

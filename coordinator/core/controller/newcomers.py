@@ -34,7 +34,7 @@ def note_arrivals(namespace: NamespaceState, mind: Mind, now: float) -> None:
     """
     has_owners = namespace.has_owners or bool(namespace.reservations)
     may_be_new = has_owners and namespace.info.window is None
-    present = [(one.id, one.incarnation) for one in namespace.executors.values()]
+    present = mind.roster.of(namespace).present
     if present == [*mind.arrivals]:  # as at nearly every step
         return
     known, mind.arrivals = mind.arrivals, {}
@@ -53,10 +53,10 @@ def ramping(namespace: NamespaceState, mind: Mind, now: float) -> dict[str, Fill
     policy = namespace.info.policy
     ratio, window_s = policy.join_ramp_ratio, policy.balancer.budget_window_s
     found: dict[str, Filling] = {}
-    for (executor, _), arrived_at in mind.arrivals.items():
+    for name, arrived_at in mind.arrivals.items():
         if arrived_at is not None and (now - arrived_at) * ratio < window_s:
             windows = int((now - arrived_at) // window_s) + 1
-            found[executor] = Filling(ratio * windows, windows)
+            found[name[0]] = Filling(ratio * windows, windows)
     return found
 
 
@@ -65,7 +65,7 @@ def is_mixed(namespace: NamespaceState, mind: Mind, now: float) -> bool:
 
     Who names no version is of none. Who is to be back counts as what it was.
     """
-    versions = [one.profile.version for one in namespace.executors.values()]
+    versions = [*mind.roster.of(namespace).versions]
     versions += [one.version for one in namespace.reservations.values()]
     live = dict.fromkeys(version for version in versions if version)
     for gone in [one for one in mind.versions_since if one not in live]:

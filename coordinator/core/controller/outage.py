@@ -6,7 +6,6 @@ An inheritance takes nothing away, since it moves nothing, and goes on.
 """
 
 from dataclasses import dataclass
-from operator import attrgetter
 
 from coordinator.core.commands import (
     Command,
@@ -17,9 +16,10 @@ from coordinator.core.commands import (
     Refused,
 )
 from coordinator.core.controller.mind import Mind
+from coordinator.core.controller.roster import is_expected
 from coordinator.core.liveness import mass_failure
 from coordinator.core.namespace import NamespaceState
-from coordinator.core.types import Executor, ExecutorStatus, Incarnation
+from coordinator.core.types import Executor, Incarnation
 
 SHOWN_MAX = 100
 """Names in an alarm: enough to see which rack or zone it is."""
@@ -80,19 +80,15 @@ def look_out(
     With `are_unheard_silent` also who has said nothing to this leader yet: a new leader knows
     nothing of an outage that began before its term.
     """
-    counted = [
-        record
-        for record in namespace.executors.values()
-        if _counts(record) and not is_given_up(mind, record)
-    ]
+    roster = mind.roster.of(namespace)
+    counted = roster.expected.copy()
+    for record in roster.given_up:
+        if is_given_up(mind, record):
+            counted.pop(record.id, None)
     unheard = mind.leases.silent(namespace.info.policy.lease_ttl_s, now)
-    silent = [
-        record
-        for record in counted
-        if record.id in unheard
-        or (are_unheard_silent and (record.id, record.incarnation) not in mind.sequences)
-    ]
-    silent.sort(key=attrgetter("id"))
+    if are_unheard_silent:
+        unheard.update(name[0] for name in roster.present if name not in mind.sequences)
+    silent = [counted[name] for name in sorted(unheard) if name in counted]
     ratio = namespace.info.policy.mass_failure_ratio
     return Outlook(tuple(silent), len(counted), mass_failure(len(silent), len(counted), ratio))
 
@@ -116,7 +112,7 @@ def is_withheld(namespace: NamespaceState, mind: Mind, record: Executor, now: fl
     return (
         alarm is not None
         and alarm.is_holding
-        and _counts(record)
+        and is_expected(record)
         and not is_given_up(mind, record)
         and is_silent(namespace, mind, record, now)
     )
@@ -144,17 +140,12 @@ def proceed_command(
     )
 
 
-def _counts(record: Executor) -> bool:
-    """Whether the silence of an executor would be a surprise."""
-    return not record.evicted and record.profile.status is not ExecutorStatus.LEAVING
-
-
 def _has_run_out(namespace: NamespaceState, mind: Mind, now: float) -> bool:
     """Whether the lease of somebody who counts is over."""
     expired = mind.leases.expired(now)
     records = ((namespace.executors.get(name), incarnation) for name, incarnation in expired)
     return any(
-        record is not None and record.incarnation == incarnation and _counts(record)
+        record is not None and record.incarnation == incarnation and is_expected(record)
         for record, incarnation in records
     )
 
@@ -171,7 +162,7 @@ def _calm_end(namespace: NamespaceState, mind: Mind, now: float) -> float | None
 
 def _has_calmed(namespace: NamespaceState, mind: Mind, now: float) -> bool:
     """Whether enough are heard again, and whoever was given up has gone or come back."""
-    if any(is_given_up(mind, record) for record in namespace.executors.values()):
+    if any(is_given_up(mind, record) for record in mind.roster.of(namespace).given_up):
         return False
     return not look_out(namespace, mind, now, are_unheard_silent=True).is_mass
 
@@ -181,10 +172,9 @@ def _follow_given_up(namespace: NamespaceState, mind: Mind) -> None:
     if namespace.info.mass_failure is None:
         mind.given_up.clear()
         return
-    for record in namespace.executors.values():
-        if record.given_up:
-            name = (record.id, record.incarnation)
-            mind.given_up.setdefault(name, mind.sequences.get(name))
+    for record in mind.roster.of(namespace).given_up:
+        name = (record.id, record.incarnation)
+        mind.given_up.setdefault(name, mind.sequences.get(name))
 
 
 def _fitting(silent: tuple[Executor, ...]) -> tuple[Incarnation, ...]:

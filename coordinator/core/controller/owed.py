@@ -5,7 +5,6 @@ Not counted in the balancer's budget; drains have a limit of their own.
 
 from collections.abc import Iterator
 from itertools import chain, islice
-from operator import attrgetter
 from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
@@ -43,7 +42,7 @@ def plan_vacancies(namespace: NamespaceState, mind: Mind, now: float, at_ms: int
     if not namespace.vacant or now < hold_until(namespace, mind):
         return []
     fleet = see(namespace, mind, now)
-    if not any(seat.is_open for seat in fleet.seats):
+    if not fleet.open_seats:
         return []
     for some in _vacant_shares(namespace):
         commands = _place(namespace, mind, fleet, some, now=now, at_ms=at_ms)
@@ -73,7 +72,7 @@ def _place(
     at_ms: int,
 ) -> list[Command]:
     """Owners for these, as far as they need not rest."""
-    open_names = [seat.executor for seat in fleet.seats if seat.is_open]
+    open_names = fleet.open_seats.keys()
     vacant = mind.failures.ready(vacant, open_names, now)
     suspects = suspects_among(vacant)
     apart = homes_for_suspects(namespace, mind, fleet, suspects, now) if suspects else []
@@ -102,15 +101,14 @@ def plan_owed_moves(namespace: NamespaceState, mind: Mind, now: float, at_ms: in
     room = namespace.info.policy.drain_in_flight - in_flight
     owed = [
         one
-        for one in _owed_shards(namespace)
+        for one in _owed_shards(namespace, mind)
         if not is_withheld(namespace, mind, namespace.executors[one[0].executor or ""], now)
     ]
     if room <= 0 or not owed:
         return []
     fleet = see(namespace, mind, now)
     # A pin whose executor is silent just now is no reason to move the shard to anyone else.
-    open_names = {seat.executor for seat in fleet.seats if seat.is_open}
-    owed = [one for one in owed if one[1] is not Cause.PIN or one[0].pin in open_names]
+    owed = [one for one in owed if one[1] is not Cause.PIN or one[0].pin in fleet.open_seats]
     causes = {shard.key: cause for shard, cause in owed}
     homes = homes_for(mind, fleet, [shard for shard, _ in owed])
     moves = [
@@ -131,10 +129,9 @@ def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -
     return HandoffStart(shard.key, shard.epoch, target, cause, note=note)
 
 
-def _owed_shards(namespace: NamespaceState) -> Iterator[tuple[Shard, Cause]]:
+def _owed_shards(namespace: NamespaceState, mind: Mind) -> Iterator[tuple[Shard, Cause]]:
     """Owned shards that belong elsewhere, and why."""
-    emptied = filter(namespace.is_emptied, namespace.executors.values())
-    for record in sorted(emptied, key=attrgetter("id")):
+    for record in mind.roster.of(namespace).emptied:
         if record.predecessor is not None or record.evicted:
             continue
         is_leaving = record.profile.status is ExecutorStatus.LEAVING

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.fleet import seat_of
 from coordinator.core.controller.mind import Mind
+from coordinator.core.controller.roster import seat_of
 from coordinator.core.controller.tallies import held_keys, moving_out
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.planner import Hold, Holdings, Seat, Slices, Stack, finished

@@ -9,29 +9,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from math import fsum
+from typing import NamedTuple
 
 from coordinator.core.load import LoadBook, Sheet
 from coordinator.core.namespace import NamespaceState
 from coordinator.core.shard import Shard
 
 
-@dataclass(slots=True)
-class Tally:
+class Tally(NamedTuple):
     """What one executor will hold once the open handoffs are through."""
 
-    count: int
     load: float
     """Of the measured ones."""
+    shards: int
     unmeasured: int
-
-    def change(self, load: float | None, by: int) -> None:
-        """One shard more, or less."""
-        self.count += by
-        if load is None:
-            self.unmeasured += by
-        else:
-            # What was counted may have been measured again since: a little, until the next report.
-            self.load = max(0.0, self.load + by * load)
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -42,18 +33,30 @@ class Tallies:
     steady: Mapping[str, int]
     """The revision of each executor's set at which all that it reported was its own."""
     _space: NamespaceState | None = None
-    _known: dict[str, Tally] = field(default_factory=dict)
-    """Of the executors that were counted since their last report."""
+    _executors: Mapping[str, object] | None = None
+    """Whom the columns below have, in this order. Who asks for all gets a copy of each."""
+    _loads: dict[str, float] = field(default_factory=dict)
+    _counts: dict[str, int] = field(default_factory=dict)
+    _unmeasured: dict[str, int] = field(default_factory=dict)
+    _known: set[str] = field(default_factory=set)
+    """The executors that were counted since their last report."""
 
-    def of_all(self, namespace: NamespaceState, leaving: Mapping[str, int]) -> dict[str, Tally]:
-        """Of every executor, by id; `leaving` has those that give up a shard just now."""
+    def of_all(
+        self, namespace: NamespaceState, executors: Mapping[str, object], leaving: Mapping[str, int]
+    ) -> tuple[dict[str, float], dict[str, int], dict[str, int]]:
+        """Each figure of a `Tally` by executor; `leaving` has those that give up a shard just now.
+
+        `executors` are all on record: another mapping whenever those changed.
+        """
         self._follow(namespace)
-        known = self._known
-        self._known = {
-            executor: known.get(executor) or self._counted(namespace, executor, leaving)
-            for executor in sorted(namespace.executors)
-        }
-        return self._known.copy()
+        for executor in filterfalse(self._known.__contains__, executors):
+            self._count(namespace, executor, leaving)
+        if executors is not self._executors or len(self._loads) != len(executors):
+            self._executors, self._known = executors, {*executors}
+            self._loads = {one: self._loads[one] for one in executors}
+            self._counts = {one: self._counts[one] for one in executors}
+            self._unmeasured = {one: self._unmeasured[one] for one in executors}
+        return self._loads.copy(), self._counts.copy(), self._unmeasured.copy()
 
     def heard(self, namespace: NamespaceState, executor: str) -> None:
         """Count anew, now, what a report changed, if its sheet does not tell.
@@ -63,12 +66,13 @@ class Tallies:
         """
         if not namespace.in_flight and self.sheet(namespace, executor, {}) is None:
             self._follow(namespace)
-            self._of(namespace, executor, {})
+            self._count(namespace, executor, {})
 
     def of(self, namespace: NamespaceState, executor: str) -> Tally:
         """Of one executor on record."""
         self._follow(namespace)
-        return self._of(namespace, executor, moving_out(namespace))
+        self._count(namespace, executor, moving_out(namespace))
+        return Tally(self._loads[executor], self._counts[executor], self._unmeasured[executor])
 
     def _follow(self, namespace: NamespaceState) -> None:
         """Forget the tallies that reports have overtaken."""
@@ -77,8 +81,7 @@ class Tallies:
             self._space = namespace
             self._known.clear()
             namespace.follow(self)
-        for executor in changed or ():
-            self._known.pop(executor, None)
+        self._known.difference_update(changed or ())
 
     def keep(self, key: str, was: Shard | None, becomes: Shard | None) -> None:
         """The shard is about to change; None stands for one that is new, or goes."""
@@ -87,8 +90,14 @@ class Tallies:
             return
         load = self.loads.smoothed(key)
         for executor, by in ((source, -1), (target, 1)):
-            if executor in self._known:
-                self._known[executor].change(load, by)
+            if executor not in self._known:
+                continue
+            self._counts[executor] += by
+            if load is None:
+                self._unmeasured[executor] += by
+            else:
+                # It may have been measured again since: a little, until the next report.
+                self._loads[executor] = max(0.0, self._loads[executor] + by * load)
 
     def sheet(
         self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]
@@ -105,10 +114,11 @@ class Tallies:
         is_steady = self.steady.get(executor) == namespace.assignments_revision(executor)
         return self.loads.sheet(executor) if is_steady and executor not in leaving else None
 
-    def _of(self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]) -> Tally:
+    def _count(self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]) -> None:
         if executor not in self._known:
-            self._known[executor] = self._counted(namespace, executor, leaving)
-        return self._known[executor]
+            self._known.add(executor)
+            tally = self._counted(namespace, executor, leaving)
+            self._loads[executor], self._counts[executor], self._unmeasured[executor] = tally
 
     def _counted(
         self, namespace: NamespaceState, executor: str, leaving: Mapping[str, int]
@@ -116,13 +126,13 @@ class Tallies:
         """All that it will hold, looked up only as far as its last report does not tell."""
         sheet = self.sheet(namespace, executor, leaving)
         if sheet is not None:
-            return Tally(len(sheet.keys), sheet.total, 0)
+            return Tally(sheet.total, len(sheet.keys), 0)
         keys = held_keys(namespace, executor, leaving)
         kept = self._kept(namespace, executor, leaving)
         untold = keys if kept is None else [*filterfalse(set(kept.keys).__contains__, keys)]
         measured = [load for load in self.loads.loads_of(untold) if load is not None]
         load = fsum(measured) + (0.0 if kept is None else kept.total)
-        return Tally(len(keys), load, len(untold) - len(measured))
+        return Tally(load, len(keys), len(untold) - len(measured))
 
 
 def _place(shard: Shard | None) -> str:

@@ -7,7 +7,6 @@ nobody for now. One command does `AT_ONCE` of them; what is left is noted with t
 
 from collections.abc import Mapping
 from dataclasses import replace
-from heapq import nsmallest
 
 from coordinator.core.draft import Draft
 from coordinator.core.namespace import NamespaceState
@@ -27,9 +26,7 @@ def next_keys(namespace: NamespaceState, executor: str, after: str = "") -> tupl
 
     The leader finds homes for just these.
     """
-    left = [key for key in namespace.owned(executor) if key > after]
-    is_all = len(left) <= AT_ONCE
-    return (sorted(left) if is_all else nsmallest(AT_ONCE, left)), is_all
+    return namespace.key_order.first(executor, after, AT_ONCE)
 
 
 def vacate(
@@ -64,7 +61,7 @@ def vacate(
         is_withheld = crash is not None and crash.withholds(shard)
         may_go_on = shard.fate is None and not is_withheld
         homes = (wanted.get(key), shard.target) if may_go_on else ()
-        home = next((one for one in homes if one is not None and draft.is_open(one)), None)
+        home = next(filter(draft.is_open, filter(None, homes)), None)
         if home is None:
             draft.free(shard, cause)
             homeless.append(shard)

@@ -1,0 +1,25 @@
+"""Keys that are kept in order are those that a node without that memory would sort."""
+
+import random
+
+import pytest
+
+from coordinator.core.draft import Draft
+from coordinator.core.shard import Cause
+from tests.core.builders import fleet, space
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_whatever_is_asked_and_changes_in_between(seed: int) -> None:
+    rng, namespace = random.Random(seed), space(fleet(2, 30))
+    keys, after = sorted(namespace.shards), ""
+    for _ in range(400):
+        (executor,), count = rng.choices(["e1", "e2", "none"], [20, 1, 1]), rng.randint(1, 4)
+        after = rng.choice([after, after, "", rng.choice(keys)])
+        left = sorted(key for key in namespace.owned(executor) if key > after)
+        expected = (left[:count], len(left) <= count)
+        assert namespace.key_order.first(executor, after, count) == expected
+        draft = Draft(namespace, next_epoch=1)
+        for key in rng.sample(keys, rng.randrange(3)):
+            draft.grant(namespace.shards[key], rng.choice(["e1", "e2"]), Cause.LOST, 0)
+        namespace.commit(draft, namespace.revision + 1)
