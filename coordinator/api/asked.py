@@ -17,7 +17,7 @@ from coordinator.core.namespace import NamespaceState
 from coordinator.leadership import Confirmed
 from coordinator.watches import Topic
 
-_cursor: Final = lru_cache(maxsize=1_024)(parse)
+_cursor: Final = lru_cache(maxsize=64)(parse)
 """Thousands of routers come with the same one."""
 
 
@@ -90,9 +90,11 @@ class Wait(NamedTuple):
     read: NamespaceState
 
 
-Likely = Callable[[Desk, Mapping[str, str]], bool]
-"""Whether the path alone lets a route expect its usual answer: what asks for more would wait for a
-quorum's word twice."""
+Patience = Callable[[Desk, Mapping[str, str]], float | None]
+"""By the path alone: seconds for which a request waits for others to share a quorum's word with.
+
+None where the usual answer is not to be expected: it would wait for such a word twice.
+"""
 Usual = Callable[[Asked], Told | Shared | Wait | None]
 """What a route answers at once or waits for; None where there is more to it: a refusal, a commit.
 

@@ -14,9 +14,10 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.web_server import Server
 
 from coordinator.api.express import Express
+from coordinator.api.habit import Repeated
 from coordinator.api.place import Place
 from coordinator.api.problems import PROBLEM_TYPE, PROBLEMS, Problem
-from coordinator.api.sieve import Sieve
+from coordinator.api.sieve import Payload, Sieve
 from coordinator.api.waiting import Waiting
 from coordinator.settings import LimitSettings
 
@@ -242,7 +243,7 @@ class Conversation(web.RequestHandler):
 
     # -- the express lane ----------------------------------------------------------------
 
-    def _takes(self, message: Any, payload: StreamReader) -> bool:
+    def _takes(self, message: Any, payload: Payload) -> bool:
         """Whether a request is answered without a task: when none is before it, and it is plain."""
         if self._finished != self._request_count or self._paused or self._express is None:
             return False
@@ -287,6 +288,14 @@ class Conversation(web.RequestHandler):
         if held:
             self.data_received(held)
 
+    def answer_soon(self, answer: bytes | None) -> None:
+        """The same of a short wait, behind all that this turn of the loop still has to do.
+
+        Many are answered after one word of a quorum. To make all answers and then write them all
+        takes a sixth less than to go into the operating system and back between any two.
+        """
+        self._loop.call_soon(self.answered, answer)
+
     def rest(self) -> None:
         """Read nothing for now."""
         if not self._buffer_paused:
@@ -299,7 +308,9 @@ class Conversation(web.RequestHandler):
 
     def _hand_on(self, waiting: Waiting, message: RawRequestMessage) -> None:
         payload, read = waiting.payload, waiting.asked.payload
-        if read:  # by the express lane: as if nobody had read it yet
+        if isinstance(payload, Repeated):
+            message, payload = self._parser.parsed(payload)
+        elif read:  # by the express lane: as if nobody had read it yet
             payload = StreamReader(self, len(read) + 1, loop=self._loop)
             payload.feed_data(read)
             payload.feed_eof()
@@ -314,8 +325,9 @@ class Conversation(web.RequestHandler):
 
     def _hold(self, data: bytes) -> None:
         """Keep what comes too early, and read no more until its turn: one read at most is kept."""
-        self._held += data
-        self.rest()
+        if data:  # with nothing aiohttp says that a body was read: no reason for two system calls
+            self._held += data
+            self.rest()
 
     def _begin_header(self) -> None:
         self._deadline = asyncio.get_running_loop().call_later(

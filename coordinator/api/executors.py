@@ -5,7 +5,7 @@ leader's; this module must not know when an incarnation is over.
 """
 
 from collections.abc import Collection, Mapping
-from functools import lru_cache
+from itertools import starmap
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -34,8 +34,14 @@ from coordinator.leadership import BeatAnswer
 
 _ELSEWHERE: Final = "the token is limited to executors on other hosts"
 PATIENCE_S: Final = 0.02
-"""Of a heartbeat: a hundredth of the usual interval. A thousand executors that beat every two
-seconds would otherwise want five hundred rounds a second of all nodes; so they share fifty."""
+"""Of a heartbeat: a hundredth of the usual interval. Each would otherwise want a round of all nodes
+for itself; so they share fifty a second."""
+LARGE_FLEET: Final = 500
+"""Executors of a namespace from which on their heartbeats have more patience."""
+LARGE_PATIENCE_RATIO: Final = 1 / 32
+LARGE_PATIENCE_MAX_S: Final = 0.064
+"""Of their interval, and at most. Thirty heartbeats that are taken in together cost a leader less
+than three times ten: the first ones of each batch find the processor's caches cold."""
 SET_MAX: Final = 2_500
 """Shards of a set that the express lane writes, some 200 KB of them: a set that turns out to be
 too large for it is written twice."""
@@ -44,8 +50,6 @@ LABEL_VALUE_BYTES_MAX = 1024
 CAPACITY_MIN = 1e-9
 """What less is taken for: with the heaviest load there is, a smaller one makes utilisations whose
 square is no number, and then no question about the whole namespace could be answered."""
-_known_profile: Final = lru_cache(maxsize=4_096)(ExecutorProfile)
-"""An executor says the same of itself all day. Not for those with labels, which may be 36 KB."""
 
 
 async def heartbeat(call: Call[HeartbeatRequest]) -> web.Response:
@@ -66,10 +70,14 @@ async def heartbeat(call: Call[HeartbeatRequest]) -> web.Response:
     return call.answer(_told(desk, answer))
 
 
-def is_known(desk: Desk, path: Mapping[str, str]) -> bool:
-    """Whether this executor is on record; one that joins goes the ordinary way at once."""
+def patience_s(desk: Desk, path: Mapping[str, str]) -> float | None:
+    """Of the heartbeat of an executor on record; one that joins goes the ordinary way at once."""
     state = desk.replica.state.namespaces.get(path["namespace"])
-    return state is not None and path["executor"] in state.executors
+    if state is None or path["executor"] not in state.executors:
+        return None
+    if len(state.executors) < LARGE_FLEET:
+        return PATIENCE_S
+    return min(LARGE_PATIENCE_RATIO * state.info.policy.heartbeat_interval_s, LARGE_PATIENCE_MAX_S)
 
 
 def usual_heartbeat(asked: Asked) -> Told | None:
@@ -159,7 +167,7 @@ def _profile(body: HeartbeatRequest) -> ExecutorProfile:
             raise invalid("labels", f"a name has more than {LABEL_NAME_BYTES_MAX} bytes")
         if len(value.encode()) > LABEL_VALUE_BYTES_MAX:
             raise invalid(f"labels.{name}", f"has more than {LABEL_VALUE_BYTES_MAX} bytes")
-    return (ExecutorProfile if body.labels else _known_profile)(
+    return ExecutorProfile(
         host=body.host,
         address=body.address,
         zone=body.zone,
@@ -221,10 +229,7 @@ def _set_of(
     return AssignmentsAnswer(
         cursor=desk.cursor_of(namespace),
         lease_ttl_s=namespace.info.policy.lease_ttl_s,
-        assignments=[
-            AssignmentRecord(key, epoch, state)
-            for key, epoch, state in namespace.assignments(executor, incarnation)
-        ],
+        assignments=[*starmap(AssignmentRecord, namespace.assignments(executor, incarnation))],
     )
 
 

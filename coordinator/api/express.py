@@ -12,12 +12,12 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from aiohttp import HttpVersion11, hdrs
 from aiohttp.helpers import rfc822_formatted_time
 from aiohttp.http import SERVER_SOFTWARE, RawRequestMessage
-from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
+from aiohttp.streams import EMPTY_PAYLOAD
 
 from coordinator.api.asked import Asked, Shared, Told, Usual, Wait
 from coordinator.api.bodies import Decode
@@ -31,6 +31,7 @@ from coordinator.api.request_ids import RequestIds
 from coordinator.api.route import Leader, Route
 from coordinator.api.serve import decoder_of
 from coordinator.api.shelf import Shape
+from coordinator.api.sieve import Payload
 from coordinator.api.waiting import Talk, Waiting
 from coordinator.consensus import ConsensusError
 from coordinator.leadership import Confirmed
@@ -42,11 +43,12 @@ SPECIAL: Final = (hdrs.ORIGIN, hdrs.EXPECT, hdrs.CONTENT_ENCODING)
 _PLAIN_QUERY: Final = re.compile(r"[A-Za-z0-9._:@=&-]*")
 """Nothing in it has to be decoded."""
 _NO_QUERY: Final[Mapping[str, str]] = {}
-TARGETS_MAX: Final = 4_096
-"""Request lines whose reading is kept: each executor sends the same two all day, and all routers of
-a namespace the same one."""
+PATHS_MAX: Final = 4_096
+"""Paths whose reading is kept: each executor sends the same two all day."""
+QUERIES_MAX: Final = 64
+"""Of a route, likewise. Routers come with the same one after a change, and never again."""
 TARGET_CHARS_MAX: Final = 640
-"""Of one that the lane takes, so that those which are kept are a few MB whoever sent them."""
+"""Of a request line that the lane takes, so that what is kept is a few MB whoever sent it."""
 
 
 class Lane:
@@ -59,6 +61,7 @@ class Lane:
         self.decode: Decode | None = decoder_of(route)
         self._parameters = {parameter.name: parameter for parameter in route.parameters}
         self._required = [one.name for one in route.parameters if one.is_required]
+        self.query_of = lru_cache(QUERIES_MAX)(self._read_query)
 
     @property
     def key(self) -> tuple[str, int, str]:
@@ -66,7 +69,7 @@ class Lane:
         segments = self.route.path.split("/")
         return self.route.method, len(segments), segments[-1]
 
-    def query_of(self, text: str) -> Mapping[str, str] | None:
+    def _read_query(self, text: str) -> Mapping[str, str] | None:
         """The parameters of a query; None of one that is not plain, or not well formed."""
         if not _PLAIN_QUERY.fullmatch(text):
             return None
@@ -78,16 +81,6 @@ class Lane:
                 return None
             query[name] = told
         return None if any(name not in query for name in self._required) else query
-
-
-class Target(NamedTuple):
-    """What a request line says, whoever sends it and when."""
-
-    lane: Lane
-    path: Mapping[str, str]
-    query: Mapping[str, str]
-    is_proven: bool
-    """Whether its answer needs a quorum's word."""
 
 
 class Express:
@@ -103,26 +96,26 @@ class Express:
                 if lane.key in self._lanes:
                     raise ValueError(f"two lanes would take {route.method} {route.path}")
                 self._lanes[lane.key] = lane
-        self._target = lru_cache(TARGETS_MAX)(self._read_target)
+        self._lane_of = lru_cache(PATHS_MAX)(self._read_path)
         self._told: Mapping[str, str] = {}
         self._signature = ""
 
     def take(
-        self, message: RawRequestMessage, payload: StreamReader, talk: Talk
+        self, message: RawRequestMessage, payload: Payload, talk: Talk
     ) -> bytes | Waiting | None:
         """The answer; or what will tell `talk` of one; or None: it is none of these."""
         if len(message.path) > TARGET_CHARS_MAX:
             return None
-        target = self._target(message.method, message.path)
+        raw_path, _, raw_query = message.path.partition("?")
+        target = self._lane_of(message.method, raw_path)
         if target is None:
             return None
-        lane, path, query, is_proven = target
-        if not _is_plain(message, payload, has_body=lane.decode is not None):
+        lane, path = target
+        query = lane.query_of(raw_query) if raw_query else _NO_QUERY
+        if query is None or not _is_plain(message, payload, has_body=lane.decode is not None):
             return None
+        is_proven = lane.route.leader is Leader.MUST or wants_proof(query)
         if is_proven and not self._desk.leader.is_leading:
-            return None
-        is_likely = lane.route.is_likely
-        if is_likely is not None and not is_likely(self._desk, path):
             return None
         caller = self._desk.door.recognised(message.method, message.headers, path, lane.route)
         if caller is None:
@@ -145,38 +138,38 @@ class Express:
             return self._when_news(lane, asked, payload, talk, found)
         return found
 
-    def _read_target(self, method: str, text: str) -> Target | None:
-        """None of one that no lane takes, or that has to be decoded."""
-        raw_path, _, raw_query = text.partition("?")
-        parts = raw_path.split("/")
+    def _read_path(self, method: str, text: str) -> tuple[Lane, Mapping[str, str]] | None:
+        """Its lane and variables; None of one that no lane takes, or that has to be decoded."""
+        parts = text.split("/")
         lane = self._lanes.get((method, len(parts), parts[-1]))
         if lane is None or "%" in text or "#" in text or "/." in text:
             return None
         path = lane.shape.variables(parts)
-        query = lane.query_of(raw_query) if raw_query else _NO_QUERY
-        if path is None or query is None:
-            return None
-        return Target(lane, path, query, lane.route.leader is Leader.MUST or wants_proof(query))
+        return None if path is None else (lane, path)
 
     def _when_proven(
-        self, lane: Lane, asked: Asked, payload: StreamReader, talk: Talk
+        self, lane: Lane, asked: Asked, payload: Payload, talk: Talk
     ) -> Waiting | None:
         """Answered after a quorum's word."""
+        patience = lane.route.patience_s
+        patience_s = 0.0 if patience is None else patience(self._desk, asked.path)
+        if patience_s is None:
+            return None
         waiting = Waiting(asked, payload, is_short=True)
 
         # It must not refer to `waiting`, which refers to it: in a cycle each body would stay until
         # a collection, and for much longer once it was set aside (`garbage`).
         def told(confirmed: Confirmed | None) -> None:
             asked.confirmed = confirmed
-            talk.answered(None if confirmed is None else self._proven(lane, asked, payload))
+            talk.answer_soon(None if confirmed is None else self._proven(lane, asked, payload))
 
         try:
-            waiting.wait(self._desk.leader.when_confirmed(told, lane.route.patience_s))
+            waiting.wait(self._desk.leader.when_confirmed(told, patience_s))
         except ConsensusError:
             return None
         return waiting
 
-    def _proven(self, lane: Lane, asked: Asked, payload: StreamReader) -> bytes | None:
+    def _proven(self, lane: Lane, asked: Asked, payload: Payload) -> bytes | None:
         """The answer after a quorum's word. The body is decoded only now.
 
         The records of all who wait for the same word would push each other out of the processor's
@@ -189,7 +182,7 @@ class Express:
         return self._final(lane, asked)
 
     def _when_news(
-        self, lane: Lane, asked: Asked, payload: StreamReader, talk: Talk, wait: Wait
+        self, lane: Lane, asked: Asked, payload: Payload, talk: Talk, wait: Wait
     ) -> Waiting | None:
         """A long poll."""
         if wait.wait_s <= 0.0:
@@ -281,7 +274,7 @@ class Express:
         )
 
 
-def _is_plain(message: RawRequestMessage, payload: StreamReader, *, has_body: bool) -> bool:
+def _is_plain(message: RawRequestMessage, payload: Payload, *, has_body: bool) -> bool:
     """Whether all of a request is there, and none of it asks for more than an answer."""
     if (
         message.version != HttpVersion11

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aiohttp import hdrs, web
 
-from coordinator.api.asked import Likely, Usual
+from coordinator.api.asked import Patience, Usual
 from coordinator.api.call import Call
 from coordinator.api.encoding import JSON, MSGPACK
 from coordinator.api.rights import Right
@@ -101,9 +101,7 @@ class Route:
     """Its handler asks for the record of its body when it needs it, and may wait before."""
     usual: Usual | None = None
     """What it answers, or waits for, nearly always: the express lane asks for it (`express`)."""
-    is_likely: Likely | None = None
-    """Whether that is to be expected of a path; None: of any."""
-    patience_s: float = 0.0
+    patience_s: Patience | None = None
     """How long its usual answer may wait for others that need a quorum's word as well."""
     is_narrowed: bool = False
     """Without a namespace in its path: it shows of all namespaces only those that the caller may

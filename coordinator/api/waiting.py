@@ -6,9 +6,8 @@ written.
 
 from typing import Protocol
 
-from aiohttp.streams import StreamReader
-
 from coordinator.api.asked import Asked
+from coordinator.api.sieve import Payload
 
 
 class Talk(Protocol):
@@ -16,6 +15,9 @@ class Talk(Protocol):
 
     def answered(self, answer: bytes | None) -> None:
         """The answer of what waited; None: the ordinary way is to give it."""
+
+    def answer_soon(self, answer: bytes | None) -> None:
+        """The same of a short wait, behind all that this turn of the loop still has to do."""
 
     def rest(self) -> None:
         """Read nothing for now."""
@@ -36,7 +38,7 @@ class Waiting:
 
     __slots__ = ("_awaited", "asked", "is_short", "payload")
 
-    def __init__(self, asked: Asked, payload: StreamReader, *, is_short: bool) -> None:
+    def __init__(self, asked: Asked, payload: Payload, *, is_short: bool) -> None:
         self.asked = asked
         self.payload = payload
         self.is_short = is_short

@@ -17,6 +17,10 @@ CATCH_UP_S: Final = 1.0
 """How long a reader that is ahead of this node waits for it to catch up."""
 JITTER: Final = 1 / 16
 """Waits end up to this share early, so that a thousand readers do not come back at once."""
+TOGETHER_S: Final = 0.1
+TOGETHER_MAX: Final = 1_024
+"""While no more wait than this, waits end on a tenth of a second, within their jitter: to wake a
+process that rests costs more than the answer does. Of more, too many would come back at once."""
 
 
 class Poll:
@@ -81,7 +85,11 @@ class Polls:
         return poll
 
     def _jittered_s(self, wait_s: float) -> float:
-        return wait_s * (1 - JITTER * self._rng.random())
+        early_s = wait_s * JITTER
+        if early_s < TOGETHER_S or self.count > TOGETHER_MAX:
+            return wait_s - early_s * self._rng.random()
+        wait_s -= (early_s - TOGETHER_S) * self._rng.random()
+        return wait_s - (asyncio.get_running_loop().time() + wait_s) % TOGETHER_S
 
     async def caught_up(self, namespace: str, cursor: Cursor) -> bool:
         """Whether this node got to a cursor that it was behind of within `CATCH_UP_S`."""

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordinator.api import DESK
+from coordinator.api import DESK, executors
 from coordinator.consensus import Confirmation
 from coordinator.node import Node
 from tests.api.keys import Keys
@@ -184,6 +184,39 @@ async def test_answers_come_in_the_order_of_their_requests_however_they_are_sent
             writer.write(whole[at : at + 50])
             await asyncio.sleep(0)
         assert await names(reader, 2) == ["h", "i"]
+
+
+async def test_a_header_that_was_known_again_goes_the_ordinary_way_with_its_own_body(
+    api: Caller, node: Node
+):
+    ns = await owned(api)
+    async with line(node) as (reader, writer):
+        for number in range(40):  # more than aiohttp's parser lets be under way
+            for sequence in (2, 3):  # the first has to be committed, the second is learned from
+                sent = beat(ns, 1_000 * number + sequence, "same")
+                writer.write(sent.replace(b"e1:1", b"e:%02d" % number))
+                assert await names(reader, 1) == ["same"]
+            assert (await api.get(f"{ns}/executors/e1")).body["address"] == f"e:{number:02}"
+
+
+@pytest.mark.parametrize(
+    ("large", "interval_s", "patience_s"), [(2, 2.0, 0.02), (1, 0.32, 0.01), (1, 10.0, 0.064)]
+)
+async def test_the_patience_of_a_large_fleet_is_a_small_part_of_its_interval(
+    api: Caller,
+    node: Node,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    large: int,
+    interval_s: float,
+    patience_s: float,
+):
+    ns = await owned(api)
+    policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
+    assert (await api.ask("PATCH", ns, {"policy": policy})).status == 200
+    monkeypatch.setattr(executors, "LARGE_FLEET", large)
+    path = {"namespace": ns.rpartition("/")[2], "executor": "e1"}
+    assert executors.patience_s(node.app[DESK], path) == pytest.approx(patience_s)
 
 
 async def test_what_comes_while_an_answer_waits_is_kept_for_its_turn(

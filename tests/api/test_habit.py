@@ -1,0 +1,92 @@
+"""A header that is known again gives just the requests that the parser would have found."""
+
+import asyncio
+import random
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from coordinator.api.habit import HEADER_BYTES_MAX, READ_BYTES_MAX, Repeated
+from coordinator.api.sieve import Payload, Sieve
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+def post(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes:
+    length = length or b"%d" % len(body)
+    header = b"POST /beat HTTP/1.1\r\nHost: h\r\nContent-Length: %s\r\nAuthorization: %s\r\n\r\n"
+    return header % (length, token) + body
+
+
+def found(reads: list[bytes], *, is_sieved: bool) -> tuple[list[object], int]:
+    """What was understood up to the first fault, and how many requests of it were not parsed."""
+    seen: list[tuple[Any, Payload]] = []
+
+    def takes(message: Any, payload: Payload) -> bool:
+        if payload.is_eof():
+            seen.append((message, payload))
+        return payload.is_eof()
+
+    handler = web.RequestHandler(web.Server(asyncio.sleep), loop=asyncio.get_running_loop())
+    parser = Sieve(handler._parser, takes) if is_sieved else handler._parser
+    told: list[object] = []
+    for number, data in enumerate(reads):
+        try:
+            seen.extend(parser.feed_data(data)[0])
+        except HttpProcessingError:
+            told.append(number)
+            break
+    handler.force_close()
+    told += [(m.path, m.headers.getall("Authorization", []), p.read_nowait()) for m, p in seen]
+    return told, sum(isinstance(payload, Repeated) for _, payload in seen)
+
+
+@pytest.mark.parametrize(
+    ("reads", "unparsed"),
+    [
+        ([post(b"1"), post(b"2" * 10), post(b"3" * 100)], 2),
+        ([post(b"1"), post(b"2", token=b"b"), post(b"3", token=b"b")], 1),
+        ([post(b"1") + b"GET /other HTTP/1.1\r\nX: ", post(b"2")], 0),
+        ([post(b"1"), post(b"", b"%d" % len(post(b"2"))), post(b"2")], 0),
+        ([post(b"1"), post(b"2") + post(b"3")], 0),
+        ([post(b"1"), post(b"")], 0),
+        ([post(b"1"), post(b"2", b"+1")], 0),
+        ([post(b"1"), post(b"2", b"1\r\nTransfer-Encoding: chunked")], 0),
+        ([post(b"1"), post(b"2" * READ_BYTES_MAX)], 0),
+        ([post(b"1", token=b"a" * HEADER_BYTES_MAX)] * 2, 0),
+    ],
+    ids=[
+        "other lengths",
+        "another token",
+        "inside a header",
+        "inside a body",
+        "two in a read",
+        "no body",
+        "no figure",
+        "smuggled",
+        "large body",
+        "large header",
+    ],
+)
+async def test_only_a_read_that_is_one_more_of_the_same_goes_unparsed(
+    reads: list[bytes], unparsed: int
+):
+    assert found(reads, is_sieved=True) == (found(reads, is_sieved=False)[0], unparsed)
+
+
+async def test_however_requests_are_cut_and_nested_the_same_are_found():
+    rng, unparsed = random.Random(1), 0
+    bodies = [b"1", b"22" * 9, b"\r\n\r\n", post(b"inner"), b"\r\nAuthorization: a\r\n\r\n"]
+    for _ in range(2_000):
+        lengths = rng.choices([b"", b"1", b"018", b"75"], [30, 1, 1, 1], k=8)
+        stream = b"".join(post(rng.choice(bodies), length) for length in lengths)
+        starts = [at for at in range(len(stream)) if stream.startswith(b"POST", at)]
+        cuts = {0, len(stream), *rng.sample(starts, 7), *rng.sample(range(len(stream)), 2)}
+        reads = [stream[first:last] for first, last in pairwise(sorted(cuts))]
+        told, count = found(reads, is_sieved=True)
+        assert told == found(reads, is_sieved=False)[0], reads
+        unparsed += count
+    assert unparsed > 500
