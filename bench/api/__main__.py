@@ -4,7 +4,8 @@
 directly and by way of a follower; drivers (raw asyncio sockets, kept connections) and the peer are
 processes of their own, and all take turns in one run. What is compared is answers per second of the
 server's processor time, round by round, and the median of the rounds counts: other programs on
-the machine change that least. Exit status 0 only when one node alone reaches its share of the peer.
+the machine change that least. Exit status 0 only when one node alone reaches its share of the peer,
+6,000 heartbeats and 12,000 look-ups.
 """
 
 import argparse
@@ -34,6 +35,8 @@ SHARE: Final = 0.6
 """Of what the bare handler does; the rest is for leases, quorum, routing and bounds."""
 BARS: Final = tuple(Bar(f"{name}_1_node", SHARE) for name in kinds.JUDGED)
 """Of one node alone. What three do is shown: they share their cores with the driver."""
+FLOORS: Final = {"heartbeats_100_json_1_node": 6_000, "lookups_local_1_node": 12_000}
+"""Answers per second of a core. Unlike the share they depend on the machine."""
 SIZES: Final = (1, 3)
 
 
@@ -169,13 +172,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.api", description=__doc__)
     parser.add_argument("--json", action="store_true", help="JSON lines, the summary last")
     parser.add_argument("--seconds", type=float, default=1.0, help="each measurement (default 1)")
-    parser.add_argument("--rounds", type=int, default=3, help="of each (default 3)")
+    parser.add_argument("--rounds", type=int, default=5, help="of each (default 5)")
     args = parser.parse_args()
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
         found = asyncio.run(run(Path(folder), max(0.5, args.seconds), max(1, args.rounds)))
     rows = [row for size, of_size in found.items() for row in rows_of(size, of_size)]
-    faults = missed(rows, BARS)
+    faults = missed(rows, BARS) + [
+        f"{row.name}: {row.value:,.0f} where {FLOORS[row.name]:,} are to be reached"
+        for row in rows
+        if row.value < FLOORS.get(row.name, 0)
+    ]
     summary: dict[str, object] = {
         "ok": not faults,
         "connections": target.USUAL.executors,

@@ -1,8 +1,10 @@
 """What 1,000 executors cost that only live: processor time of the leader and of a follower.
 
-`python -m bench.idle [--json] [--executors N] [--seconds N]`. Three nodes; each executor owns 100
-shards, sends their loads every 2 s and keeps a long poll open at the leader, and nothing changes.
-The balancer is on. Exit status 0 only below a quarter of a core on the leader and 5 % on followers.
+`python -m bench.idle [--json] [--executors N] [--seconds N] [--poll-leader]`. Three nodes; each
+executor owns 100 shards, sends their loads every 2 s and keeps a long poll open at any node, as the
+client kit does, and nothing changes. The balancer is on, and a look of a minute waits until the
+leader writes loads into the log, as from its second minute on it always does. Exit status 0 only
+below a quarter of a core on the leader and 5 % on followers.
 """
 
 import argparse
@@ -21,6 +23,7 @@ from bench.idle import living
 from bench.idle.executors import Lived
 from bench.processes import Processes
 from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
+from coordinator.core.controller.load_record import PERIOD_S
 
 EXECUTORS: Final = 1_000
 LOADS: Final = 100
@@ -34,7 +37,9 @@ SETTLE_S: Final = 3.0
 TRIES: Final = 3
 
 
-async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, float], Lived]:
+async def run(
+    folder: Path, executors: int, seconds: float, *, polls_leader: bool
+) -> tuple[dict[str, float], Lived]:
     """Percent of a core of each node, the leader first, and what the executors did.
 
     Begun anew when the lead went to another node meanwhile, as on a very busy machine.
@@ -48,7 +53,8 @@ async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, f
             await _balance(nodes, fleet)
             for _ in range(TRIES):
                 leader = await nodes.leader()
-                await living.begin(folder, processes, nodes.api[leader], fleet, held)
+                url, polled = nodes.api[leader], [] if polls_leader else nodes.urls
+                await living.begin(folder, processes, url, fleet, held, poll_urls=polled)
                 found = await _look(processes, nodes, seconds)
                 lived = await living.end(processes)
                 if await nodes.leader() == leader:
@@ -64,7 +70,7 @@ async def run(folder: Path, executors: int, seconds: float) -> tuple[dict[str, f
 
 async def _look(processes: Processes, nodes: Nodes, seconds: float) -> dict[str, float]:
     """Percent of a core of each node, for a while."""
-    await asyncio.sleep(SETTLE_S)
+    await asyncio.sleep(PERIOD_S if seconds >= PERIOD_S else SETTLE_S)
     pids = {name: processes.running[name].pid for name in nodes.names}
     before_s = {name: cpu_s([pid]) for name, pid in pids.items()}
     began = time.monotonic()
@@ -93,11 +99,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.idle", description=__doc__)
     parser.add_argument("--json", action="store_true", help="JSON lines, the summary last")
     parser.add_argument("--executors", type=int, default=EXECUTORS, help=f"default {EXECUTORS:,}")
-    parser.add_argument("--seconds", type=float, default=20.0, help="to look at (default 20)")
+    parser.add_argument("--seconds", type=float, default=PERIOD_S, help="to look at (default 60)")
+    parser.add_argument("--poll-leader", action="store_true", help="all long polls at the leader")
     args = parser.parse_args()
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
-        found, lived = asyncio.run(run(Path(folder), max(2, args.executors), args.seconds))
+        found, lived = asyncio.run(
+            run(Path(folder), max(2, args.executors), args.seconds, polls_leader=args.poll_leader)
+        )
     rows = rows_of(found)
     faults = missed(rows, BARS)
     summary: dict[str, object] = {

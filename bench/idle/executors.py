@@ -5,9 +5,11 @@ does. Raw asyncio sockets under uvloop. Runs until stdin ends, then prints one J
 """
 
 import asyncio
+import random
 import re
 import sys
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -17,7 +19,9 @@ import uvloop
 
 from bench.api.driver import FIRST_SEQUENCE, Request, length_of, parts_of
 from client.assignments import POLL_WAIT_S
+from client.retry import poll_wait_s
 
+_RNG: Final = random.Random(1)
 _CURSOR: Final = re.compile(rb'"cursor":"([^"]+)"')
 
 
@@ -33,6 +37,9 @@ class Live(msgspec.Struct, frozen=True):
     """The whole fleet."""
 
     url: str
+    """Of the leader."""
+    poll_urls: list[str]
+    """Of the nodes that are polled, by one executor after the other."""
     interval_s: float
     executors: list[Executor]
 
@@ -114,7 +121,8 @@ class Polls(Line):
         self._cursor = ""
 
     def ask(self) -> None:
-        after = f"&after={self._cursor}&wait={POLL_WAIT_S:g}s" if self._cursor else ""
+        wait_ms = 1e3 * poll_wait_s(POLL_WAIT_S, _RNG)
+        after = f"&after={self._cursor}&wait={wait_ms:.0f}ms" if self._cursor else ""
         self.transport.write(
             f"GET {self._path}{after} HTTP/1.1\r\nHost: {self.host}\r\n\r\n".encode()
         )
@@ -131,16 +139,15 @@ async def run(live: Live) -> Lived:
     """Live until stdin ends."""
     loop = asyncio.get_running_loop()
     lived = Lived()
-    parts = urlsplit(live.url)
-    host, port = parts.hostname or "", parts.port or 80
-    name = f"{host}:{port}"
+    leader = urlsplit(live.url)
     over = loop.run_in_executor(None, sys.stdin.read)
     # Their beats are spread over an interval, as those of processes that start by themselves are.
     pace_s = live.interval_s / max(1, len(live.executors))
-    for executor in live.executors:
-        beats = partial(Beats, lived, name, executor.heartbeat, live.interval_s)
-        await loop.create_connection(beats, host, port)
-        await loop.create_connection(partial(Polls, lived, name, executor.assignments), host, port)
+    for executor, node in zip(live.executors, cycle(map(urlsplit, live.poll_urls))):
+        beats = partial(Beats, lived, leader.netloc, executor.heartbeat, live.interval_s)
+        polls = partial(Polls, lived, node.netloc, executor.assignments)
+        await loop.create_connection(beats, leader.hostname or "", leader.port or 80)
+        await loop.create_connection(polls, node.hostname or "", node.port or 80)
         await asyncio.sleep(pace_s)
     print("{}", flush=True)  # all are there
     await over

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,14 +29,22 @@ class Even(random.Random):
         return 0.5
 
 
-async def begin(folder: Path, processes: Processes, url: str, fleet: Fleet, held: Held) -> None:
-    """Start it, and wait until every executor beats and polls at this node."""
+async def begin(
+    folder: Path,
+    processes: Processes,
+    url: str,
+    fleet: Fleet,
+    held: Held,
+    *,
+    poll_urls: Sequence[str] = (),
+) -> None:
+    """Start it, and wait until every executor beats at this node and polls, there or at those."""
     executors = [
         Executor(request, f"{fleet.path(name)}/assignments?incarnation={name}")
         for name, (request,) in zip(held, target.heartbeats(fleet, held, Even()), strict=True)
     ]
     file = folder / "live.json"
-    file.write_bytes(msgspec.json.encode(Live(url, INTERVAL_S, executors)))
+    file.write_bytes(msgspec.json.encode(Live(url, [*poll_urls] or [url], INTERVAL_S, executors)))
     argv = [sys.executable, "-m", "bench.idle.executors", str(file)]
     driver = await processes.start(NAME, argv, has_output=True)
     assert driver.stdout is not None

@@ -137,15 +137,18 @@ class Executors:
         if self._session is not None:
             await self._session.close()
 
+    async def set_of(self, member: Member) -> list[_Assignment]:
+        """What it is to hold."""
+        url = f"{self._url(member)}/assignments?incarnation={member.incarnation}"
+        async with self._asking().get(url) as answer:
+            return msgspec.json.decode(await answer.read(), type=_Assignments).assignments
+
     async def read_sets(self) -> None:
         """What each is to hold; it reports a load for each shard from then on."""
         for member in self.members:
-            url = f"{self._url(member)}/assignments?incarnation={member.incarnation}"
-            async with self._asking().get(url) as answer:
-                found = msgspec.json.decode(await answer.read(), type=_Assignments)
             report = {
                 one.key: {"epoch": one.epoch, "load": round(self._rng.paretovariate(1.5), 3)}
-                for one in found.assignments
+                for one in await self.set_of(member)
             }
             member.shards = msgspec.json.encode(report)
 

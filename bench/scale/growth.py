@@ -11,7 +11,7 @@ import gc
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import exp, log
 from typing import Final
 
@@ -112,9 +112,18 @@ def by_executors() -> dict[str, list[tuple[int, float]]]:
             for name, work in (
                 ("step", lambda c=controller, f=fleet: c.step(f.state, HEARD_S, 0)),
                 ("see", lambda m=mind, f=fleet: see(f.space, m, HEARD_S)),
+                ("see_after_a_change", lambda m=mind, f=fleet: _see_after_a_change(f, m)),
             ):
                 found.setdefault(name, []).append((executors, _best(work)))
     return found
+
+
+def _see_after_a_change(fleet: Fleet, mind: Mind) -> None:
+    """Of one executor's record: what the leader remembers of all of them is worked out anew."""
+    record = next(iter(fleet.space.executors.values()))
+    profile = replace(record.profile, capacity=record.profile.capacity + 1.0)
+    fleet.space.executors[record.id] = replace(record, profile=profile)
+    see(fleet.space, mind, HEARD_S)
 
 
 def _heard(fleet: Fleet) -> Controller:

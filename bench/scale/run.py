@@ -23,7 +23,7 @@ NAMESPACE: Final = "scale"
 NEW: Final = {
     "lease_ttl_s": 1.0,  # for so long nobody is placed in a new namespace
     "heartbeat_interval_s": 0.3,
-    "initial_hold_s": 1.0,
+    "initial_hold_s": 3.0,  # until all have joined, or the first ones would get twice their share
     # A short horizon, or a leader that is new would listen for minutes before its first pass.
     "balancer": {"mode": "off", "smoothing_horizon_s": 10.0},
 }
@@ -264,6 +264,8 @@ class Run:
     async def _lose(self, count: int, name: str) -> None:
         living = [one for one in self.executors.members if not one.is_silent]
         lost = living[:count]
+        held = [len(await self.executors.set_of(one)) for one in lost]
+        self.row(f"{name}_shards", sum(held), "shards")
         async with self.phase(name):
             began = time.monotonic()
             for one in lost:

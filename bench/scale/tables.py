@@ -33,7 +33,7 @@ def of_phases(size: Size, rows: Sequence[Row]) -> Table:
         name, words = BESIDES.get(phase, (f"{phase}_rehomed_after_expiry", "owned {} after expiry"))
         besides = words.format(cells[name]) if name in cells else ""
         if told := cells.get(f"{phase}_told_after_expiry"):
-            besides += f", all told after {told}"
+            besides = f"{cells[f'{phase}_shards']} {besides}, all told after {told}"
         lines.append([phase, *(cells.get(f"{phase}_{one}", "") for one in COLUMNS), besides])
     title = f"{size.shards:,} shards on {size.executors:,} executors, {size.kind}"
     return Table([title, *COLUMNS.values(), ""], lines)
