@@ -30,7 +30,6 @@ forget() {               # EPOCH KEY
 start_one() {            # EPOCH KEY and the user's command
     epoch=$1 key=$2
     shift 2
-    # Held from before its start: a signal may come between that and the next line.
     echo "$epoch $key" >> "$held"
     "$@" start "$key" "$epoch" < /dev/null || forget "$epoch" "$key"
 }
@@ -59,9 +58,11 @@ join() {                 # an incarnation for each start, never used again
 }
 
 join
-trap 'leave "$@"; exit 0' TERM INT
+# Only noted: a trap that runs inside a function has that one's arguments, not the user's command.
+ended=''
+trap 'ended=yes; set +e' TERM INT  # Ctrl-C also ends whichever program runs just then
 
-while :; do
+while [ -z "$ended" ]; do
     # 1. Say that we live and what we hold. The lease counts from before this is sent.
     sent_at=$(now)
     sequence=$((sequence + 1))
@@ -116,3 +117,4 @@ while :; do
     # A second between heartbeats keeps moves short; a long poll would be better, and longer to read.
     sleep 1
 done
+leave "$@"

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import os
+import shutil
 import sqlite3
 import sys
 from pathlib import Path
@@ -207,6 +209,31 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
             assert lines().index(f"work.sh {stop}") < lines().index(f"work.sh {start}")
     assert sum(" start " in line for line in lines()) == sum(" stop " in line for line in lines())
     assert await operator.executors("shell") == []
+
+
+@on_nodes_loop
+async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
+    cluster, make_namespace, tmp_path
+):
+    operator = await make_namespace("signal", lease_ttl_s=10, heartbeat_interval_s=2)
+    await operator.declare_shards("signal", ["orders"])
+    told = tmp_path / "told"
+    programs = {
+        "work": f'echo "$1 $2" >> {told}',
+        "curl": f'[ ! -e {told} ] || kill $PPID; exec {shutil.which("curl")} "$@"',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    command = ("sh", FOLDER / "executor.sh", cluster.endpoints[0], "signal", "sh-1", "work")
+    path = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    process = await asyncio.create_subprocess_exec(*command, env=os.environ | path)
+    try:
+        await asyncio.wait_for(process.wait(), 40)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    assert (process.returncode, told.read_text()) == (0, "start orders\nstop orders\n")
 
 
 async def _true_of(operator, namespace, name):
