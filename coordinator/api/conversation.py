@@ -182,6 +182,8 @@ class Conversation(web.RequestHandler):
         self._finished += 1  # what comes now has none before it
         if isinstance(resp, web.Response):
             resp.body = None  # aiohttp keeps a connection's last answer for as long as that is open
+        if isinstance(resp, web.HTTPException):
+            resp.__traceback__ = None  # raised by aiohttp, and in a cycle with all of its request
         if not resp.keep_alive:
             self._express = None  # nothing that comes now is answered
         is_unheard = not request.content.is_eof()

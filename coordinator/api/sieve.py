@@ -1,14 +1,15 @@
 """A parser of requests that lets some of them be taken before aiohttp sees them.
 
-Decides only what is offered: a request that came alone, while nothing else was read with it. It
-must not know who takes it, nor why.
+Decides what is offered: a request that came alone, while nothing else was read with it; and that an
+unknown `Expect` is no HTTP. It must not know who takes a request, nor why.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from aiohttp import StreamReader
+from aiohttp import StreamReader, hdrs
 from aiohttp.http import RawRequestMessage
+from aiohttp.http_exceptions import BadHttpMessage
 from aiohttp.streams import EMPTY_PAYLOAD
 
 from coordinator.api.habit import Habit, Repeated
@@ -43,6 +44,11 @@ class Sieve:
             if messages[0][1] is not EMPTY_PAYLOAD:
                 self._habit = Habit.of(messages[0][0], data)
             return (), False, tail
+        for message, _ in messages:
+            # aiohttp's own answer comes before anybody is let in, counts against nobody, and of
+            # some bytes is a traceback in the log.
+            if message.headers.get(hdrs.EXPECT, "").lower() not in {"", "100-continue"}:
+                raise BadHttpMessage("unknown expectation")
         return found
 
     def parsed(self, request: Repeated) -> tuple[RawRequestMessage, StreamReader]:

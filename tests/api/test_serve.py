@@ -247,6 +247,17 @@ async def test_a_caller_that_dawdles_over_its_first_header_is_cut_off(strict: Ca
     assert time.monotonic() - began < 2.0
 
 
+@pytest.mark.parametrize(
+    ("expect", "status"), [(b"\xff", 400), (b"x", 400), (b"100-Continue", 100)]
+)
+async def test_what_nobody_can_expect_is_refused_without_a_line_in_the_log(
+    strict: Caller, caplog: pytest.LogCaptureFixture, expect: bytes, status: int
+):
+    sent = b"GET /no HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: %s\r\n\r\n" % expect
+    assert int((await Raw(strict.base).exchange(sent)).split()[1]) == status
+    assert not any(record.exc_info for record in caplog.records)
+
+
 async def test_a_header_may_come_in_pieces(strict: Caller):
     told = await Raw(strict.base).exchange(
         b"GET /livez HT", b"TP/1.1\r\nHost: x\r\n", b"Connection: close\r\n\r\n", pause_s=0.05
