@@ -33,7 +33,7 @@ _Queue = tuple[str, bool]
 class Watch:
     """One that waits. Whoever asked for it ends it."""
 
-    __slots__ = ("_watches", "moved", "timer", "topic")
+    __slots__ = ("_watches", "has_news", "moved", "timer", "topic")
 
     def __init__(self, watches: "Watches", topic: Topic, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()
@@ -41,12 +41,13 @@ class Watch:
         self.topic = topic
         self.moved: asyncio.Future[bool] = loop.create_future()
         """Whether the topic moved on; False at the timeout or at a stop."""
-        self.timer = loop.call_later(timeout_s, _resolve, self.moved)
+        self.has_news = False
+        self.timer = loop.call_later(timeout_s, self.wake)
 
     def wake(self) -> None:
-        """Its share has come."""
+        """Its share has come, or its time is over: a caller takes a later answer for a fault."""
         if not self.moved.done():
-            self.moved.set_result(not self._watches.is_closed)
+            self.moved.set_result(self.has_news and not self._watches.is_closed)
 
     def end(self) -> None:
         """Wait no more. What was not told by now is told no more."""
@@ -108,7 +109,7 @@ class Watches:
             due, size = self._due.setdefault(_queue(topic), {}), _size(state, topic)
             for watch in behind:
                 del waiting[watch]
-                watch.timer.cancel()  # it would say that nothing happened
+                watch.has_news = True
                 due[watch.wake] = size
             if not waiting:
                 del self._waiting[topic]
@@ -168,8 +169,3 @@ def _revision(state: ClusterState, topic: Topic) -> int | None:
     if topic[1] == EVENTS:
         return namespace.events.last_revision
     return namespace.assignments_revision(topic[1])
-
-
-def _resolve(future: "asyncio.Future[bool]") -> None:
-    if not future.done():
-        future.set_result(False)

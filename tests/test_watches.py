@@ -82,3 +82,14 @@ async def test_who_has_news_in_time_is_told_them_however_late_its_turn_comes() -
     start(state, "0", "e2")
     watches.wake(state)
     assert all(await asyncio.gather(*[one.moved for one in hasty]))
+
+
+async def test_nobody_stands_in_line_for_longer_than_it_asked_to_wait() -> None:
+    state, watches = fleet(2, 2 * SHARDS_MAX), Watches()
+    others = waiting(watches, (NS, "e1"), state, 200)
+    hasty = watches.begin((NS, "e1"), space(state).revision, 0.01)
+    start(state, "0", "e2")
+    watches.wake(state)
+    assert await hasty.moved
+    assert woken(others) < len(others)
+    watches.close()
