@@ -25,7 +25,9 @@ from typing import Final
 
 RECORDS_MAX: Final = 1_000
 """Records that a collection may have to walk through, with what brought them: 2 ms; 4,000 of them
-took 6 to 10 behind a command that itself takes 10."""
+take 6 to 10."""
+PUT_OFF_MAX: Final = 4 * RECORDS_MAX
+"""With so many a collection waits no longer for a turn of its own, as when a node catches up."""
 LARGE: Final = 10_000
 """Records of a state from which on they are set aside: fewer are walked through in 5 ms."""
 YOUNG: Final = 1
@@ -41,9 +43,10 @@ PER_SHARD: Final = 1
 """A shard's record. Its load is a number among numbers, which no collection looks at."""
 PER_CONNECTION: Final = 64
 """A connection with a request that waits on it: some 50."""
-FULL_AFTER: Final = 3
-"""Younger collections before a full one, which then walks through 20,000 objects: 15 ms. Python's
-own ten make it 70,000. In all it is the same work, as nothing is walked through twice."""
+THRESHOLDS: Final = (7_000, 0, 0)
+"""A collection when there are so many more objects than at the last, and every third a full one,
+which then walks through 20,000: 15 ms. Python's own 700 are what any step of a leader makes and
+lets go of again, and each such step paid 10 ms for a look at all who had come to wait meanwhile."""
 
 
 def _is_stranger(kind: type) -> bool:
@@ -80,7 +83,8 @@ class Aside:
         """Call it once, when all is loaded and before anything is served."""
         gc.collect()
         gc.freeze()
-        gc.set_threshold(*gc.get_threshold()[:2], FULL_AFTER)
+        gc.collect()  # or the next full one waits for a quarter as many objects as that one saw
+        gc.set_threshold(*THRESHOLDS)
         gc.callbacks.append(self._told)
 
     def _told(self, phase: str, about: Mapping[str, int]) -> None:
@@ -91,7 +95,17 @@ class Aside:
     def wrote(self, records: int) -> None:
         """So many records were written just now."""
         self._written += records
-        if self._written < RECORDS_MAX:
+        if self._written >= PUT_OFF_MAX:
+            self.work()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time for `work`."""
+        return self._written >= RECORDS_MAX
+
+    def work(self) -> None:
+        """Set aside what was written, if that is enough; best where nothing waits for it."""
+        if not self.is_due:
             return
         self._written = 0
         gc.collect()
@@ -104,6 +118,7 @@ class Aside:
             self._is_cleaned = False
             self._blocks, self._alive = sys.getallocatedblocks(), self._held()
             gc.freeze()
+            self._written = RECORDS_MAX  # a small collection soon, as in `spare_the_loop`
             return
         self._strangers += _strangers(gc.get_objects())
         gc.freeze()

@@ -41,6 +41,9 @@ log = logging.getLogger("coordinator.replica")
 
 DISCARD_EVERY_S = 0.005
 """A tenth of the loop at most goes into freeing what a namespace of a million shards was."""
+ASIDE_AFTER_S = 0.15
+"""From the command that made a collection due: the shards of a lost executor have owners by then.
+Inside that command it made one turn of 20 ms out of two of 10."""
 
 
 class StateMachine:
@@ -153,6 +156,7 @@ class Replica:
         self.watches = watches
         self._listeners: list[Callable[[], None]] = []
         self._is_discarding = False
+        self._is_setting_aside = False
         machine.on_cluster_id = consensus.set_cluster_id
         if machine.state.cluster_id is not None:  # a journal brought it along
             consensus.set_cluster_id(machine.state.cluster_id)
@@ -215,7 +219,14 @@ class Replica:
         else:
             self._is_discarding = False
 
+    def _set_aside(self) -> None:
+        self._is_setting_aside = False
+        self._machine.aside.work()
+
     def _applied(self, _index: int) -> None:
+        if self._machine.aside.is_due and not self._is_setting_aside:
+            self._is_setting_aside = True
+            asyncio.get_running_loop().call_later(ASIDE_AFTER_S, self._set_aside)
         if self._machine.discarded and not self._is_discarding:
             self._is_discarding = True
             self._discard()

@@ -42,20 +42,46 @@ def test_what_was_loaded_is_left_alone_and_cycles_made_later_are_collected():
 def test_records_written_in_bulk_are_set_aside_and_freed_when_replaced():
     script = """
 import gc
-from coordinator.garbage import RECORDS_MAX, Aside
+from coordinator.garbage import PUT_OFF_MAX, Aside
 from coordinator.core.shard import Shard
 
 aside = Aside()
-shards = {str(n): Shard(key=str(n)) for n in range(RECORDS_MAX)}
-aside.wrote(RECORDS_MAX - 1)
+shards = {str(n): Shard(key=str(n)) for n in range(PUT_OFF_MAX)}
+aside.wrote(PUT_OFF_MAX - 1)
 before = gc.get_freeze_count()
 aside.wrote(1)
-print(before == 0, gc.get_freeze_count() > RECORDS_MAX)
+print(before == 0, gc.get_freeze_count() > PUT_OFF_MAX)
 frozen = gc.get_freeze_count()
 shards.clear()
-print(gc.get_freeze_count() <= frozen - RECORDS_MAX)
+print(gc.get_freeze_count() <= frozen - PUT_OFF_MAX)
 """
     assert told_by(script) == ["True", "True", "True"]
+
+
+def test_a_node_sets_records_aside_in_a_turn_of_its_own():
+    script = """
+import asyncio, gc
+from coordinator.core.commands import DeclareShards
+from coordinator.garbage import RECORDS_MAX
+from tests.api.nodes import calling, ready, running, settings_of
+from tests.waiting import until
+
+async def main():
+    async with running(*settings_of()) as (node,), calling(node) as caller:
+        await ready(caller)
+        await caller.ask("PUT", "/v1/namespaces/ns", {"kind": "open"})
+        for turn in "ab":
+            before = gc.get_freeze_count()
+            keys = tuple(f"{turn}{number}" for number in range(RECORDS_MAX))
+            at_once = []
+            node.replica.on_change(lambda: at_once.append(gc.get_freeze_count()))
+            await node.replica.execute(DeclareShards(namespace="ns", keys=keys))
+            print(at_once[0] <= before)
+            await until(lambda: gc.get_freeze_count() > before)
+
+asyncio.run(main())
+"""
+    assert told_by(script) == ["True", "True"]
 
 
 def test_records_and_commands_count_as_no_garbage_however_many_are_on_their_way():
@@ -63,15 +89,15 @@ def test_records_and_commands_count_as_no_garbage_however_many_are_on_their_way(
 import gc
 from coordinator.core.shard import Shard
 from coordinator.core.types import Placement
-from coordinator.garbage import RECORDS_MAX, STRANGERS_MAX, Aside
+from coordinator.garbage import PUT_OFF_MAX, STRANGERS_MAX, Aside
 
 looked = []
 aside = Aside(lambda: looked.append(1) or 0)
 kept = [Shard(key=str(number)) for number in range(STRANGERS_MAX // 2)]
 kept += [Placement(str(number), "e") for number in range(STRANGERS_MAX)]
 nameless = type("Nameless", (), {"__module__": property(str), "__slots__": ("__dict__",)})()
-aside.wrote(RECORDS_MAX)
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
+aside.wrote(PUT_OFF_MAX)
 print(looked == [])
 """
     assert told_by(script) == ["True"]
@@ -81,7 +107,7 @@ print(looked == [])
 def test_garbage_that_was_set_aside_goes_when_there_is_more_than_records_can_be(held, is_gone):
     script = f"""
 import weakref
-from coordinator.garbage import RECORDS_MAX, STRANGERS_MAX, Aside
+from coordinator.garbage import PUT_OFF_MAX, STRANGERS_MAX, Aside
 
 class Ring:
     pass
@@ -90,13 +116,13 @@ aside = Aside(lambda: {held})
 rings = [Ring() for _ in range(STRANGERS_MAX + 1)]
 for ring in rings:
     ring.itself = ring
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
 gone = weakref.ref(rings[0])
 del ring, rings
 aside.wrote(1)
 print(gone() is None)
-aside.wrote(RECORDS_MAX)
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
+aside.wrote(PUT_OFF_MAX)
 print(gone() is None)
 """
     assert told_by(script) == ["False", is_gone]
@@ -172,7 +198,7 @@ def test_a_node_that_writes_records_gets_rid_of_garbage_that_was_set_aside_too()
     """It is told of its own collections as well, and may take none for two."""
     script = """
 import weakref
-from coordinator.garbage import RECORDS_MAX, STRANGERS_MAX, Aside
+from coordinator.garbage import PUT_OFF_MAX, STRANGERS_MAX, Aside
 
 class Ring:
     pass
@@ -182,11 +208,11 @@ aside.spare_the_loop()
 rings = [Ring() for _ in range(STRANGERS_MAX + 1)]
 for ring in rings:
     ring.itself = ring
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
 gone = weakref.ref(rings[0])
 del ring, rings
 print(gone() is None)
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
 print(gone() is None)
 """
     assert told_by(script) == ["False", "True"]
@@ -195,7 +221,7 @@ print(gone() is None)
 def test_memory_is_looked_at_anew_once_garbage_went_and_not_while_what_lives_explains_it():
     script = """
 import gc
-from coordinator.garbage import RECORDS_MAX, STRANGERS_MAX, Aside
+from coordinator.garbage import PUT_OFF_MAX, STRANGERS_MAX, Aside
 
 class Ring:
     pass
@@ -212,13 +238,13 @@ gc.unfreeze = lambda: (unfrozen.append(1), unfreeze())
 aside = Aside()
 for _ in range(3):
     kept = list(rings())
-    aside.wrote(RECORDS_MAX)
+    aside.wrote(PUT_OFF_MAX)
     del kept
-    aside.wrote(RECORDS_MAX)  # collects what was looked at again, and takes stock
+    aside.wrote(PUT_OFF_MAX)  # collects what was looked at again, and takes stock
 print(len(unfrozen))
 live = [[] for _ in range(STRANGERS_MAX + 1)]
 aside._held = lambda: STRANGERS_MAX
-aside.wrote(RECORDS_MAX)
+aside.wrote(PUT_OFF_MAX)
 print(len(unfrozen))
 """
     assert told_by(script) == ["3", "3"]
