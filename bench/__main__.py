@@ -25,6 +25,7 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "fanout-1000": ("--routers", "1000"),
     "fanout-10000": ("--routers", "10000"),
     "idle": (),
+    "idle-leader": ("--poll-leader",),
     "failover": (),
     "failover-silent": ("--silent",),
     "moves": (),

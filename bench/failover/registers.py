@@ -145,8 +145,10 @@ class Registers:
     async def _write_forever(self, number: int) -> None:
         at = number  # each prefers another node, and goes to the next one when it is refused
         names = self._nodes.names
+        # Or all that a silent node holds would try again together, and see time in such steps.
+        patience_s = PATIENCE_S * (1.0 - number / len(self.registers) / 2)
         while True:
-            tried = await self.write(number, names[at % len(names)])
+            tried = await self.write(number, names[at % len(names)], patience_s)
             if tried.is_acknowledged:
                 await asyncio.sleep(self._pause_s)
             else:

@@ -115,6 +115,8 @@ def main() -> int:
         "loads_per_heartbeat": LOADS,
         "heartbeats": lived.heartbeats,
         "polls": lived.polls,
+        "polled": "the leader" if args.poll_leader else "any node",
+        "looked_s": args.seconds,
         **machine(),
         "missed": faults,
         "seconds": round(time.monotonic() - began, 1),
