@@ -6,12 +6,12 @@
 # runs `./work.sh start KEY EPOCH` for each shard that it is given and `./work.sh stop KEY EPOCH`
 # when it has to let it go. Both must return soon: heartbeats wait for them. Keys with quotes or
 # backslashes are beyond it, and it knows seconds only: for leases of 10 s, not of one.
-set -eu
+set -u                   # not -e: Ctrl-C ends whichever program runs, and shards must be stopped
 [ $# -ge 4 ] || { echo "usage: executor.sh API NAMESPACE NAME COMMAND..." >&2; exit 2; }
 api=$1 namespace=$2 name=$3
 shift 3
 me="$api/v1/namespaces/$namespace/executors/$name"
-work=$(mktemp -d)
+work=$(mktemp -d) || exit 1
 held="$work/held"        # a line for each shard that runs: EPOCH KEY
 : > "$held"
 
@@ -60,7 +60,7 @@ join() {                 # an incarnation for each start, never used again
 join
 # Only noted: a trap that runs inside a function has that one's arguments, not the user's command.
 ended=''
-trap 'ended=yes; set +e' TERM INT  # Ctrl-C also ends whichever program runs just then
+trap 'ended=yes' TERM INT
 
 while [ -z "$ended" ]; do
     # 1. Say that we live and what we hold. The lease counts from before this is sent.
