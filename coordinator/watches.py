@@ -25,6 +25,9 @@ SHARDS_MAX: Final = 500
 2 us a shard: when all of a million were due in one turn of the loop, that was an election."""
 PACE_S: Final = 0.005
 """Between two shares: sets of a thousand shards leave half of the loop to others."""
+ENDING_S: Final = 0.2
+"""For so long at most executors give way to an end that goes on in several commands: its shards run
+nowhere, and a set that is written meanwhile is out of date with the next of them."""
 
 _Queue = tuple[str, bool]
 """A namespace, and whether it is its executors who wait: none stands behind those of another."""
@@ -64,6 +67,8 @@ class Watches:
         """With the revision that each has seen."""
         self._due: dict[_Queue, dict[Callable[[], None], int]] = {}
         """What is done for each whose share has not come, and how much of a share that is."""
+        self._held: dict[_Queue, asyncio.TimerHandle] = {}
+        """Those of which no share has come yet, since an end goes on."""
         self._closed = False
 
     @property
@@ -99,7 +104,7 @@ class Watches:
 
     def wake(self, state: ClusterState) -> None:
         """Wake everyone whose topic has moved past what they have seen, many share by share."""
-        under_way = set(self._due)
+        under_way = self._due.keys() - self._held.keys()
         for topic, waiting in list(self._waiting.items()):
             revision = _revision(state, topic)
             # A vanished namespace wakes its waiters too: they answer that it is gone.
@@ -115,7 +120,12 @@ class Watches:
                 del self._waiting[topic]
         # Executors, who have to act, come before routers, who look on.
         for queue in sorted(self._due.keys() - under_way, reverse=True):
-            self._wake_some(queue)
+            namespace = state.namespaces.get(queue[0])
+            if not queue[1] or namespace is None or not namespace.ending:
+                self._wake_some(queue)
+            elif queue not in self._held:
+                loop = asyncio.get_running_loop()
+                self._held[queue] = loop.call_later(ENDING_S, self._wake_some, queue)
 
     def line_up(self, topic: Topic, go_on: Callable[[], None]) -> bool:
         """Whether a router that was just told is to wait for `go_on`, behind those that were not.
@@ -129,6 +139,8 @@ class Watches:
         return True
 
     def _wake_some(self, queue: _Queue) -> None:
+        if queue in self._held:
+            self._held.pop(queue).cancel()
         due, room = self._due[queue], SHARDS_MAX if queue[1] else WOKEN_MAX
         for wake in [*due]:
             if room <= 0:

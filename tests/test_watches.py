@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
+from coordinator.core.commands import ContinueEnding
+from coordinator.core.rules.endings import AT_ONCE
 from coordinator.core.state import ClusterState
 from coordinator.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
-from tests.core.builders import NS, fleet, space, start
+from tests.core.builders import NS, applied, close, fleet, space, start
 
 LONG_S = 60.0
 ROUTERS: Topic = (NS, None)
@@ -93,3 +97,26 @@ async def test_nobody_stands_in_line_for_longer_than_it_asked_to_wait() -> None:
     assert await hasty.moved
     assert woken(others) < len(others)
     watches.close()
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+async def test_executors_wait_for_an_end_that_goes_on_but_not_for_long(
+    *, is_finished: bool
+) -> None:
+    state, watches = fleet(3, 3 * (AT_ONCE + 1)), Watches()
+    (executor,) = waiting(watches, (NS, "e1"), state, 1)
+    (router,) = waiting(watches, ROUTERS, state, 1)
+    applied(state, close("e3"))
+    start(state, "0", "e2")
+    watches.wake(state)
+    watches.wake(state)
+    assert (executor.moved.done(), router.moved.done()) == (False, True)
+    if is_finished:
+        rest = ContinueEnding(
+            namespace=NS, executor="e3", incarnation="e3-1", placements=(), at_ms=0
+        )
+        applied(state, rest)
+        watches.wake(state)
+        assert executor.moved.done()
+    assert await asyncio.wait_for(executor.moved, LONG_S / 4)
+    assert (watches._due, watches._held) == ({}, {})

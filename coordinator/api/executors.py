@@ -31,6 +31,7 @@ from coordinator.core.names import KEY_BYTES_MAX, key_fault
 from coordinator.core.namespace import ExecutorView, NamespaceState
 from coordinator.core.types import Claim, CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.leadership import BeatAnswer
+from coordinator.watches import ENDING_S
 
 _ELSEWHERE: Final = "the token is limited to executors on other hosts"
 PATIENCE_S: Final = 0.02
@@ -77,7 +78,8 @@ def patience_s(desk: Desk, path: Mapping[str, str]) -> float | None:
         return None
     if len(state.executors) < LARGE_FLEET:
         return PATIENCE_S
-    return min(LARGE_PATIENCE_RATIO * state.info.policy.heartbeat_interval_s, LARGE_PATIENCE_MAX_S)
+    most_s = ENDING_S if state.ending else LARGE_PATIENCE_MAX_S
+    return min(LARGE_PATIENCE_RATIO * state.info.policy.heartbeat_interval_s, most_s)
 
 
 def usual_heartbeat(asked: Asked) -> Told | None:

@@ -7,7 +7,7 @@ from coordinator.core.types import Executor
 
 _INDICES = (
     *("_owned", "_incoming", "_reserved"),
-    *("vacant", "in_flight", "pinned", "expiring", "struck"),
+    *("vacant", "in_flight", "pinned", "expiring", "struck", "ending"),
 )
 
 

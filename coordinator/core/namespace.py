@@ -56,6 +56,7 @@ class NamespaceState:
         "closed",
         "cordons",
         "drains",
+        "ending",
         "events",
         "executors",
         "expiring",
@@ -78,6 +79,8 @@ class NamespaceState:
         self.revision = revision
         self.shards: Table[Shard] = Table()
         self.executors: dict[str, Executor] = {}
+        self.ending: set[str] = set()
+        """Executors whose end was too large for one command, and goes on."""
         self.drains: dict[Target, Drain] = {}
         self.cordons: dict[Target, Cordon] = {}
         self.closed: dict[tuple[str, str], CloseCause] = {}
@@ -222,26 +225,29 @@ class NamespaceState:
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
         touched = self._commit_shards(draft)
-        for executor, record in draft.executors.items():
-            if standing(record) != standing(self.executors.get(executor)):
-                touched[executor] = None
         renamed = dict.fromkeys(draft.executors)
         for target in (*draft.drains, *draft.cordons):
             renamed.update(dict.fromkeys(e.id for e in self.covered(target)))
-        merge(self.executors, draft.executors)
+        self._commit_executors(draft, touched, revision)
         merge(self.drains, draft.drains)
         merge(self.cordons, draft.cordons)
         merge(self.reservations, draft.reservations)
-        for executor in draft.executors:
-            if executor not in self.executors:
-                self._set_revision.pop(executor, None)
-        for executor in touched:
-            if executor in self.executors:
-                self._set_revision[executor] = revision
         self.ring.add(revision, draft.shards, renamed)
         if draft.events:  # most commits of a busy namespace are told of, most of a quiet one not
             self.events.add(revision, draft.events)
         self.revision = revision
+
+    def _commit_executors(self, draft: "Draft", touched: dict[str, None], revision: int) -> None:
+        self.ending.difference_update(draft.executors)
+        for executor, record in draft.executors.items():
+            if standing(record) != standing(self.executors.get(executor)):
+                touched[executor] = None
+            if record is None:
+                self._set_revision.pop(executor, None)
+            elif record.ending is not None:
+                self.ending.add(executor)
+        merge(self.executors, draft.executors)
+        self._set_revision.update((one, revision) for one in touched if one in self.executors)
 
     def _commit_shards(self, draft: "Draft") -> dict[str, None]:
         """Write shards; gives the executors whose sets change. Counts drained shards."""
@@ -378,6 +384,8 @@ class NamespaceState:
         for record in executors:
             self.executors[record.id] = record
             self._set_revision[record.id] = self.revision
+            if record.ending is not None:
+                self.ending.add(record.id)
         self.drains.update(((d.kind, d.target), d) for d in drains)
         self.cordons.update(((c.kind, c.target), c) for c in cordons)
         self.closed.update(((e, i), cause) for e, i, cause in closed)

@@ -82,9 +82,9 @@ def plan_losses(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -
 
 def _ended(namespace: NamespaceState, mind: Mind, now: float, at_ms: int) -> list[Command]:
     """Go on with an end that was too large for one command, one of them at a time."""
-    record = next(iter(mind.roster.of(namespace).ending), None)
-    if record is None:
+    if not namespace.ending:
         return []
+    record = namespace.executors[min(namespace.ending)]
     placements: tuple[Placement, ...] = ()
     if record.predecessor is None:
         placements = _homes(namespace, mind, see(namespace, mind, now), record)

@@ -6,11 +6,14 @@ it. Must not know leases, loads or time.
 """
 
 from dataclasses import replace
-from typing import Self
+from typing import Final, Self
 
-from coordinator.core.namespace import NamespaceState
+from coordinator.core.namespace import NamespaceState, Target
 from coordinator.core.planner import Seat
-from coordinator.core.types import Executor, ExecutorStatus
+from coordinator.core.types import Executor, ExecutorStatus, Namespace
+
+TARGETS_MAX: Final = 16
+"""Of drains and cordons that began or ended: with more, to make all seats anew is less work."""
 
 
 class Roster:
@@ -18,15 +21,16 @@ class Roster:
 
     def __init__(self) -> None:
         self._records: dict[str, Executor] = {}
-        self._orders: object = None
+        """Those that the seats are of."""
+        self._info: Namespace | None = None
+        self._drains: set[Target] = set()
+        self._cordons: set[Target] = set()
         self.seats: dict[str, Seat] = {}
         """Of each as if it were heard, and part of no handoff."""
         self.present: list[tuple[str, str]] = []
         """Each executor and its incarnation."""
         self.superseded: list[tuple[str, str]] = []
         """Incarnations whose successors wait for them."""
-        self.ending: list[Executor] = []
-        """Those whose end was too large for one command."""
         self.emptied: list[Executor] = []
         """Those whose shards are owed elsewhere."""
         self.expected: dict[str, Executor] = {}
@@ -36,11 +40,16 @@ class Roster:
 
     def of(self, namespace: NamespaceState) -> Self:
         """As the namespace is now. A record that is still the same object is not even read."""
-        orders = (namespace.info, [*namespace.drains], [*namespace.cordons])
-        if orders != self._orders:
-            self._orders, self._records = orders, {}
-            self._read(namespace)
-        elif namespace.executors != self._records:
+        drains, cordons = {*namespace.drains}, {*namespace.cordons}
+        targets = (drains ^ self._drains) | (cordons ^ self._cordons)
+        is_changed = namespace.info is not self._info or len(targets) > TARGETS_MAX
+        if is_changed:
+            self._records, targets = {}, set()
+        for target in targets:
+            for record in namespace.covered(target):
+                self._records.pop(record.id, None)
+        self._info, self._drains, self._cordons = namespace.info, drains, cordons
+        if is_changed or namespace.executors != self._records:
             self._read(namespace)
         return self
 
@@ -59,7 +68,6 @@ class Roster:
         self.superseded = [
             (one.id, one.predecessor) for one in closed if one.predecessor is not None
         ]
-        self.ending = [one for one in closed if one.ending is not None]
         self.emptied = [one for one in closed if namespace.is_emptied(one)]
         self.expected = dict(zip(self.seats, records, strict=True))
         for one in closed:

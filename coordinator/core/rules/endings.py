@@ -15,10 +15,10 @@ from coordinator.core.rules.poisoned import Crash
 from coordinator.core.shard import Cause, Shard, ShardState
 from coordinator.core.types import CloseCause, Ending, Executor
 
-AT_ONCE = 250
+AT_ONCE = 200
 """Shards that one command passes on, in 7 ms on every node that has a million, where each record
-lies in memory that was not looked at for long: 50,000 at once were an election. With twice as many
-one turn in a hundred took 30 ms while a tenth of a million was lost."""
+lies in memory that was not looked at for long: 50,000 at once were an election. With 250 one turn
+in a hundred took 20 ms on a slow core while a tenth of a million was lost, with 500 it took 30."""
 
 
 def next_keys(namespace: NamespaceState, executor: str, after: str = "") -> tuple[list[str], bool]:
