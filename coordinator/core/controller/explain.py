@@ -195,7 +195,7 @@ def _elsewhere(
 
 
 def _piece(mind: Mind, shard: Shard, fleet: Fleet, now: float) -> Piece:
-    open_names = {seat.executor for seat in fleet.seats if seat.is_open}
+    open_names = fleet.open_seats.keys()
     return Piece(
         shard.key,
         mind.load_of(shard, fleet.median),

@@ -99,7 +99,7 @@ class Shares:
 
 def shares_of(fleet: Fleet) -> Shares:
     """One that may get nothing and holds nothing, as when it is drained, is no cold executor."""
-    open_rooms = {seat.executor: seat.capacity for seat in fleet.seats if seat.is_open}
+    open_rooms = {name: seat.capacity for name, seat in fleet.open_seats.items()}
     loads = {e: load for e, load in fleet.loads.items() if e in open_rooms or load > 0}
     rooms = {seat.executor: seat.capacity for seat in fleet.seats if seat.executor in loads}
     return Shares(loads, rooms, open_rooms, fleet_figures(loads, rooms))

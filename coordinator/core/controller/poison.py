@@ -191,7 +191,7 @@ def homes_for_suspects(
     The next crash then leaves a share of them only. With one executor half of them wait until it
     has lived with the other half. Those that nobody may have yet are left out.
     """
-    seats = [seat for seat in fleet.seats if seat.is_open]
+    seats = [*fleet.open_seats.values()]
     met = most_crashes(suspects)
     peers = namespace.struck.met(met)
     there = Counter(namespace.shards[key].executor for key in peers)

@@ -60,7 +60,7 @@ class Room:
 def room_without(namespace: NamespaceState, mind: Mind, gone: Collection[str], now: float) -> Room:
     """The room that there is when these executors are emptied."""
     fleet = see(namespace, mind, now)
-    left = [seat for seat in fleet.seats if seat.is_open and seat.executor not in gone]
+    left = [seat for name, seat in fleet.open_seats.items() if name not in gone]
     emptied = [seat for seat in fleet.seats if seat.executor in gone]
     load = fsum(fleet.loads[seat.executor] for seat in emptied)
     carried = fsum(fleet.loads[seat.executor] for seat in left)
