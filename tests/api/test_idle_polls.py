@@ -155,6 +155,7 @@ async def test_who_asks_on_while_it_waits_is_answered_in_turn_and_can_still_leav
     api: Caller, node: Node, taken: Counter[bool]
 ):
     ns, _, table = await followed(api)
+    await api.get(f"{ns}/routing", Host="127.0.0.1")  # the lane takes only a host it has met
     taken.clear()
     async with line(node) as (reader, writer):
         writer.write(get(f"{table}&wait=60s", "a"))
