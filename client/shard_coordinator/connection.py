@@ -14,7 +14,8 @@ import msgspec
 
 from shard_coordinator import errors, protocol
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.endpoints import Endpoints
+from shard_coordinator._support.endpoints import Endpoints, parse_endpoints
+from shard_coordinator._support.environment import read_endpoints, read_tls, read_token
 from shard_coordinator._support.retry import RetryBudget, full_jitter_s, spread_s
 from shard_coordinator._support.token_file import TokenFile
 from shard_coordinator.calls import Call
@@ -30,7 +31,13 @@ _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
 
 
 class Access(TypedDict, total=False):
-    """Authentication and TLS options accepted by `Executor`, `Router` and `Operator`."""
+    """Authentication and TLS options accepted by `Executor`, `Router` and `Operator`.
+
+    A client without `endpoints` connects to `SHARDCTL_ENDPOINTS`, or else to 127.0.0.1:7070. Its
+    options default to `SHARDCTL_TOKEN_FILE` or `SHARDCTL_TOKEN`, and to `SHARDCTL_CA_FILE`,
+    `SHARDCTL_CERTIFICATE` and `SHARDCTL_KEY`. A client with `endpoints` ignores the environment,
+    whose credentials may belong to another cluster.
+    """
 
     token: str | None
     """A bearer token. Cannot be combined with `token_file`."""
@@ -49,7 +56,7 @@ class Connection:
 
     def __init__(
         self,
-        endpoints: Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         token: str | None = None,
         *,
         token_file: str | os.PathLike[str] | None = None,
@@ -61,6 +68,13 @@ class Connection:
         mint: Callable[[], str] = lambda: uuid.uuid4().hex,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> None:
+        if endpoints is None:
+            tls = tls or read_tls(os.environ)
+            endpoints = read_endpoints(os.environ, has_tls=tls is not None)
+            if token is None and token_file is None:
+                token, token_file = read_token(os.environ)
+        else:
+            endpoints = parse_endpoints(endpoints, has_tls=tls is not None)
         self._rng: Final = rng or random.Random()
         self._endpoints: Final = Endpoints(endpoints, self._rng)
         if token is not None and token_file is not None:

@@ -33,7 +33,7 @@ class Operator:
 
     def __init__(
         self,
-        endpoints: Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         timeout_s: float = TIMEOUT_S,
         transport: Transport | None = None,

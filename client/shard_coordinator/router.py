@@ -57,7 +57,7 @@ class Router:
     During an outage the router serves its last table and `is_stale` is true.
 
     Args:
-        endpoints: Base URLs of the coordinator nodes.
+        endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to route for.
         on_change: Called on the event loop after the table changes.
         table_file: Saves the table, so that a router that starts during an outage can route.
@@ -69,7 +69,7 @@ class Router:
 
     def __init__(
         self,
-        endpoints: Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         namespace: str,
         on_change: Callable[[], object] | None = None,

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
+DEFAULT_PORT: Final = 7070
 # How long to ignore leader hints for an unreachable node. Followers keep naming it until the next
 # election (about a second), and its address may not be reachable from this client at all.
 AVOID_S: Final = 5.0
@@ -17,24 +18,46 @@ AVOIDED_MAX: Final = 16
 
 def normalize_url(url: str) -> str:
     """Return a base URL without its trailing slash. Raises ValueError if it is invalid."""
-    parts = urlsplit(url.strip())
-    if parts.scheme not in {"http", "https"} or not parts.hostname:
+    try:
+        parts = urlsplit(url.strip())
+        is_valid = parts.scheme in {"http", "https"} and parts.hostname
+        _ = parts.port  # raises ValueError for an invalid port
+    except ValueError:
+        is_valid = False
+    if not is_valid:
         raise ValueError(f"invalid endpoint {url!r}: expected a URL like http://10.0.0.1:7070")
     if parts.query or parts.fragment or parts.username or parts.password:
         raise ValueError(f"invalid endpoint {url!r}: remove the credentials, query or fragment")
-    _ = parts.port  # raises ValueError for an invalid port
     return url.strip().rstrip("/")
+
+
+def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) -> tuple[str, ...]:
+    """Return the distinct base URLs in a list or a comma-separated string. Raises ValueError.
+
+    An address without a scheme uses HTTPS if `has_tls`, and port 7070 unless it names one.
+    """
+    if isinstance(endpoints, str):
+        endpoints = endpoints.replace(",", " ").split()
+    scheme = "https" if has_tls else "http"
+    urls = tuple(dict.fromkeys(_complete_url(address.strip(), scheme) for address in endpoints))
+    if not urls:
+        raise ValueError("at least one endpoint is needed")
+    return urls
+
+
+def _complete_url(address: str, scheme: str) -> str:
+    if ":/" in address:
+        return normalize_url(address)
+    parts = urlsplit(normalize_url(f"{scheme}://{address}"))
+    port = "" if parts.port is not None else f":{DEFAULT_PORT}"
+    return f"{scheme}://{parts.netloc.removesuffix(':')}{port}{parts.path}"
 
 
 class Endpoints:
     """A cluster's node URLs and its last known leader."""
 
     def __init__(self, urls: Sequence[str], rng: random.Random) -> None:
-        if isinstance(urls, str):
-            raise ValueError("endpoints must be a list of URLs, not a string")  # noqa: TRY004 - like any invalid endpoint
-        normalized = tuple(dict.fromkeys(normalize_url(url) for url in urls))
-        if not normalized:
-            raise ValueError("at least one endpoint is needed")
+        normalized = parse_endpoints(urls)
         self._urls: Final = normalized
         # Following a plain HTTP leader hint would send a TLS client's token unencrypted.
         self._is_tls_only: Final = all(url.startswith("https://") for url in normalized)

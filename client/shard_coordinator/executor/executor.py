@@ -59,7 +59,7 @@ class Executor:
     threads. The callbacks of one shard never overlap.
 
     Args:
-        endpoints: Base URLs of the coordinator nodes.
+        endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to join.
         name: Identifies the executor across restarts. Only one live process may use it.
         on_start: Starts a shard. If it raises it must clean up, because no `on_stop` follows.
@@ -92,7 +92,7 @@ class Executor:
 
     def __init__(
         self,
-        endpoints: Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         namespace: str,
         name: str,

@@ -4,7 +4,13 @@ import random
 
 import pytest
 
-from shard_coordinator._support.endpoints import AVOID_S, AVOIDED_MAX, Endpoints, normalize_url
+from shard_coordinator._support.endpoints import (
+    AVOID_S,
+    AVOIDED_MAX,
+    Endpoints,
+    normalize_url,
+    parse_endpoints,
+)
 
 A, B, C = "http://a:7070", "http://b:7070", "http://c:7070"
 
@@ -100,9 +106,24 @@ def test_invalid_endpoints_are_rejected(url):
         normalize_url(url)
 
 
-def test_a_string_is_not_read_as_a_list_of_characters():
-    with pytest.raises(ValueError, match="must be a list of URLs"):
-        Endpoints("http://127.0.0.1:7070", random.Random(0))
+@pytest.mark.parametrize(
+    ("given", "urls"),
+    [
+        (A, (A,)),
+        (f"{A}/, b:7070,c,", (A, B, C)),
+        (["a", " b:7070 ", A], (A, B)),
+        ("[::1] [::1]:80", ("http://[::1]:7070", "http://[::1]:80")),
+        ("a/shards/,https://b", (A + "/shards", "https://b")),
+    ],
+)
+def test_endpoints_may_be_one_string_and_omit_the_scheme(given, urls):
+    assert parse_endpoints(given) == urls
+
+
+@pytest.mark.parametrize("given", ["a:port", "http:/a", "u:p@a", "::1", ":7070", "[::1", [""]])
+def test_a_malformed_address_is_rejected(given):
+    with pytest.raises(ValueError, match="invalid endpoint"):
+        parse_endpoints(given)
 
 
 def test_no_endpoint_at_all_is_refused():

@@ -1,0 +1,57 @@
+"""Reads connection settings from the environment variables that `shardctl` also uses.
+
+An empty variable counts as unset.
+"""
+
+import ssl
+from collections.abc import Mapping
+from typing import Final
+
+from shard_coordinator._support.endpoints import DEFAULT_PORT, parse_endpoints
+
+DEFAULT_ENDPOINT: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
+
+
+def read_endpoints(environ: Mapping[str, str], *, has_tls: bool) -> tuple[str, ...]:
+    """Return the configured base URLs, or that of a local node. Raises ValueError."""
+    text = environ.get("SHARDCTL_ENDPOINTS") or DEFAULT_ENDPOINT
+    try:
+        return parse_endpoints(text, has_tls=has_tls)
+    except ValueError as error:
+        raise ValueError(f"SHARDCTL_ENDPOINTS: {error}") from None
+
+
+def read_token(environ: Mapping[str, str]) -> tuple[str | None, str | None]:
+    """Return the token and the token file. At most one is set, and the file has precedence."""
+    if token_file := environ.get("SHARDCTL_TOKEN_FILE"):
+        return None, token_file
+    # A secret created from a file usually ends with a line break.
+    return environ.get("SHARDCTL_TOKEN", "").strip() or None, None
+
+
+def read_tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
+    """Return a context for the configured CA and client certificate. Raises ValueError."""
+    names = ("SHARDCTL_CA_FILE", "SHARDCTL_CERTIFICATE", "SHARDCTL_KEY")
+    ca_file, certificate, key = (environ.get(name) or None for name in names)
+    if key is not None and certificate is None:
+        raise ValueError("SHARDCTL_KEY requires SHARDCTL_CERTIFICATE")
+    try:
+        return load_tls(ca_file, certificate, key)
+    except ValueError as error:
+        raise ValueError(f"{', '.join(filter(environ.get, names))}: {error}") from None
+
+
+def load_tls(
+    ca_file: str | None, certificate: str | None, key: str | None
+) -> ssl.SSLContext | None:
+    """Return a client context, or None without a CA or certificate. Raises ValueError."""
+    if ca_file is None and certificate is None:
+        return None
+    try:
+        context = ssl.create_default_context(cafile=ca_file)
+        if certificate is not None:
+            context.load_cert_chain(certificate, key)
+    except OSError as error:
+        files = ", ".join(path for path in (ca_file, certificate, key) if path is not None)
+        raise ValueError(f"cannot load the TLS files ({files}): {error}") from None
+    return context

@@ -1,0 +1,87 @@
+"""Clients without endpoints take their connection settings from the environment."""
+
+import asyncio
+import os
+import ssl
+
+import pytest
+
+from shard_coordinator import Executor, Operator, Router, blocking, errors
+from shard_coordinator.transport import Response
+from tests.client.scripted import problem, serving
+
+
+@pytest.fixture(autouse=True)
+def _clean_environment(monkeypatch):
+    for name in [name for name in os.environ if name.startswith("SHARDCTL_")]:
+        monkeypatch.delenv(name)
+
+
+async def sent(*endpoints, **access):
+    """Return the base URL and credentials of an operator's request, without using the network."""
+    seen = []
+
+    class Recorder:
+        async def request(self, _method, url, *, headers, **_):
+            seen.append((url.partition("/v1/")[0], headers.get("Authorization")))
+            return Response(200, {}, b'{"namespaces": []}')
+
+    await Operator(*endpoints, transport=Recorder(), **access).namespaces()
+    return seen[0]
+
+
+async def test_the_default_is_a_local_node(monkeypatch):
+    assert await sent() == ("http://127.0.0.1:7070", None)
+    for name in ("ENDPOINTS", "TOKEN", "TOKEN_FILE", "CA_FILE"):
+        monkeypatch.setenv(f"SHARDCTL_{name}", "")
+    assert await sent() == ("http://127.0.0.1:7070", None)
+
+
+async def test_every_client_reads_the_environment(monkeypatch):
+    def use_blocking_clients():
+        with pytest.raises(errors.Forbidden), blocking.Operator() as operator:
+            operator.namespaces()
+        with pytest.raises(errors.Forbidden), blocking.Router(namespace="n") as router:
+            router.lookup("k")
+        with pytest.raises(errors.Forbidden), blocking.Executor(**options):
+            pass
+
+    options = {"namespace": "n", "name": "e", "on_start": print, "on_stop": print}
+    async with serving(problem(403, "forbidden")) as node:
+        monkeypatch.setenv("SHARDCTL_ENDPOINTS", node.url.removeprefix("http://"))
+        monkeypatch.setenv("SHARDCTL_TOKEN", "secret\n")
+        with pytest.raises(errors.Forbidden):
+            async with Executor(**options):
+                pass
+        with pytest.raises(errors.Forbidden):
+            async with Router(namespace="n") as router:
+                await router.lookup("k")
+        await asyncio.to_thread(use_blocking_clients)
+    assert set(node.header("Authorization")) == {"Bearer secret"}
+
+
+async def test_an_argument_overrides_a_token_file_which_overrides_a_token(monkeypatch, tmp_path):
+    path = tmp_path / "token"
+    path.write_text("file")
+    path.chmod(0o600)
+    monkeypatch.setenv("SHARDCTL_TOKEN", "variable")
+    monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(path))
+    assert (await sent())[1] == "Bearer file"
+    assert (await sent(token="argument"))[1] == "Bearer argument"
+
+
+async def test_explicit_endpoints_get_no_credentials_from_the_environment(monkeypatch):
+    monkeypatch.setenv("SHARDCTL_TOKEN", "for-another-cluster")
+    monkeypatch.setenv("SHARDCTL_CA_FILE", "/nowhere")
+    assert await sent("a:1") == ("http://a:1", None)
+
+
+async def test_tls_options_make_https_the_default_scheme():
+    assert await sent("a", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) == ("https://a:7070", None)
+
+
+@pytest.mark.parametrize("name", ["ENDPOINTS", "CA_FILE", "CERTIFICATE", "KEY"])
+def test_an_error_names_the_variable(monkeypatch, name):
+    monkeypatch.setenv(f"SHARDCTL_{name}", "/nowhere")
+    with pytest.raises(ValueError, match=f"SHARDCTL_{name}"):
+        Operator()
