@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 from dataclasses import Field, fields, is_dataclass, replace
+from enum import Enum
 from functools import cache
 from typing import Any, TypeVar, cast, get_args, get_type_hints
 
-from coordinator.core.model.formats import FIRST_FORMAT, format_of
+from coordinator.core.model.formats import FIRST_FORMAT, format_of, format_of_member
 
 _Record = TypeVar("_Record")
 
@@ -14,11 +15,15 @@ def newest_format(hint: Any) -> int:
     """The newest format that a value of this type can need."""
     if isinstance(hint, type) and is_dataclass(hint):
         return max(_affected(hint).values(), default=FIRST_FORMAT)
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return max(map(format_of_member, hint))
     return max(map(newest_format, get_args(hint)), default=FIRST_FORMAT)
 
 
 def used(value: Any, prefix: str = "") -> Iterator[tuple[int, str]]:
-    """The format and path of each added field that differs from its default."""
+    """The format and path of each added enum value, and each added field that is not default."""
+    if isinstance(value, Enum) and format_of_member(value) > FIRST_FORMAT:
+        yield format_of_member(value), f"{prefix.rstrip('.')} {value.value!r}"
     if isinstance(value, tuple):
         for item in value:
             yield from used(item, prefix)

@@ -1,6 +1,6 @@
-"""Routes that drain and cordon executors and hosts.
+"""Routes that drain and cordon executors, hosts and zones.
 
-An action on a host also applies to executors that join it later.
+An action on a host or zone also applies to executors that join it later.
 """
 
 import secrets
@@ -14,8 +14,9 @@ from coordinator.api.admin.previews import check_headroom, preview_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, expiry_ms, submit_command
 from coordinator.api.dispatch.context import RequestContext, timestamp
-from coordinator.api.dispatch.parameters import EXECUTOR, HOST, NS
+from coordinator.api.dispatch.parameters import EXECUTOR, HOST, NS, ZONE
 from coordinator.api.http.problems import ApiError
+from coordinator.api.http.query import shard_key
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.executors import (
     BlockedShard,
@@ -25,6 +26,7 @@ from coordinator.api.schemas.executors import (
     DrainView,
     ExecutorView,
     HostView,
+    ZoneView,
 )
 from coordinator.core.commands import Applied, EndCordon, EndDrain, StartCordon, StartDrain
 from coordinator.core.model.actions import Drain, Target
@@ -37,10 +39,11 @@ BLOCKED_LISTED_MAX: Final = 100
 
 _ERRORS: Final = ("drain_not_found", "quota_exceeded", "would_overload")
 _executor_action = partial(routes.action, statuses=(200, 202), errors=(*_ERRORS, *NO_EXECUTOR))
-_host_action = partial(routes.action, statuses=(200, 202), errors=_ERRORS)
+_group_action = partial(routes.action, statuses=(200, 202), errors=_ERRORS)
 
 
-@_host_action(f"{HOST}/drain", "hosts.drain", DrainView)
+@_group_action(f"{ZONE}/drain", "zones.drain", DrainView)
+@_group_action(f"{HOST}/drain", "hosts.drain", DrainView)
 @_executor_action(f"{EXECUTOR}/drain", "executors.drain", DrainView)
 async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
     """Move all shards away and assign no new ones.
@@ -70,7 +73,8 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
     )
 
 
-@_host_action(f"{HOST}/undrain", "hosts.undrain", HostView)
+@_group_action(f"{ZONE}/undrain", "zones.undrain", ZoneView)
+@_group_action(f"{HOST}/undrain", "hosts.undrain", HostView)
 @_executor_action(f"{EXECUTOR}/undrain", "executors.undrain", ExecutorView)
 async def end_drain(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """End a drain."""
@@ -80,7 +84,8 @@ async def end_drain(ctx: RequestContext[ReasonRequest]) -> web.Response:
     return await submit_command(ctx, command, lambda _: _respond_target(ctx), would=would)
 
 
-@_host_action(f"{HOST}/cordon", "hosts.cordon", HostView)
+@_group_action(f"{ZONE}/cordon", "zones.cordon", ZoneView)
+@_group_action(f"{HOST}/cordon", "hosts.cordon", HostView)
 @_executor_action(f"{EXECUTOR}/cordon", "executors.cordon", ExecutorView)
 async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     """Keep current shards but assign no new ones."""
@@ -91,7 +96,8 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     return await submit_command(ctx, command, lambda _: _respond_target(ctx), would=would)
 
 
-@_host_action(f"{HOST}/uncordon", "hosts.uncordon", HostView)
+@_group_action(f"{ZONE}/uncordon", "zones.uncordon", ZoneView)
+@_group_action(f"{HOST}/uncordon", "hosts.uncordon", HostView)
 @_executor_action(f"{EXECUTOR}/uncordon", "executors.uncordon", ExecutorView)
 async def end_cordon(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """End a cordon."""
@@ -117,6 +123,8 @@ async def show_drain(ctx: RequestContext[None]) -> web.Response:
 
 
 def _target(ctx: RequestContext[Any]) -> Target:
+    if "zone" in ctx.path:
+        return TargetKind.ZONE, shard_key(ctx.path["zone"], "zone")  # The same syntax.
     if "host" in ctx.path:
         return TargetKind.HOST, ctx.host
     return TargetKind.EXECUTOR, ctx.executor
@@ -131,8 +139,11 @@ def _respond_target(ctx: RequestContext[Any]) -> web.Response:
         return respond_executor(ctx)
     namespace, target = ctx.namespace, _target(ctx)
     drain, cordon = namespace.drains.get(target), namespace.cordons.get(target)
-    view = HostView(
-        host=ctx.host,
+    kind, name = target
+    build = (
+        partial(HostView, host=name) if kind is TargetKind.HOST else partial(ZoneView, zone=name)
+    )
+    view = build(
         status="draining" if drain else "cordoned" if cordon else "active",
         drain=drain.id if drain else None,
         cordon=cordon_view(cordon),

@@ -141,7 +141,7 @@ def _find_event(ctx: RequestContext[Any]) -> Event:
 
 def _describe(event: Event) -> str:
     text = f"event {event.id}: {event.kind}"
-    if subject := event.shard or event.executor or event.host:
+    if subject := event.shard or event.executor or event.host or event.zone:
         text += f" of {subject}" + (f" to {event.target}" if event.target else "")
     return f"{text}, by {event.by}" if event.by else text
 
@@ -235,6 +235,7 @@ def event_view(event: Event) -> EventView:
         executor=event.executor,
         target=event.target,
         host=event.host,
+        zone=event.zone,
         cause=event.cause,
         by=event.by,
         reason=event.reason,

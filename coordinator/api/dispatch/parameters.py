@@ -19,6 +19,7 @@ KEY_PATTERN: Final = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
 NS: Final = "/v1/namespaces/{namespace}"
 EXECUTOR: Final = f"{NS}/executors/{{executor}}"
 HOST: Final = f"{NS}/hosts/{{host}}"
+ZONE: Final = f"{NS}/zones/{{zone}}"
 SHARD: Final = f"{NS}/shards/{{key}}"
 
 AFTER: Final = Parameter(

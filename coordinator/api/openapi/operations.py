@@ -38,6 +38,7 @@ _PATH_VARIABLES: Final[Mapping[str, tuple[str, dict[str, Any]]]] = {
     "namespace": ("Namespace name.", {"pattern": f"^{NAMESPACE_NAME.pattern}$"}),
     "executor": ("Executor name.", {"pattern": f"^{EXECUTOR_ID.pattern}$"}),
     "host": ("Host name, as reported by executors.", {"pattern": f"^{EXECUTOR_ID.pattern}$"}),
+    "zone": ("Zone, as reported by executors. Encode / as %2F.", {"pattern": f"^{KEY_PATTERN}$"}),
     "key": (
         "Shard key: 1 to 256 bytes of UTF-8 without control characters. Encode / as %2F.",
         {"pattern": f"^{KEY_PATTERN}$"},

@@ -24,6 +24,7 @@ class EventView(Struct, frozen=True, kw_only=True):
     executor: str | None  #: The affected executor. For a move, the previous owner.
     target: str | None  #: The executor that receives the shard.
     host: str | None  #: The affected host.
+    zone: str | None  #: The drained or cordoned zone.
     cause: str  #: The coordinator's code for why it happened.
     by: str  #: Who requested it; empty if it was not an action.
     reason: str  #: The reason given with the action.

@@ -35,7 +35,7 @@ class EvictRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class CordonView(Struct, frozen=True, kw_only=True):
     """A cordon: the target keeps its shards but receives no new ones."""
 
-    target: str  #: `executor/NAME` or `host/NAME`.
+    target: str  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
     reason: str  #: The operator's reason.
     by: str  #: Who set the cordon.
     since: str  #: When the cordon was set.
@@ -99,6 +99,16 @@ class HostView(Struct, frozen=True, kw_only=True):
     executors: list[str]  #: Names of the executors on it.
 
 
+class ZoneView(Struct, frozen=True, kw_only=True):
+    """A zone and its executors."""
+
+    zone: str  #: Zone name.
+    status: Literal["active", "cordoned", "draining"]  #: Only `active` zones receive shards.
+    drain: str | None  #: ID of the zone's drain.
+    cordon: CordonView | None  #: The zone's cordon.
+    executors: list[str]  #: Names of the executors in it.
+
+
 class BlockedShard(Struct, frozen=True, kw_only=True):
     """A shard that a drain cannot move."""
 
@@ -110,7 +120,7 @@ class DrainView(Struct, frozen=True, kw_only=True):
     """A drain and its progress."""
 
     id: str  #: Drain ID.
-    target: str  #: `executor/NAME` or `host/NAME`.
+    target: str  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
     reason: str  #: The operator's reason.
     by: str  #: Who started the drain.
     since: str  #: When the drain started.

@@ -13,9 +13,9 @@ from coordinator.core.commands import (
     SettleLease,
 )
 from coordinator.core.controller.mass_failure import is_withheld
-from coordinator.core.model.actions import Target
+from coordinator.core.model.actions import Target, targets_of
 from coordinator.core.model.shard import ShardState
-from coordinator.core.model.types import Claim, TargetKind
+from coordinator.core.model.types import Claim
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import HandoffId
@@ -132,18 +132,13 @@ def _finished(namespace: NamespaceState) -> list[Target]:
     ]
     if not unfinished:
         return []
-    busy = [
-        record
+    busy = {
+        target
         for record in namespace.executors.values()
         if namespace.owned(record.id) or namespace.incoming(record.id)
-    ]
-    names = {record.id for record in busy}
-    hosts = {record.profile.host for record in busy}
-    return [
-        (kind, name)
-        for kind, name in unfinished
-        if name not in (hosts if kind is TargetKind.HOST else names)
-    ][:FINISHED_MAX]
+        for target in targets_of(record)
+    }
+    return [target for target in unfinished if target not in busy][:FINISHED_MAX]
 
 
 def _is_any_over(namespace: NamespaceState, at_ms: int) -> bool:

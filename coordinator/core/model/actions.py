@@ -11,12 +11,12 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Executor, Pause, TargetKind
 
 Target = tuple[TargetKind, str]
-"""The executor or host that a drain or cordon applies to."""
+"""The executor, host or zone that a drain or cordon applies to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain:
-    """Moves all shards off an executor or host and blocks new ones."""
+    """Moves all shards off an executor, host or zone and blocks new ones."""
 
     id: str
     kind: TargetKind
@@ -34,7 +34,7 @@ class Drain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cordon:
-    """Blocks new shards on an executor or host, which keeps those it has."""
+    """Blocks new shards on an executor, host or zone, which keeps those it has."""
 
     kind: TargetKind
     target: str
@@ -64,9 +64,18 @@ class UndoState:
 _Action = TypeVar("_Action", Drain, Cordon)
 
 
+def targets_of(executor: Executor) -> tuple[Target, ...]:
+    """Return the targets that include the executor, narrowest first."""
+    return (
+        (TargetKind.EXECUTOR, executor.id),
+        (TargetKind.HOST, executor.profile.host),
+        (TargetKind.ZONE, executor.profile.zone),
+    )
+
+
 def find_covering(actions: Mapping[Target, _Action], executor: Executor) -> _Action | None:
-    """Return the executor's own drain or cordon, or else that of its host."""
+    """Return the executor's own drain or cordon, or else that of its host or zone."""
     if not actions:  # The usual case; this runs on every heartbeat.
         return None
-    own, host = (TargetKind.EXECUTOR, executor.id), (TargetKind.HOST, executor.profile.host)
-    return actions.get(own) or actions.get(host)
+    own, host, zone = targets_of(executor)
+    return actions.get(own) or actions.get(host) or actions.get(zone)

@@ -5,7 +5,7 @@ Events are for operators. Undo is the only rule that reads them.
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from heapq import merge
 from itertools import takewhile
@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Final
 
 from coordinator.core.model.actions import UndoState
+from coordinator.core.model.formats import since_format
 
 EVENTS_MAX: Final = 4096
 """A namespace keeps this many routine events, and as many other events: about 3 MB together. A
@@ -129,6 +130,7 @@ class Event:
     target: str | None = None
     """The executor that receives the shard."""
     host: str | None = None
+    zone: str | None = field(default=None, metadata=since_format(2))
     cause: str = ""
     """A machine-readable cause, usually a `Cause` or `CloseCause`."""
     by: str = ""

@@ -6,9 +6,12 @@ That is the whole declaration. The codec omits the field while it has its defaul
 entry the new format only when it has another value. With the default, `apply` must do what it did
 before the field existed, and the default can never change. Shards and ownership records are stored
 as rows without field names and cannot be extended this way.
+
+An enum that commands contain declares its added values with a `since_format` property.
 """
 
 from dataclasses import Field
+from enum import Enum
 from typing import Any, Final
 
 FIRST_FORMAT: Final = 1
@@ -22,3 +25,8 @@ def since_format(number: int) -> dict[str, int]:
 def format_of(field: Field[Any]) -> int:
     """The format that introduced a field."""
     return int(field.metadata.get("format", FIRST_FORMAT))
+
+
+def format_of_member(member: Enum) -> int:
+    """The format that introduced an enum value."""
+    return getattr(member, "since_format", FIRST_FORMAT)

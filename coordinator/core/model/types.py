@@ -43,6 +43,12 @@ class TargetKind(StrEnum):
 
     EXECUTOR = "executor"
     HOST = "host"
+    ZONE = "zone"
+
+    @property
+    def since_format(self) -> int:
+        """The storage format that introduced this value."""
+        return 2 if self is TargetKind.ZONE else 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass, replace
-from typing import Final
+from typing import Final, TypedDict
 
 from coordinator.core.commands import (
     Applied,
@@ -89,7 +89,9 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
     )
     _emit_target_event(txn, EventKind.DRAIN_STARTED, command, UndoState(), detail=command.id)
     for name, reservation in sorted(txn.base.reservations.items()):
-        if command.target == (name if command.kind is TargetKind.EXECUTOR else reservation.host):
+        known = ((TargetKind.EXECUTOR, name), (TargetKind.HOST, reservation.host))
+        # A reservation records no zone, so any of them may be in the drained zone.
+        if target in known or command.kind is TargetKind.ZONE:
             reservations.cancel(txn, name, command.at_ms, by=command.by, reason=command.reason)
     return Applied(resource=command.id, created=True)
 
@@ -185,18 +187,34 @@ def _emit_target_event(
     *,
     detail: str = "",
 ) -> None:
-    is_host = command.kind is TargetKind.HOST
     txn.emit(
         kind,
         command.at_ms,
-        executor=None if is_host else command.target,
-        host=command.target if is_host else None,
+        **event_subject((command.kind, command.target)),
         by=command.by,
         reason=command.reason,
         detail=detail,
         count=owned_on(txn, (command.kind, command.target)),
         former=former,
     )
+
+
+class EventSubject(TypedDict):
+    """The event fields that name a target. Exactly one is set."""
+
+    executor: str | None
+    host: str | None
+    zone: str | None
+
+
+def event_subject(target: Target) -> EventSubject:
+    """Return the event fields that name this target."""
+    kind, name = target
+    return {
+        "executor": name if kind is TargetKind.EXECUTOR else None,
+        "host": name if kind is TargetKind.HOST else None,
+        "zone": name if kind is TargetKind.ZONE else None,
+    }
 
 
 def owned_on(txn: Transaction, target: Target) -> int:
@@ -215,7 +233,7 @@ def _differences(before: object, after: object, prefix: str = "") -> Iterator[st
 
 
 def _check_target(txn: Transaction, kind: TargetKind, target: str) -> Refused | None:
-    """Refuse an executor that has no record or reservation. Any host name is accepted."""
+    """Refuse an executor that has no record or reservation. Any host or zone is accepted."""
     is_known = txn.executor(target) is not None or target in txn.base.reservations
     if kind is TargetKind.EXECUTOR and not is_known:
         return Refused(Reason.EXECUTOR_NOT_FOUND, f"no executor {target!r}")

@@ -11,8 +11,7 @@ from typing import Final, TypeVar
 from coordinator.core.commands import Applied, ExpireActions, FinishDrains, Outcome
 from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.events import EventKind
-from coordinator.core.model.types import TargetKind
-from coordinator.core.rules.admin import owned_on
+from coordinator.core.rules.admin import event_subject, owned_on
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 
@@ -36,8 +35,7 @@ def finish_drains(txn: Transaction, command: FinishDrains) -> Outcome:
         txn.emit(
             EventKind.DRAIN_FINISHED,
             command.at_ms,
-            executor=_executor(target),
-            host=_host(target),
+            **event_subject(target),
             reason=drain.reason,
             detail=drain.id,
             count=drain.moved,
@@ -109,18 +107,9 @@ def _emit_expired(
     txn.emit(
         kind,
         txn.at_ms,
-        executor=_executor(target),
-        host=_host(target),
+        **event_subject(target),
         cause=EXPIRED,
         reason=action.reason,
         detail=detail,
         count=owned_on(txn, target),
     )
-
-
-def _executor(target: Target) -> str | None:
-    return target[1] if target[0] is TargetKind.EXECUTOR else None
-
-
-def _host(target: Target) -> str | None:
-    return target[1] if target[0] is TargetKind.HOST else None

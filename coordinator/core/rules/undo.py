@@ -106,7 +106,7 @@ def _same_subject(event: Event, other: Event) -> bool:
     if subject is None or subject != _SUBJECTS.get(other.kind) or event.shard != other.shard:
         return False
     # In a shard's event, `executor` is only the owner at that time and is not compared.
-    return other.shard is not None or (event.executor, event.host) == (other.executor, other.host)
+    return other.shard is not None or _target(event) == _target(other)
 
 
 def _end_drain(action: _Action) -> Outcome:
@@ -287,6 +287,8 @@ _INVERSES: Final[dict[EventKind, Callable[[_Action], Outcome]]] = {
 
 
 def _target(event: Event) -> tuple[TargetKind, str]:
+    if event.zone is not None:
+        return TargetKind.ZONE, event.zone
     if event.host is not None:
         return TargetKind.HOST, event.host
     return TargetKind.EXECUTOR, event.executor or ""

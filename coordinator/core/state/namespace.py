@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 from weakref import WeakSet
 
-from coordinator.core.model.actions import Cordon, Drain, Target, find_covering
+from coordinator.core.model.actions import Cordon, Drain, Target, find_covering, targets_of
 from coordinator.core.model.events import Event, EventRing
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRecord
@@ -139,11 +139,11 @@ class NamespaceState:
         return bool(self._owned)
 
     def drain_of(self, executor: Executor) -> Drain | None:
-        """Return the executor's own drain, or else that of its host."""
+        """Return the executor's own drain, or else that of its host or zone."""
         return find_covering(self.drains, executor)
 
     def cordon_of(self, executor: Executor) -> Cordon | None:
-        """Return the executor's own cordon, or else that of its host."""
+        """Return the executor's own cordon, or else that of its host or zone."""
         return find_covering(self.cordons, executor)
 
     def return_window_s(self, executor: Executor) -> float:
@@ -186,7 +186,10 @@ class NamespaceState:
         kind, name = target
         if kind is TargetKind.EXECUTOR:
             return [self.executors[name]] if name in self.executors else []
-        return [e for _, e in sorted(self.executors.items()) if e.profile.host == name]
+        records = sorted(self.executors.items())
+        if kind is TargetKind.HOST:
+            return [record for _, record in records if record.profile.host == name]
+        return [record for _, record in records if record.profile.zone == name]
 
     def assignments(self, executor: str, incarnation: str) -> list[Assignment]:
         """Return an incarnation's assignments, sorted by key.
@@ -296,10 +299,8 @@ class NamespaceState:
 
     def _draining_targets(self, executor: str) -> Iterable[Target]:
         record = self.executors.get(executor)
-        host = (TargetKind.HOST, "" if record is None else record.profile.host)
-        return [
-            target for target in ((TargetKind.EXECUTOR, executor), host) if target in self.drains
-        ]
+        targets = ((TargetKind.EXECUTOR, executor),) if record is None else targets_of(record)
+        return [target for target in targets if target in self.drains]
 
     def _index(self, shard: Shard) -> None:
         key = shard.key

@@ -23,7 +23,14 @@ from tests.windows import close_window
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-NAMES = {"namespace": "mine", "executor": "e1", "host": "h1", "key": "0", "decision": "1"}
+NAMES = {
+    "namespace": "mine",
+    "executor": "e1",
+    "host": "h1",
+    "zone": "z",
+    "key": "0",
+    "decision": "1",
+}
 SEEDS = """
 [namespaces.mine]
 kind = "fixed"

@@ -9,7 +9,14 @@ from coordinator.api.dispatch.route import Parameter, Route
 from coordinator.api.routes import ROUTES
 from tests.api.nodes import DOCUMENT, Caller
 
-VALUES = {"namespace": "n", "executor": "e", "host": "h", "key": "k", "reason": "invalid"}
+VALUES = {
+    "namespace": "n",
+    "executor": "e",
+    "host": "h",
+    "zone": "z",
+    "key": "k",
+    "reason": "invalid",
+}
 JUNK = "\u202e nothing, of any kind"
 
 

@@ -1,0 +1,90 @@
+"""Drains and cordons of a zone."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import TargetKind
+from coordinator.store.codec import FORMATS, NotReadableYetError
+from tests.core.builders import (
+    AT_MS,
+    NS,
+    applied,
+    assign,
+    cordon,
+    drain,
+    empty,
+    go,
+    join,
+    release,
+    space,
+    start,
+    uncordon,
+    undrain,
+)
+
+ZONE = TargetKind.ZONE
+FINISH = c.FinishDrains(namespace=NS, targets=((ZONE, "eu"),), at_ms=AT_MS)
+
+
+@pytest.fixture
+def state():
+    state = empty(1, policy=Policy())
+    applied(state, join("e1", zone="eu"))
+    applied(state, join("e2", zone="us", host="eu"))
+    assign(state, ("0", "e1"))
+    return state
+
+
+def statuses(state):
+    return [space(state).status_of(record) for record in space(state).executors.values()]
+
+
+def last_event(state):
+    return list(space(state).events)[-1]
+
+
+def test_drain_covers_present_and_future_executors(state):
+    applied(state, drain("eu", ZONE))
+    applied(state, join("e3", zone="eu"))
+    assert statuses(state) == ["draining", "active", "drained"]
+    assert applied(state, FINISH).count == 0
+    start(state, "0", "e2")
+    release(state)
+    assert applied(state, FINISH).count == 1
+    event = last_event(state)
+    assert (event.zone, event.host, event.executor, event.count) == ("eu", None, None, 1)
+
+
+def test_undo_ignores_later_actions_on_other_zones(state):
+    applied(state, cordon("eu", ZONE))
+    first = last_event(state)
+    applied(state, cordon("us", ZONE))
+    applied(state, c.UndoAction(namespace=NS, event=first.id, by="ops", reason="", at_ms=AT_MS))
+    assert statuses(state) == ["active", "cordoned"]
+
+
+def test_cordon_expires(state):
+    applied(state, replace(cordon("eu", ZONE), until_ms=AT_MS + 1))
+    assert statuses(state) == ["cordoned", "active"]
+    applied(state, c.ExpireActions(namespace=NS, at_ms=AT_MS + 1))
+    assert statuses(state) == ["active", "active"]
+    assert last_event(state).zone == "eu"
+
+
+def test_drain_frees_reserved_shards(state):
+    go(state, "e1")
+    assert not space(state).vacant
+    applied(state, drain("eu", ZONE))
+    assert list(space(state).vacant) == ["0"]
+
+
+@pytest.mark.parametrize("build", [drain, undrain, cordon, uncordon])
+def test_only_zone_actions_need_format_2(build):
+    host, zone = build("eu", TargetKind.HOST), build("eu", ZONE)
+    assert FORMATS.decode(FORMATS.encode(host, 2)) == (1, host)
+    assert FORMATS.decode(FORMATS.encode(zone, 2)) == (2, zone)
+    with pytest.raises(NotReadableYetError, match="kind 'zone' needs format 2"):
+        FORMATS.encode(zone, 1)
