@@ -278,6 +278,28 @@ def host_verb(
     return mutation("POST", path, views.HostView, body)
 
 
+def drain_zone(
+    namespace: str,
+    zone: str,
+    reason: str,
+    *,
+    force: bool = False,
+    expires_in_s: float | None = None,
+) -> Call[views.DrainView]:
+    """Drain all executors in a zone, including those that join later."""
+    path = f"{namespace_path(namespace)}/zones/{quote_segment(zone)}/drain"
+    return _drain(path, reason, force=force, expires_in_s=expires_in_s)
+
+
+def zone_verb(
+    namespace: str, zone: str, verb: Verb, reason: str, *, expires_in_s: float | None = None
+) -> Call[views.ZoneView]:
+    """Undrain, cordon or uncordon every executor in a zone, present and future."""
+    path = f"{namespace_path(namespace)}/zones/{quote_segment(zone)}/{verb}"
+    body = {"reason": reason, "expires_in_s": expires_in_s}
+    return mutation("POST", path, views.ZoneView, body)
+
+
 def drains(namespace: str) -> Call[views.DrainsPage]:
     """List the drains of a namespace."""
     return read_from_leader(f"{namespace_path(namespace)}/drains", views.DrainsPage)

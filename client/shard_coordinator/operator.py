@@ -214,6 +214,38 @@ class Operator:
         """Let a cordoned host receive shards again."""
         return await self._send(calls.host_verb(namespace, host, "uncordon", reason))
 
+    # Zones
+
+    async def drain_zone(
+        self,
+        namespace: str,
+        zone: str,
+        *,
+        reason: str,
+        force: bool = False,
+        expires_in_s: float | None = None,
+    ) -> views.DrainView:
+        """Drain all current and future executors in a zone. Raises like `drain_executor`."""
+        return await self._send(
+            calls.drain_zone(namespace, zone, reason, force=force, expires_in_s=expires_in_s)
+        )
+
+    async def undrain_zone(self, namespace: str, zone: str, *, reason: str = "") -> views.ZoneView:
+        """End the drain of a zone."""
+        return await self._send(calls.zone_verb(namespace, zone, "undrain", reason))
+
+    async def cordon_zone(
+        self, namespace: str, zone: str, *, reason: str = "", expires_in_s: float | None = None
+    ) -> views.ZoneView:
+        """Stop assigning shards to the executors in a zone."""
+        return await self._send(
+            calls.zone_verb(namespace, zone, "cordon", reason, expires_in_s=expires_in_s)
+        )
+
+    async def uncordon_zone(self, namespace: str, zone: str, *, reason: str = "") -> views.ZoneView:
+        """Let a cordoned zone receive shards again."""
+        return await self._send(calls.zone_verb(namespace, zone, "uncordon", reason))
+
     # Drains
 
     async def drains(self, namespace: str) -> list[views.DrainView]:

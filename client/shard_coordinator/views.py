@@ -190,6 +190,16 @@ class HostView(Struct, frozen=True):
     executors: list[str] = []
 
 
+class ZoneView(Struct, frozen=True):
+    """A zone and the executors in it now."""
+
+    zone: str
+    status: str = "active"
+    drain: str | None = None
+    cordon: CordonView | None = None
+    executors: list[str] = []
+
+
 # Shards
 
 
@@ -291,6 +301,7 @@ class EventView(Struct, frozen=True):
     count: int = 1
     undoes: int | None = None  # ID of the event that this one undid
     can_undo: bool = False  # the data needed to undo this action is retained
+    zone: str | None = None
 
 
 class EventsPage(Struct, frozen=True):
