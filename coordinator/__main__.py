@@ -11,7 +11,7 @@ import sys
 import uvloop
 from msgspec.structs import replace
 
-from coordinator import __version__, token_command
+from coordinator import __version__, dev, token_command
 from coordinator.api import TlsFileError, TokenFileError
 from coordinator.api.auth.credentials import Credentials
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
@@ -61,6 +61,8 @@ def main() -> None:
     """Parse the arguments, then run a node or a one-off command."""
     if sys.argv[1:2] == ["token"]:
         sys.exit(token_command.main(sys.argv[2:]))
+    if sys.argv[1:2] == ["dev"]:
+        sys.exit(dev.main(sys.argv[2:]))
     arguments = _parser().parse_args()
 
     def load() -> Settings:

@@ -38,6 +38,8 @@ class StartOptions:
     """Reads the settings again. Raises SettingsError."""
     bootstrap: bool = False
     former_id: str | None = None
+    on_start: Callable[[Node], None] = lambda _: None
+    """Called once the node's ports are open."""
 
 
 async def run(options: StartOptions) -> int:
@@ -59,6 +61,7 @@ async def run(options: StartOptions) -> int:
     except StartError as error:
         sys.stderr.write(f"shard-coordinator: {error}\n")
         return 1
+    options.on_start(node)
     reloader = Reloader(node, options, notifier)
     loop.add_signal_handler(signal.SIGHUP, reloader.reload)
     store, name = node.store, options.settings.node.name

@@ -6,7 +6,7 @@ skips them.
 
 import contextlib
 import ipaddress
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -69,6 +69,8 @@ class AppContext:
     openapi: bytes
     response_budget: ResponseBudget
     routing_cache: RoutingCache = field(default_factory=RoutingCache)
+    before_handler: "Callable[[str, RequestContext[Any]], Awaitable[None]] | None" = None
+    """Called with the operation id on the ordinary path. The development node sets it."""
     _status: Status | None = None
     _status_at: float = 0.0
 

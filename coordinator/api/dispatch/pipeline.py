@@ -132,6 +132,8 @@ class Pipeline:
                 request,
                 body,
             )
+            if self._app.before_handler is not None:
+                await self._app.before_handler(route.operation_id, ctx)
             try:
                 return await handler(ctx)
             except ApiError as error:

@@ -1,0 +1,84 @@
+"""The development node skips the claim window only where no lease can exist."""
+
+import asyncio
+import contextlib
+import shutil
+
+import pytest
+
+from coordinator import dev
+from coordinator.node import Node
+from shard_coordinator import Executor, Operator, Router, errors
+from tests.ports import free_ports
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def settings(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    ports = free_ports(4)
+    return dev.dev_settings(next(port for port in ports if port + 1 in ports))
+
+
+@contextlib.asynccontextmanager
+async def running(settings):
+    node = Node(settings)
+    await node.start()
+    dev.enable(node)
+    try:
+        async with Operator([settings.api_url], timeout_s=30) as operator:
+            await operator.create_namespace("other", kind="open")  # waits for the election
+            yield operator
+    finally:
+        await node.stop()
+
+
+def worker(settings, started):
+    return Executor(
+        [settings.api_url],
+        namespace="jobs",
+        name="a",
+        on_start=started.put_nowait,
+        on_stop=lambda _: None,
+    )
+
+
+async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, caplog):
+    caplog.set_level("INFO", "client")
+    started = asyncio.Queue()
+    async with running(settings) as operator:
+        with pytest.raises(errors.NotFound):
+            await operator.executors("jobs")
+        await operator.declare_shards("declared", ["x"])
+        async with Router([settings.api_url], namespace="routed") as router:
+            await router.ready(30)
+        async with worker(settings, started):
+            windows = {view.namespace: view.recovering for view in await operator.namespaces()}
+            assert windows == dict.fromkeys(["declared", "jobs", "other", "routed"], False)
+            await operator.declare_shards("jobs", ["acme"])
+            assert (await started.get()).key == "acme"
+            assert "_failed" not in caplog.text
+
+
+@pytest.mark.parametrize("loss", [None, "journal", "namespace"])
+async def test_a_restart_respects_the_leases_of_running_executors(settings, loss):
+    started = asyncio.Queue()
+    async with contextlib.AsyncExitStack() as node:
+        operator = await node.enter_async_context(running(settings))
+        async with worker(settings, started):
+            await operator.declare_shards("jobs", ["acme"])
+            epoch = (await started.get()).epoch
+            if loss == "namespace":
+                await operator.delete_namespace("jobs", force=True)
+            await node.aclose()
+            if loss == "journal":
+                shutil.rmtree(settings.storage.dir)
+            operator = await node.enter_async_context(running(settings))
+            if loss == "namespace":
+                await operator.declare_shards("jobs", ["acme"])
+            while not any(view.executors for view in await operator.namespaces()):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert (await operator.namespace("jobs")).recovering == (loss is not None)
+            if loss is None:
+                assert (await operator.shard("jobs", "acme")).epoch == epoch
