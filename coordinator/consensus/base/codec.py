@@ -79,7 +79,7 @@ OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "rejoin_ack": {"adopts": _BOOL},
     "request_vote": {"transfer": _BOOL},
     "admitted": {"nonce": _STR},
-    "ping": {"moved": _MAP},
+    "ping": {"moved": _MAP, "members": (tuple,)},
 }
 NONCE_FIELDS: Final = {"rejoin": "views", "rejoin_ack": "views", "proceed": "nonces"}
 """By message type, the field that maps member names to nonces."""

@@ -6,12 +6,13 @@ find its peers.
 """
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import orjson
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Malformed
+from coordinator.runtime.addresses import split_address_lenient
 
 Moved = Mapping[str, tuple[int, str]]
 """Member name -> (revision of the move, new address)."""
@@ -22,6 +23,14 @@ ADDRESS_CHARS_MAX: Final = 261
 REVISION_MAX: Final = 1 << 62
 
 
+class MemberList(NamedTuple):
+    """The members as of one membership change."""
+
+    revision: int
+    """Orders the changes. Zero for the list in the settings."""
+    addresses: Mapping[str, str]
+
+
 class Addresses:
     """The Raft address of every member, this node included."""
 
@@ -30,7 +39,13 @@ class Addresses:
         self._configured = configured
         self._moved: dict[str, tuple[int, str]] = {}
         if stored is not None:
-            self.learn(decode_moved(orjson.loads(stored)))
+            self._moved.update(decode_moved(orjson.loads(stored)))
+
+    def set_members(self, members: Mapping[str, str]) -> None:
+        """Replace the members, and forget the moves of those that were removed."""
+        for removed in self._configured.keys() - members.keys():
+            self._moved.pop(removed, None)
+        self._configured = members
 
     @property
     def moved(self) -> Moved:
@@ -79,6 +94,24 @@ class Addresses:
     def to_json(self) -> str:
         """Return the known moves as JSON for the journal."""
         return orjson.dumps(self._moved).decode()
+
+
+def decode_members(claimed: object) -> MemberList:
+    """Validate a member list from a peer. Raises Malformed."""
+    if type(claimed) is not tuple or tuple(map(type, claimed)) != (int, dict):
+        raise Malformed("a member list must have a revision and addresses")
+    revision, addresses = claimed
+    if not 0 <= revision < REVISION_MAX or len(addresses) > MOVED_MAX:
+        raise Malformed("a member list has an invalid revision or too many members")
+    for text in (*addresses, *addresses.values()):
+        if type(text) is not str or len(text) > ADDRESS_CHARS_MAX or not text.isprintable():
+            raise Malformed("member names and addresses must be short, printable strings")
+    try:
+        for address in addresses.values():
+            split_address_lenient(address)
+    except ValueError as error:
+        raise Malformed("a member's address must be host:port") from error
+    return MemberList(revision, addresses)
 
 
 def decode_moved(claimed: object) -> Moved:

@@ -46,6 +46,7 @@ class LinkPolicy:
     handshake_s: float = 3.0
     """Time limit for a new connection to identify itself."""
     connect_s: float = 1.0
+    """Time limit for connecting to one IP address. It does not include the DNS lookup."""
     unidentified_max: int = 8
     """Limit on connections that have not identified themselves: enough for all peers to connect at
     once. Beyond it, the oldest connection is closed."""
@@ -81,6 +82,9 @@ class LinkOwner(Protocol):
         self, hello: Hello, dialled: str | None, names: frozenset[str] | None
     ) -> Rejection | None:
         """Return why the hello is rejected, or None to accept it."""
+
+    def is_redundant(self, link: "Link", peer: str) -> bool:
+        """Return whether an established link to `peer` takes precedence over `link`."""
 
     def hello_to(self, peer: str) -> Hello:
         """Build this node's hello for `peer`."""
@@ -178,6 +182,11 @@ class Link(asyncio.Protocol):
             self.transport.resume_reading()
 
     @property
+    def is_outbound(self) -> bool:
+        """Whether this node dialled."""
+        return self._dialled is not None
+
+    @property
     def _peer(self) -> str:
         return self.hello.name if self.hello else self._dialled or "unidentified"
 
@@ -231,6 +240,9 @@ class Link(asyncio.Protocol):
         rejection = self._owner.check(received, self._dialled, names)
         if rejection is not None:
             self._reject(self._dialled or received.name, rejection)
+            return
+        if self._owner.is_redundant(self, received.name):
+            self.abort()
             return
         self.hello = received
         if self._dialled is None:

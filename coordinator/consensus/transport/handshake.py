@@ -9,11 +9,19 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordinator.consensus.base.codec import Malformed, pack, unpack
-from coordinator.consensus.transport.addresses import Moved, decode_moved
+from coordinator.consensus.transport.addresses import (
+    MemberList,
+    Moved,
+    decode_members,
+    decode_moved,
+)
 
 MAGIC: Final = "shard-coordinator-raft"
 FORMAT: Final = 1
 """Wire protocol version, which must match between peers. Entry formats are versioned separately."""
+MESSAGES: Final = 2
+"""The newest set of message types and fields that this version reads. A node closes a link on a
+message that it does not know, so senders check the peer's number first."""
 TEXT_MAX: Final = 512
 FORMAT_MAX: Final = 1 << 16
 
@@ -34,6 +42,10 @@ class Hello:
     """The member moves that the sender knows."""
     formats: tuple[int, int] = (1, 1)
     """Oldest and newest entry format that the sender reads."""
+    messages: int = MESSAGES
+    """The newest message set that the sender reads."""
+    members: MemberList | None = None
+    """The sender's member list. None if membership has never changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +70,8 @@ def encode_hello(hello: Hello) -> bytes:
             "address": hello.address,
             "moved": dict(hello.moved),
             "formats": hello.formats,
+            "messages": hello.messages,
+            "members": hello.members,
         }
     )
 
@@ -89,7 +103,12 @@ def decode_hello(data: bytes | memoryview) -> Hello | Rejection:
         raise Malformed("cluster id must be a short string")
     name, to, api_url, address = map(str, fields)
     moved = decode_moved(body.get("moved"))
-    return Hello(name, to, cluster_id, api_url, address, moved, _decode_formats(body))
+    messages = body.get("messages", 1)
+    if type(messages) is not int:
+        raise Malformed("messages must be an integer")
+    members = None if body.get("members") is None else decode_members(body["members"])
+    formats = _decode_formats(body)
+    return Hello(name, to, cluster_id, api_url, address, moved, formats, messages, members)
 
 
 def _decode_formats(body: Mapping[str, Any]) -> tuple[int, int]:

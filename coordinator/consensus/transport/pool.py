@@ -1,6 +1,7 @@
 """Maintain one TCP link to each peer: listen, dial, ping and reconnect.
 
-Of each pair of members, the one with the higher name dials.
+Both members of a pair dial while they have no link, because after a restart at a new address only
+one of them may be able to resolve the other. The higher name dials first, and its link wins a tie.
 """
 
 import asyncio
@@ -11,7 +12,13 @@ from typing import Final
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Message, pack
 from coordinator.consensus.base.interface import ConsensusConfig, ConsensusError
-from coordinator.consensus.transport.addresses import Addresses, Moved, decode_moved
+from coordinator.consensus.transport.addresses import (
+    Addresses,
+    MemberList,
+    Moved,
+    decode_members,
+    decode_moved,
+)
 from coordinator.consensus.transport.connection import Link, LinkPolicy
 from coordinator.consensus.transport.handshake import (
     TEXT_MAX,
@@ -20,6 +27,7 @@ from coordinator.consensus.transport.handshake import (
     check_formats,
     check_hello,
 )
+from coordinator.consensus.transport.resolver import Resolver
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
 from coordinator.runtime.addresses import is_loopback, split_address_lenient
 
@@ -44,6 +52,11 @@ class LinkPool:
     ) -> None:
         self.config = config
         self.addresses = Addresses(config.name, config.peers, stored_moves)
+        self.members = MemberList(0, config.peers)
+        self._announced: dict[str, MemberList] = {}
+        """By peer, its member list if that is newer than this node's."""
+        self._accepted: Mapping[str, str] = config.peers
+        """This node, its members, and those in the announced lists."""
         self.format_in_force = 0
         self.policy = policy
         self.loop = asyncio.get_running_loop()
@@ -64,6 +77,7 @@ class LinkPool:
         self._unidentified: list[Link] = []
         self._server: asyncio.Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._diallers: dict[str, asyncio.Task[None]] = {}
         self._warned_at: dict[tuple[str, str], float] = {}
         self._heard_at: dict[str, float] = {}
 
@@ -85,51 +99,120 @@ class LinkPool:
             )
         except OSError as error:
             raise ConsensusError(f"cannot bind the Raft port {address}: {error}") from error
-        peers = sorted(set(self.config.peers) - {self.config.name})
-        self._tasks = [
-            asyncio.create_task(self._dial(peer), name=f"dial {peer}")
-            for peer in peers
-            if self.config.name > peer
-        ]
+        self._update_peers()
         self._tasks.append(asyncio.create_task(self._ping_forever(), name="ping"))
 
     async def stop(self) -> None:
         """Cancel all tasks and close all sockets."""
+        server, self._server = self._server, None
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._server is not None:
-            self._server.close()
+        if server is not None:
+            server.close()
         for link in [*self.up.values(), *self._unidentified]:
             link.close()
         await asyncio.sleep(0)  # lets the transports call connection_lost
 
+    # Membership.
+
+    def set_members(self, members: Mapping[str, str], revision: int) -> None:
+        """Replace the member list, open and close links to match, and inform the peers.
+
+        Links are also kept to the members in a peer's list with a higher revision. Otherwise a node
+        that missed a change could never hear from a leader that the change added.
+        """
+        if (revision, members) == self.members:
+            return
+        self.members = MemberList(revision, dict(members))
+        self._update_peers()
+        ping = pack({"type": "ping", "members": self.members})
+        self.send({peer: [ping] for peer in self.up if self.supports(peer, 2)})
+
+    def _learn_members(self, peer: str, members: MemberList | None) -> None:
+        self._announced[peer] = members or MemberList(0, {})
+        self._update_peers()
+
+    def _update_peers(self) -> None:
+        own_name = self.config.name
+        self._announced = {
+            peer: members
+            for peer, members in self._announced.items()
+            if members.revision > self.members.revision
+        }
+        accepted = {own_name: self.config.peers[own_name], **self.members.addresses}
+        for members in sorted(self._announced.values(), key=lambda members: members.revision):
+            accepted.update(members.addresses)
+        previous, self._accepted = self._accepted, accepted
+        self.addresses.set_members(accepted)
+        for peer in sorted(previous.keys() - accepted.keys()):
+            self._remove_peer(peer)
+        if self._server is None:
+            return
+        self._tasks = [task for task in self._tasks if not task.done()]
+        for peer in sorted(accepted.keys() - self._diallers.keys() - {own_name}):
+            self._diallers[peer] = self.loop.create_task(self._dial(peer), name=f"dial {peer}")
+            self._tasks.append(self._diallers[peer])
+
+    def _remove_peer(self, peer: str) -> None:
+        if peer in self._diallers:
+            self._diallers.pop(peer).cancel()
+        if peer in self.up:
+            self.up[peer].close()
+        self.foreign.discard(peer)
+        self.api_urls.pop(peer, None)
+        self._heard_at.pop(peer, None)
+
     # Dialling.
 
     async def _dial(self, peer: str) -> None:
-        delay_s = self.policy.redial_min_s
-        while True:
-            link = await self._connect(peer)
-            if link is not None:
-                started = self.loop.time()
-                try:
-                    await link.closed
-                finally:
-                    link.abort()
-                if self.loop.time() - started > self.policy.redial_max_s:
-                    delay_s = self.policy.redial_min_s
-            await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
-            delay_s = min(delay_s * 2, self.policy.redial_max_s)
-
-    async def _connect(self, peer: str) -> Link | None:
-        host, port = split_address_lenient(self.addresses.lookup(peer))
+        policy = self.policy
+        dials_first = self.config.name > peer
+        delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
+        if not dials_first:
+            await asyncio.sleep(delay_s)
+        resolver = Resolver("")
         try:
-            async with asyncio.timeout(self.policy.connect_s):
-                _, link = await self.loop.create_connection(lambda: Link(self, peer), host, port)
-        except (OSError, TimeoutError) as error:
+            while True:
+                host, port = split_address_lenient(self.addresses.lookup(peer))
+                if host != resolver.host:
+                    resolver.close()
+                    resolver = Resolver(host)
+                if await self._hold_link(peer, resolver, port) > policy.redial_max_s:
+                    delay_s = shortest_s
+                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+                delay_s = min(delay_s * 2, policy.redial_max_s)
+        finally:
+            resolver.close()
+
+    async def _hold_link(self, peer: str, resolver: Resolver, port: int) -> float:
+        """Connect unless a link exists, wait until it closes, and return how long it lasted."""
+        try:
+            link = self.up.get(peer) or await self._connect(peer, await resolver.resolve(), port)
+        except OSError as error:
             self.warn("link_unreachable", peer, str(error) or type(error).__name__)
-            return None
-        return link
+            return 0.0
+        started_s = self.loop.time()
+        try:
+            await link.closed
+        finally:
+            link.abort()
+        return self.loop.time() - started_s
+
+    async def _connect(self, peer: str, hosts: list[str], port: int) -> Link:
+        failure = OSError()
+        for host in hosts:
+            if peer in self.up:  # the peer dialled in the meantime
+                return self.up[peer]
+            try:
+                async with asyncio.timeout(self.policy.connect_s):
+                    _, link = await self.loop.create_connection(
+                        lambda: Link(self, peer), host, port
+                    )
+                    return link
+            except OSError as error:
+                failure = error
+        raise failure
 
     # The LinkOwner interface.
 
@@ -144,6 +227,7 @@ class LinkPool:
             address=config.peers[config.name],
             moved=self.addresses.moved,
             formats=config.formats,
+            members=self.members if self.members.revision else None,
         )
 
     def create_session(self, *, is_server: bool) -> TlsSession | None:
@@ -153,7 +237,7 @@ class LinkPool:
 
     def check_names(self, names: frozenset[str], dialled: str | None) -> Rejection | None:
         """Reject a certificate whose DNS names match no expected peer."""
-        expected = set(self.config.peers) - {self.config.name} if dialled is None else {dialled}
+        expected = set(self._accepted) - {self.config.name} if dialled is None else {dialled}
         if any(self._is_named(peer, names) for peer in expected):
             return None
         presented = ", ".join(sorted(names))[:TEXT_MAX] or "no DNS name"
@@ -170,12 +254,12 @@ class LinkPool:
             return Rejection("the certificate does not match the name in the hello")
         if dialled is not None and hello.name != dialled:
             return Rejection(f"{hello.name} answers at the address of {dialled}")
-        if not self.policy.checks_cluster and hello.name in self.config.peers:
+        if not self.policy.checks_cluster and hello.name in self._accepted:
             return None
         rejection = check_hello(
             hello,
             own_name=self.config.name,
-            members=self.config.peers,
+            members=self._accepted,
             cluster_id=self.cluster_id,
         )
         if rejection is not None:
@@ -187,12 +271,17 @@ class LinkPool:
                 return Rejection(error)
         return check_formats(hello, self.format_in_force)
 
+    def is_redundant(self, link: Link, peer: str) -> bool:
+        """Return whether the lower name dialled `link`, and the higher one the established link."""
+        established, is_higher = self.up.get(peer), self.config.name > peer
+        return established is not None and established.is_outbound == is_higher != link.is_outbound
+
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
         """Log the rejection and track which peers are in another cluster."""
         self.warn("link_refused", peer, rejection.reason)
-        if rejection.is_foreign and peer in self.config.peers:
+        if rejection.is_foreign and peer in self.members.addresses:
             self.foreign.add(peer)
-            if len(self.foreign) * 2 > len(self.config.peers):
+            if len(self.foreign) * 2 > len(self.members.addresses):
                 self.on_foreign_majority()
 
     def add_unidentified(self, link: Link) -> None:
@@ -213,7 +302,10 @@ class LinkPool:
         self.foreign.discard(peer)
         self.api_urls[peer] = hello.api_url
         logger.info("link_up node=%s peer=%s", self.config.name, peer)
+        if self.members.revision and self.supports(peer, 2):  # the hello may be outdated by now
+            link.write((pack({"type": "ping", "members": self.members}),))
         self._on_opened(peer)
+        self._learn_members(peer, hello.members)
 
     def link_down(self, link: Link, *, was_up: bool) -> None:
         """Unregister a closed link."""
@@ -227,12 +319,14 @@ class LinkPool:
             self._on_closed(peer)
 
     def deliver(self, link: Link, message: Message) -> None:
-        """Pass a message on. Pings, which may carry member moves, are handled here."""
+        """Pass a message on. Pings, which may carry members and their moves, are handled here."""
+        if link.hello is None:
+            return
         if message["type"] == "ping":
+            if "members" in message:
+                self._learn_members(link.hello.name, decode_members(message["members"]))
             if "moved" in message:
                 self.learn_moves(decode_moved(message["moved"]))
-            return
-        if link.hello is None:
             return
         try:
             self._on_message(link.hello.name, message)
@@ -299,6 +393,11 @@ class LinkPool:
         link = self.up.get(peer)
         return None if link is None else link.hello
 
+    def supports(self, peer: str, messages: int) -> bool:
+        """Return whether `peer` is connected and reads this message set."""
+        hello = self.hello_of(peer)
+        return hello is not None and hello.messages >= messages
+
     def last_heard_age_s(self, peer: str) -> float | None:
         """Return the time since any data arrived from `peer`."""
         link = self.up.get(peer)
@@ -312,7 +411,7 @@ class LinkPool:
 
     def warn(self, event: str, peer: str, reason: str) -> None:
         """Log a warning, at most once in five seconds per event and peer."""
-        if peer not in self.config.peers:
+        if peer not in self._accepted:
             peer = "unidentified"  # do not log or store an untrusted name
         now = self.loop.time()
         if now - self._warned_at.get((event, peer), -5.0) >= 5.0:

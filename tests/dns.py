@@ -1,0 +1,22 @@
+"""A stub resolver for the running event loop."""
+
+import asyncio
+import socket
+
+
+class StubDns:
+    """Resolves the names in `records` after `delay_s`. All other names do not exist."""
+
+    def __init__(self, monkeypatch):
+        self.records = {}
+        self.delay_s = 0.0
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._getaddrinfo)
+
+    async def _getaddrinfo(self, host, port, **_options):
+        address = host
+        if not host.startswith("127."):
+            await asyncio.sleep(self.delay_s)
+            address = self.records.get(host)
+        if address is None:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, port or 0))]
