@@ -242,6 +242,7 @@ class Operator(_Facade[shard_coordinator.Operator]):
     proceed_mass_failure = _blocking(shard_coordinator.Operator.proceed_mass_failure)
     cluster = _blocking(shard_coordinator.Operator.cluster)
     transfer_leadership = _blocking(shard_coordinator.Operator.transfer_leadership)
+    raise_epoch_floor = _blocking(shard_coordinator.Operator.raise_epoch_floor)
     move_member = _blocking(shard_coordinator.Operator.move_member)
 
 

@@ -494,6 +494,12 @@ def transfer_leadership(to: str | None) -> Call[views.ClusterView]:
     return mutation("POST", "/v1/cluster/transfer-leadership", views.ClusterView, {"to": to})
 
 
+def raise_epoch_floor(above: int, reason: str) -> Call[views.EpochFloor]:
+    """Raise all epochs above the given one. Running shards get new epochs without stopping."""
+    body = {"above": above, "reason": reason}
+    return mutation("POST", "/v1/cluster/epoch-floor", views.EpochFloor, body)
+
+
 def move_member(node: str, api: str, raft: str | None) -> Call[views.ClusterView]:
     """Register new addresses for a stopped node. Do this before restarting it."""
     body = {"node": node, "api": api} | ({} if raft is None else {"raft": raft})

@@ -542,6 +542,10 @@ class Operator:
         """Transfer leadership to another node."""
         return await self._send(calls.transfer_leadership(to))
 
+    async def raise_epoch_floor(self, above: int, *, reason: str = "") -> views.EpochFloor:
+        """Raise all epochs above the given one. Running shards get new epochs without stopping."""
+        return await self._send(calls.raise_epoch_floor(above, reason))
+
     async def move_member(
         self, node: str, *, api: str, raft: str | None = None
     ) -> views.ClusterView:

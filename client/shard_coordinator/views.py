@@ -331,6 +331,13 @@ class MassFailureView(Struct, frozen=True):
 # Cluster
 
 
+class EpochFloor(Struct, frozen=True):
+    """The result of raising the epoch floor."""
+
+    next_epoch: int
+    shards: int = 0  # how many received a new epoch
+
+
 class NodeView(Struct, frozen=True):
     """A cluster member's status, as known to the responding node."""
 

@@ -12,6 +12,7 @@ from coordinator.api.admin import (
     charts,
     cluster,
     drains,
+    epochs,
     events,
     mass_failure,
     namespaces,
@@ -232,5 +233,6 @@ ROUTES: Final[tuple[Route, ...]] = (
     *events.routes,
     *mass_failure.routes,
     *cluster.routes,
+    *epochs.routes,
     *_SYSTEM,
 )

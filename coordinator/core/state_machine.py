@@ -20,6 +20,7 @@ from coordinator.core.commands import (
     NamespaceCommand,
     Once,
     Outcome,
+    RaiseEpochFloor,
     Reason,
     Refused,
 )
@@ -28,6 +29,7 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import EPOCH_MAX, ClaimWindow, Namespace, NamespaceKind
 from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
+from coordinator.core.rules.epochs import check_floor, record_floor
 from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state.transaction import Transaction
@@ -131,6 +133,8 @@ class ClusterState:
                 return self._check_delete(entry)
             case MoveMember():
                 return self._check_move(entry)
+            case RaiseEpochFloor():
+                return check_floor(entry, self.next_epoch)
             case _:
                 return self._decide(entry)[1]
 
@@ -158,10 +162,7 @@ class ClusterState:
                     self.next_epoch = max(self.next_epoch, command.epoch_base)
                 return outcome
             case ForceNewCluster():
-                outcome = self._check_force(command)
-                if isinstance(outcome, Applied) and outcome.created:
-                    self._force(command)
-                return outcome
+                return self._force(command)
             case CreateNamespace():
                 outcome = self._check_create(command)
                 if isinstance(outcome, Applied) and outcome.created:
@@ -177,6 +178,8 @@ class ClusterState:
                 if isinstance(outcome, Applied) and outcome.created:
                     self.moved[node] = MovedMember(node, raft, api, self._take_revision())
                 return outcome
+            case RaiseEpochFloor():
+                return self._raise_floor(command)
             case _:
                 txn, outcome = self._decide(command)
                 if isinstance(outcome, Applied) and txn is not None:
@@ -227,13 +230,27 @@ class ClusterState:
             return Refused(Reason.INVALID, f"the epoch base must be 1 to {EPOCH_MAX}")
         return Applied(resource=command.cluster_id, created=True)
 
-    def _force(self, command: ForceNewCluster) -> None:
+    def _force(self, command: ForceNewCluster) -> Outcome:
+        outcome = self._check_force(command)
+        if isinstance(outcome, Refused) or not outcome.created:
+            return outcome
         self.former_id, self.cluster_id = command.former_id, command.cluster_id
         self.next_epoch = max(self.next_epoch, command.epoch_base)
         for namespace in self.namespaces.values():
             txn = Transaction(namespace, self.next_epoch, at_ms=command.at_ms)
             open_window(txn, command.former_id, command.at_ms)
             namespace.commit(txn, self._take_revision())
+        return outcome
+
+    def _raise_floor(self, command: RaiseEpochFloor) -> Outcome:
+        outcome = check_floor(command, self.next_epoch)
+        if isinstance(outcome, Applied) and outcome.created:
+            self.next_epoch = command.above + 1
+            for namespace in self.namespaces.values():
+                txn = Transaction(namespace, self.next_epoch, at_ms=command.at_ms)
+                record_floor(txn, command)
+                self._commit(txn)
+        return outcome
 
     def _check_create(self, command: CreateNamespace) -> Outcome:
         existing = self.namespaces.get(command.namespace)

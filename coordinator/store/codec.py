@@ -76,8 +76,18 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "FinishDrains": commands.FinishDrains,
     "ExpireOrders": commands.ExpireActions,
     "UndoOrder": commands.UndoAction,
+    "RaiseEpochFloor": commands.RaiseEpochFloor,
+    "ReissueEpochs": commands.ReissueEpochs,
+    "MarkSilent": commands.MarkSilent,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
+
+_FORMAT_2: Final[tuple[type[Command], ...]] = (
+    commands.RaiseEpochFloor,
+    commands.ReissueEpochs,
+    commands.MarkSilent,
+)
+"""The commands that format 2 introduced."""
 
 COMMAND_TAGS: Final = {kind: tag for tag, kind in _COMMANDS.items()}
 _ONCE: Final = "Once"
@@ -150,7 +160,8 @@ class Formats:
 
 
 FORMATS: Final = Formats(
-    dict.fromkeys(_COMMANDS.values(), FORMAT), added_fields.newest_format(Command)
+    dict.fromkeys(_COMMANDS.values(), FORMAT) | dict.fromkeys(_FORMAT_2, 2),
+    added_fields.newest_format(Command),
 )
 """The codec of this version."""
 

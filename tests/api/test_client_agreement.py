@@ -134,6 +134,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "proceed_mass_failure": [calls.proceed_mass_failure(NS, "why")],
     "cluster": [calls.cluster()],
     "transfer_leadership": [calls.transfer_leadership("n2"), calls.transfer_leadership(None)],
+    "raise_epoch_floor": [calls.raise_epoch_floor(7, "why")],
     "move_member": [
         calls.move_member("n2", "http://h", "h:1"),
         calls.move_member("n2", "http://h", None),

@@ -81,6 +81,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "cluster_id": ("one", "two", ""),
     "former_id": ("cluster", "one", ""),
     "epoch_base": (1_000, 0, -1, 2**53 - 1, 2**53, 2**63 - 1),
+    "above": (0, 1_001, 5_000, -1, 2**53),
+    "silent_s": (0.0, 3.0),
     "target": EXECUTORS + HOSTS,
     "node": ("n1", "n2", ""),
     "raft": ("10.0.0.1:1", "10.0.0.2:1", ""),
@@ -124,7 +126,7 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))
         case "placements":
             return tuple(Placement(pick(KEYS), pick(EXECUTORS)) for _ in range(pick((0, 5, 5))))
-        case "given_up":
+        case "given_up" | "incarnations":
             return tuple(
                 Incarnation(pick(EXECUTORS), pick(INCARNATIONS)) for _ in range(pick((0, 1, 3)))
             )

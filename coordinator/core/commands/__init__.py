@@ -28,6 +28,7 @@ from coordinator.core.commands.cluster import (
     ForceNewCluster,
     MoveMember,
 )
+from coordinator.core.commands.epochs import RaiseEpochFloor, ReissueEpochs
 from coordinator.core.commands.executors import (
     CloseIncarnation,
     ContinueRemoval,
@@ -35,6 +36,7 @@ from coordinator.core.commands.executors import (
     EvictExecutor,
     InheritShards,
     JoinExecutor,
+    MarkSilent,
     UpdateExecutor,
 )
 from coordinator.core.commands.handoffs import (
@@ -100,6 +102,7 @@ __all__ = [
     "InheritShards",
     "JoinExecutor",
     "MarkOverdue",
+    "MarkSilent",
     "MoveMember",
     "MoveShard",
     "NamespaceCommand",
@@ -111,10 +114,12 @@ __all__ = [
     "PauseBalancer",
     "PinShard",
     "ProceedMassFailure",
+    "RaiseEpochFloor",
     "RaiseMassFailure",
     "Reason",
     "RecordLoads",
     "Refused",
+    "ReissueEpochs",
     "ResumeBalancer",
     "RetireShard",
     "SetPolicy",
@@ -139,6 +144,8 @@ NamespaceCommand = (
     | EndReservation
     | AdoptClaims
     | CloseWindow
+    | ReissueEpochs
+    | MarkSilent
     | AssignShards
     | StartHandoffs
     | AbortHandoffs
@@ -171,7 +178,9 @@ NamespaceCommand = (
     | ExpireActions
     | UndoAction
 )
-ClusterCommand = Bootstrap | ForceNewCluster | CreateNamespace | DeleteNamespace | MoveMember
+ClusterCommand = (
+    Bootstrap | ForceNewCluster | CreateNamespace | DeleteNamespace | MoveMember | RaiseEpochFloor
+)
 Command = ClusterCommand | NamespaceCommand
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from coordinator.core.model.types import CloseCause, ExecutorProfile, Placement
+from coordinator.core.model.types import CloseCause, ExecutorProfile, Incarnation, Placement
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,3 +98,15 @@ class EndReservation:
     incarnation: str
     """The incarnation that left."""
     at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarkSilent:
+    """Record that no leader has renewed these incarnations in the last `silent_s` seconds.
+
+    They are renewed again only after an `UpdateExecutor`, so their leases run on across elections.
+    """
+
+    namespace: str
+    incarnations: tuple[Incarnation, ...]
+    silent_s: float

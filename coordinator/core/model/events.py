@@ -102,6 +102,7 @@ class EventKind(StrEnum):
     """Two executors claimed a shard: `target` keeps it and `executor` must stop it."""
     CLAIMS_CLOSED = "claims_closed"
     """All earlier leases have expired, so unclaimed shards can be assigned."""
+    EPOCH_FLOOR_RAISED = "epoch_floor_raised"
 
 
 ROUTINE: Final = (

@@ -1,9 +1,10 @@
 """Immutable records of namespaces and executors, and small values used in commands."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 
@@ -79,6 +80,16 @@ class PendingRemoval:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Silence:
+    """Proof that an incarnation's lease is not being renewed: see `MarkSilent`."""
+
+    revision: int
+    """Distinguishes this mark from earlier ones of the same incarnation."""
+    silent_s: float
+    """How long the incarnation had gone without a renewal when the mark was proposed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Executor:
     """A registered executor: its stable name and current incarnation."""
 
@@ -95,6 +106,7 @@ class Executor:
     """Exempt from the mass-failure hold: its shards move when its lease expires."""
     ending: PendingRemoval | None = None
     """Set while shards of a dead incarnation (the predecessor, if any) remain to be reassigned."""
+    silence: Silence | None = field(default=None, metadata=since_format(2))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,6 +11,7 @@ from coordinator.core import commands as c
 from coordinator.core.rules import (
     admin,
     claims,
+    epochs,
     executors,
     expiry,
     handoffs,
@@ -34,6 +35,8 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.ResumeBalancer: admin.resume,
     c.AdoptClaims: claims.adopt,
     c.CloseWindow: claims.close_window,
+    c.ReissueEpochs: epochs.reissue,
+    c.MarkSilent: executors.mark_silent,
     c.JoinExecutor: executors.join,
     c.UpdateExecutor: executors.update,
     c.InheritShards: executors.inherit,

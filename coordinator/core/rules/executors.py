@@ -14,6 +14,7 @@ from coordinator.core.commands import (
     EvictExecutor,
     InheritShards,
     JoinExecutor,
+    MarkSilent,
     Outcome,
     Reason,
     Refused,
@@ -22,7 +23,13 @@ from coordinator.core.commands import (
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import CloseCause, Executor, ExecutorStatus, PendingRemoval
+from coordinator.core.model.types import (
+    CloseCause,
+    Executor,
+    ExecutorStatus,
+    PendingRemoval,
+    Silence,
+)
 from coordinator.core.rules import reservations
 from coordinator.core.rules.removal import continue_batch, transfer_to_successor, vacate
 from coordinator.core.state.claims import effective_epoch, epoch_ceiling
@@ -195,15 +202,27 @@ def continue_removal(txn: Transaction, command: ContinueRemoval) -> Outcome:
 
 
 def update(txn: Transaction, command: UpdateExecutor) -> Outcome:
-    """Update a live incarnation's profile."""
+    """Update a live incarnation's profile, and remove its `Silence` mark."""
     record = txn.executor(command.executor)
     if record is None or record.incarnation != command.incarnation or record.evicted:
         close_cause = txn.base.closed.get(
             (command.executor, command.incarnation), CloseCause.EXPIRED
         )
         return incarnation_closed(command.executor, command.incarnation, close_cause)
+    if record.silence is not None:
+        record = txn.executors[record.id] = replace(record, silence=None)
     _set_profile(txn, record, command)
     return Applied(resource=record.id)
+
+
+def mark_silent(txn: Transaction, command: MarkSilent) -> Outcome:
+    """Mark the incarnations that are still registered. An earlier mark is kept."""
+    silence = Silence(revision=txn.base.revision, silent_s=command.silent_s)
+    for named in command.incarnations:
+        record = txn.executor(named.executor)
+        if record and record.incarnation == named.incarnation and record.silence is None:
+            txn.executors[record.id] = replace(record, silence=silence)
+    return Applied(resource=command.namespace, count=len(txn.executors))
 
 
 def _set_profile(

@@ -35,6 +35,18 @@ async def transfer_leader(session: Session, to: str | None) -> None:
     await session.change(call, "leader", f"transferring leadership to {to or 'another node'}")
 
 
+@command(cluster, "raise-epoch-floor", is_change=True)
+@click.argument("epoch", type=click.IntRange(min=0))
+@click.option("--reason", default="", help="Reason to record in the event log.")
+async def raise_epoch_floor(session: Session, epoch: int, reason: str) -> None:
+    """Raise all epochs above EPOCH, the highest that any fenced store has seen."""
+    await session.change(
+        calls.raise_epoch_floor(epoch, reason),
+        "next_epoch",
+        lambda floor: f"epochs are above {epoch}; shards with a new epoch: {floor.shards}",
+    )
+
+
 @command(cluster, "move-member", is_change=True)
 @click.argument("node")
 @click.option("--api", metavar="URL", required=True, help="New API URL.")

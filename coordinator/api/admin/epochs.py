@@ -1,0 +1,58 @@
+"""The route that raises the epoch floor."""
+
+import asyncio
+from typing import Final
+
+from aiohttp import web
+
+from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.admin.submit import submit_command
+from coordinator.api.dispatch.context import AppContext, RequestContext
+from coordinator.api.http.problems import refused
+from coordinator.api.schemas.epochs import EpochFloorRequest, EpochFloorResponse
+from coordinator.core.commands import Applied, RaiseEpochFloor, Refused, ReissueEpochs
+from coordinator.core.controller.deadlines import CLAIMS_MAX
+
+routes: Final = RouteTable()
+
+
+@routes.action(
+    "/v1/cluster/epoch-floor",
+    "cluster.raise_epoch_floor",
+    EpochFloorResponse,
+    errors=("namespace_not_found",),
+    extra_timeout_s=60.0,
+)
+async def raise_epoch_floor(ctx: RequestContext[EpochFloorRequest]) -> web.Response:
+    """Raise all epochs above a given one.
+
+    Running shards get new epochs without stopping. After a timeout, repeat the request.
+    """
+    app, above = ctx.app, ctx.body.above
+
+    async def respond(_: Applied) -> web.Response:
+        count = await reissue_epochs(app, above)
+        return ctx.respond(EpochFloorResponse(next_epoch=app.store.state.next_epoch, shards=count))
+
+    command = RaiseEpochFloor(
+        above=above, at_ms=app.clock.wall_ms(), by=ctx.actor, reason=ctx.body.reason
+    )
+    return await submit_command(ctx, command, respond, would=f"raise all epochs above {above}")
+
+
+async def reissue_epochs(app: AppContext, above: int) -> int:
+    """Give new epochs to the owned shards at or below a committed floor. Return their number."""
+    count = 0
+    for name, namespace in list(app.store.state.namespaces.items()):
+        for executor in list(namespace.executors):
+            keys = tuple(key for key, epoch in namespace.owned(executor).items() if epoch <= above)
+            for start in range(0, len(keys), CLAIMS_MAX):
+                batch, at_ms = keys[start : start + CLAIMS_MAX], app.clock.wall_ms()
+                outcome = await app.store.execute(
+                    ReissueEpochs(namespace=name, keys=batch, above=above, at_ms=at_ms)
+                )
+                if isinstance(outcome, Refused):
+                    raise refused(outcome)
+                count += outcome.count
+            await asyncio.sleep(0)
+    return count

@@ -1,0 +1,38 @@
+"""Raising the epoch floor."""
+
+from coordinator.core import commands as c
+from coordinator.core.model.events import EventKind
+from coordinator.core.state.claims import epoch_ceiling
+from tests.core.builders import NS, applied, epoch, fleet, owners, refused, space, start
+
+FLOOR = 1 << 30
+
+
+def reissue(*keys):
+    return c.ReissueEpochs(namespace=NS, keys=keys, above=FLOOR, at_ms=1)
+
+
+def test_the_floor_only_rises_and_is_recorded_once():
+    state = fleet(2, 2)
+    for above in (FLOOR, FLOOR, 5):
+        applied(state, c.RaiseEpochFloor(above=above, at_ms=1, by="ops"))
+        assert state.next_epoch == FLOOR + 1
+    events = [e for e in space(state).events if e.kind is EventKind.EPOCH_FLOOR_RAISED]
+    assert [(e.by, e.detail) for e in events] == [("ops", f"above {FLOOR}")]
+
+
+def test_a_floor_far_ahead_of_the_clock_is_refused():
+    state, command = fleet(2, 2), c.RaiseEpochFloor(above=epoch_ceiling(1) + 1, at_ms=1)
+    assert "correct the clock" in refused(state, command).detail
+    assert state.check(command).reason is c.Reason.INVALID
+
+
+def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
+    state = fleet(2, 2)
+    start(state, "0", "e2")
+    before = owners(state)
+    assert applied(state, reissue("1")).count == 0  # the floor is not raised yet
+    applied(state, c.RaiseEpochFloor(above=FLOOR, at_ms=1))
+    assert applied(state, reissue("0", "1", "1", "missing")).count == 1
+    assert epoch(state, "0") < FLOOR < epoch(state, "1")
+    assert owners(state) == before
