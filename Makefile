@@ -23,7 +23,7 @@ $(VENV)/.done: pyproject.toml
 	@touch $@
 
 demo: setup ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
-	@$(BIN)/python -m bench.demo $(ARGS)
+	@$(BIN)/shard-coordinator demo $(ARGS)
 
 cluster: setup ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
 	@for n in 1 2 3; do $(BIN)/shard-coordinator --config configs/node-$$n.toml & pids="$$pids $$!"; done; \

@@ -1,27 +1,14 @@
-"""Runs coordinator nodes as loopback processes for the demo, benchmarks and system tests."""
+"""Runs coordinator nodes as loopback processes for benchmarks and system tests."""
 
-import asyncio
-import contextlib
 import os
 import ssl
 import subprocess
-import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
-import aiohttp
-import msgspec
-
-from bench.processes import Processes, free_ports
+from bench.processes import Processes
 from coordinator.api.auth.tokens import generate_token, hash_token
-
-READY_S: Final = 60.0
-"""Startup takes 0.5 s and an election 1 s, or up to ten times that on a busy machine."""
-POLL_S: Final = 0.02
-ASK_S: Final = 0.5
-"""A healthy node responds in milliseconds. Requests to a stalled node are retried."""
+from coordinator.demo.nodes import LocalNodes
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
@@ -37,33 +24,10 @@ def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
     return folder
 
 
-class NodeSight(msgspec.Struct, frozen=True):
-    """One node as another sees it."""
+class Nodes(LocalNodes):
+    """A cluster with optional journals, tokens and TLS."""
 
-    node: str
-    role: str = ""
-
-
-class ClusterSight(msgspec.Struct, frozen=True):
-    """The cluster as one node sees it."""
-
-    node: str = ""
-    cluster_id: str | None = None
-    leader: str | None = None
-    term: int = 0
-    applied_index: int = 0
-    snapshot_index: int = 0
-    storage: str = ""
-    digest: str | None = None
-    nodes: list[NodeSight] = []
-
-    def role_of(self, name: str) -> str:
-        """Return a member's role as this node sees it."""
-        return next((seen.role for seen in self.nodes if seen.node == name), "")
-
-
-class Nodes:
-    """The nodes of one cluster; their processes belong to `processes`."""
+    ask, sight, living = LocalNodes.request, LocalNodes.view, LocalNodes.running
 
     def __init__(
         self,
@@ -82,19 +46,17 @@ class Nodes:
         With TLS, the API is addressed as localhost and verified with `tls`. `extra` is appended to
         each node's settings.
         """
-        ports = free_ports(2 * size)
-        names = [f"n{number + 1}" for number in range(size)]
+        super().__init__(folder, processes, size)
         self._certificates = make_certificates(folder / "certs", "localhost") if has_tls else None
-        base = "https://localhost" if has_tls else "http://127.0.0.1"
-        self.raft = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
-        self.api = {name: f"{base}:{port}" for name, port in zip(names, ports[size:], strict=True)}
-        self._folder = folder
+        if has_tls:
+            self.api = {
+                name: url.replace("http://127.0.0.1", "https://localhost")
+                for name, url in self.api.items()
+            }
         self.has_journal = has_journal
         self._extra = extra
         self.token = generate_token() if has_tokens else None
         self.program = program
-        self._processes = processes
-        self._session: aiohttp.ClientSession | None = None
 
     @property
     def ca(self) -> str:
@@ -106,33 +68,14 @@ class Nodes:
         """The SSL context that trusts the API; None without TLS."""
         return ssl.create_default_context(cafile=self.ca) if self.ca else None
 
-    @property
-    def names(self) -> list[str]:
-        """The member names."""
-        return list(self.api)
-
-    @property
-    def urls(self) -> list[str]:
-        """The members' API URLs."""
-        return list(self.api.values())
-
-    @property
-    def living(self) -> list[str]:
-        """The members that were started and have not been stopped through this object."""
-        return [name for name in self.api if name in self._processes.running]
-
-    def config(self, name: str) -> Path:
-        """Write a node's settings file and return its path."""
-        peers = ", ".join(f'{peer} = "{address}"' for peer, address in self.raft.items())
-        path = self._folder / f"{name}.toml"
+    def _sections(self, name: str) -> str:
         bind = self.api[name].removeprefix("http://")
-        path.write_text(
-            f'[node]\nname = "{name}"\npeers = {{ {peers} }}\n[api]\n{self._listening(bind)}'
+        return (
+            f"[api]\n{self._listening(bind)}"
             + (f'[storage]\ndir = "{self.journal(name)}"\n' if self.has_journal else "")
             + self._security()
             + self._extra
         )
-        return path
 
     def _listening(self, bind: str) -> str:
         """Return the API's listen settings. With TLS, it advertises a host name."""
@@ -165,115 +108,3 @@ class Nodes:
     def journal(self, name: str) -> Path:
         """The folder of a node's journal."""
         return self._folder / f"{name}-journal"
-
-    async def start(self, name: str, *options: str) -> None:
-        """Start one node; `ready` waits for it."""
-        argv = [sys.executable, *self.program, "--config", str(self.config(name)), *options]
-        # Environment overrides are meant for the user's own nodes, so drop them.
-        foreign = [key for key in os.environ if key.startswith("SHARD_COORDINATOR__")]
-        await self._processes.start(name, argv, without=foreign)
-
-    async def start_all(self) -> None:
-        """Start every node and wait until all are ready."""
-        for name in self.names:
-            await self.start(name)
-        await self.ready(self.names)
-
-    async def kill(self, name: str) -> None:
-        """Kill a node to simulate a crash."""
-        await self._processes.kill(name)
-
-    async def terminate(self, name: str) -> int:
-        """Stop a node gracefully and return its exit status."""
-        return await self._processes.terminate(name)
-
-    async def sight(self, name: str, query: str = "") -> ClusterSight | None:
-        """Return this node's view of the cluster, or None if it does not respond."""
-        with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError):
-            status, body = await self.ask(
-                "GET", f"{self.api[name]}/v1/cluster{query}", timeout_s=ASK_S
-            )
-            if status == 200:
-                return msgspec.json.decode(body, type=ClusterSight)
-        return None
-
-    async def ask(
-        self, method: str, url: str, *, body: object = None, timeout_s: float
-    ) -> tuple[int, bytes]:
-        """Send one request without retry or failover. aiohttp errors propagate."""
-        if self._session is None:
-            connector = aiohttp.TCPConnector(ssl=self.tls or True)
-            self._session = aiohttp.ClientSession(connector=connector)
-        async with self._session.request(
-            method,
-            url,
-            data=None if body is None else msgspec.json.encode(body),
-            headers=self.headers | ({} if body is None else {"Content-Type": "application/json"}),
-            timeout=aiohttp.ClientTimeout(total=timeout_s),
-        ) as answer:
-            return answer.status, await answer.read()
-
-    async def close(self) -> None:
-        """Release connections; the processes end with `Processes`."""
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
-
-    async def is_ready(self, name: str) -> bool:
-        """Return whether a node reports that it is ready."""
-        with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-            status, _ = await self.ask("GET", f"{self.api[name]}/readyz", timeout_s=ASK_S)
-            return status == 200
-        return False
-
-    async def ready(self, names: Sequence[str], timeout_s: float = READY_S) -> float:
-        """Wait until these nodes are ready and return the elapsed seconds."""
-        began = time.monotonic()
-        waiting = list(names)
-        while waiting:
-            if time.monotonic() - began > timeout_s:
-                raise TimeoutError(f"not ready within {timeout_s:g} s: {', '.join(waiting)}")
-            answers = await asyncio.gather(*[self.is_ready(name) for name in waiting])
-            for name, is_ready in zip(list(waiting), answers, strict=True):
-                if name not in self.living:
-                    raise RuntimeError(f"{name} was stopped before it became ready")
-                if is_ready:
-                    waiting.remove(name)
-            if waiting:
-                await asyncio.sleep(POLL_S)
-        return time.monotonic() - began
-
-    async def leader(self, timeout_s: float = READY_S) -> str:
-        """Return the node that reports itself as leader."""
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            for name in self.living:
-                with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                    status, _ = await self.ask("GET", f"{self.api[name]}/leader", timeout_s=ASK_S)
-                    if status == 200:
-                        return name
-            await asyncio.sleep(POLL_S)
-        raise TimeoutError(f"no leader within {timeout_s:g} s")
-
-    async def first_write(self, label: str, timeout_s: float = READY_S) -> float:
-        """Return the seconds until a write commits, trying each running node in turn.
-
-        The write creates a separate empty namespace, so it is safe to retry.
-        """
-        began = time.monotonic()
-        number = 0
-        while time.monotonic() - began < timeout_s:
-            living = self.living
-            name = living[number % len(living)]
-            number += 1
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                status, _ = await self.ask(
-                    "PUT",
-                    f"{self.api[name]}/v1/namespaces/{label}",
-                    body={"kind": "open"},
-                    timeout_s=ASK_S,
-                )
-                if status in {200, 201}:
-                    return time.monotonic() - began
-            await asyncio.sleep(POLL_S)
-        raise TimeoutError(f"no write within {timeout_s:g} s")

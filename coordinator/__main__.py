@@ -5,13 +5,16 @@ settings.
 """
 
 import argparse
+import importlib.util
 import os
 import sys
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import uvloop
 from msgspec.structs import replace
 
-from coordinator import __version__, dev, token_command
+from coordinator import __version__, dev, init_command, token_command
 from coordinator.api import TlsFileError, TokenFileError
 from coordinator.api.auth.credentials import Credentials
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
@@ -19,11 +22,39 @@ from coordinator.healthcheck import is_alive
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
 
+_DESCRIPTION: Final = """Run a Shard Coordinator node, or one of these commands:
+
+  dev        run one local node, without a settings file
+  demo       run a cluster through balancing, a drain and crashes
+  init       write the settings, certificates and tokens of a new cluster
+  token new  create an API token
+"""
+
+
+def _demo(argv: Sequence[str]) -> int:
+    if importlib.util.find_spec("rich") is None:
+        sys.stderr.write(
+            "shard-coordinator: the demo needs rich. Run: pip install 'shard-coordinator[cli]'\n"
+        )
+        return 2
+    from coordinator.demo import command  # noqa: PLC0415 - needs the `cli` extra
+
+    return command.main(argv)
+
+
+_COMMANDS: Final[dict[str, Callable[[Sequence[str]], int]]] = {
+    "demo": _demo,
+    "dev": dev.main,
+    "init": init_command.main,
+    "token": token_command.main,
+}
+
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="shard-coordinator",
-        description="Run a Shard Coordinator node. To create an API token, use `token new`.",
+        description=_DESCRIPTION,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="The environment variable SHARD_COORDINATOR__SECTION__KEY overrides a setting.",
     )
     parser.add_argument("--config", required=True, metavar="FILE", help="settings file (TOML)")
@@ -59,10 +90,11 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> None:
     """Parse the arguments, then run a node or a one-off command."""
-    if sys.argv[1:2] == ["token"]:
-        sys.exit(token_command.main(sys.argv[2:]))
-    if sys.argv[1:2] == ["dev"]:
-        sys.exit(dev.main(sys.argv[2:]))
+    if len(sys.argv) == 1:
+        _parser().print_help(sys.stderr)
+        sys.exit(2)
+    if sys.argv[1] in _COMMANDS:
+        sys.exit(_COMMANDS[sys.argv[1]](sys.argv[2:]))
     arguments = _parser().parse_args()
 
     def load() -> Settings:

@@ -22,10 +22,6 @@ from pathlib import Path
 from typing import Final
 
 from bench.cluster import Nodes
-from bench.demo.fleet import Fleet
-from bench.demo.ledger import Note, epoch_faults, overlaps
-from bench.demo.notebook import read_notes
-from bench.demo.workload import Workload, read_series
 from bench.failover.elections import rivals
 from bench.failover.registers import Registers
 from bench.processes import Processes
@@ -40,6 +36,10 @@ from bench.rows import (
     publish,
     spread,
 )
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.ownership import Activity, epoch_faults, overlaps
+from coordinator.demo.records import read_records
+from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
 
 EXECUTORS: Final = 4
@@ -72,7 +72,7 @@ class Asked:
 
 
 @dataclass(slots=True)
-class Findings:
+class Measurements:
     """The measurements of one run."""
 
     outages_s: list[float] = field(default_factory=list)
@@ -83,9 +83,9 @@ class Findings:
     lease_left_min_s: float = LEASE_S
 
 
-async def run(folder: Path, asked: Asked, rng: random.Random) -> Findings:
+async def run(folder: Path, asked: Asked, rng: random.Random) -> Measurements:
     """Run all kills and check the executors' records."""
-    found = Findings()
+    found = Measurements()
     series = read_series()
     async with Processes(folder) as processes:
         fleet = Fleet(
@@ -119,7 +119,7 @@ async def run(folder: Path, asked: Asked, rng: random.Random) -> Findings:
 
 
 async def one_kill(
-    fleet: Fleet, registers: Registers, rng: random.Random, asked: Asked, found: Findings
+    fleet: Fleet, registers: Registers, rng: random.Random, asked: Asked, found: Measurements
 ) -> None:
     """Kill a node, wait for a write, verify all registers and restart the node."""
     nodes = fleet.nodes
@@ -161,11 +161,11 @@ def fleet_faults(fleet: Fleet) -> list[str]:
 
 def lease_left_min_s(folder: Path) -> float:
     """Return the lowest remaining lease time of any executor, sampled ten times per second."""
-    notes: Iterator[Note] = read_notes(sorted(folder.glob("executor-*.notes")), Note)
+    notes: Iterator[Activity] = read_records(sorted(folder.glob("executor-*.notes")), Activity)
     return min((one.until - one.at for one in notes if one.kind == "lease"), default=0.0)
 
 
-def rows_of(found: Findings) -> list[Row]:
+def rows_of(found: Measurements) -> list[Row]:
     """Return the outage distribution with its targets, and the counts that must be zero."""
     ordered = sorted(found.outages_s)
     figures = {
@@ -187,7 +187,7 @@ def rows_of(found: Findings) -> list[Row]:
     ]
 
 
-def verdict(found: Findings, rows: list[Row]) -> list[str]:
+def verdict(found: Measurements, rows: list[Row]) -> list[str]:
     """Return a message for each failed check."""
     said = [*missed(rows, BARS), *found.faults]
     if found.moves:

@@ -28,15 +28,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.cluster import Nodes
-from bench.demo.fleet import Fleet, NotStarted
-from bench.demo.ledger import epoch_faults, moves, overlaps
-from bench.demo.workload import Workload, read_series
 from bench.failover.elections import leaders_by_term, rivals
 from bench.processes import Processes
 from bench.rows import Row, progress, publish
 from bench.scale.notes import Notebook
 from bench.soak.churn import KILLED, Churn
 from bench.soak.flatness import trend
+from coordinator.demo.fleet import Fleet, StepError
+from coordinator.demo.ownership import epoch_faults, moves, overlaps
+from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
 
@@ -69,7 +69,7 @@ JOIN_S: Final = 60.0
 
 
 @dataclass(slots=True)
-class Findings:
+class Measurements:
     """The measurements of one run."""
 
     rows: list[Row] = field(default_factory=list)
@@ -113,7 +113,7 @@ class Soak:
         )
         self._churn = Churn(self._fleet, keys, rng)
 
-    async def go(self, minutes: float) -> Findings:
+    async def go(self, minutes: float) -> Measurements:
         """Fill the buffers, run the churn, let the cluster settle and check the results."""
         fleet = self._fleet
         try:
@@ -133,7 +133,7 @@ class Soak:
             with contextlib.suppress(asyncio.CancelledError):
                 await churning
             until = time.monotonic()
-            found = Findings(counts=dict(self._churn.counts), refused=dict(self._churn.refused))
+            found = Measurements(counts=dict(self._churn.counts), refused=dict(self._churn.refused))
             await self._calm(found)
         finally:
             await fleet.close()
@@ -153,7 +153,7 @@ class Soak:
 
         await asyncio.gather(*[order(names[n % len(names)]) for n in range(AT_ONCE)])
 
-    async def _calm(self, found: Findings) -> None:
+    async def _calm(self, found: Measurements) -> None:
         """Restart stopped processes, then wait until every shard runs and the nodes agree."""
         fleet = self._fleet
         for name in self._nodes.names:
@@ -199,7 +199,7 @@ class Soak:
 
     # -- checking ------------------------------------------------------------------------
 
-    def _judge(self, found: Findings, began: float, until: float) -> None:
+    def _judge(self, found: Measurements, began: float, until: float) -> None:
         tenures = self._fleet.tenures()
         found.broken += [f"two owners: {one}" for one in overlaps(tenures)]
         found.broken += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
@@ -215,7 +215,7 @@ class Soak:
             Row("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
         ]
 
-    def _judge_node(self, found: Findings, name: str, since: float, until: float) -> None:
+    def _judge_node(self, found: Measurements, name: str, since: float, until: float) -> None:
         (book,) = self._nodes.books[name]  # it was started once
         notes = book.between(since, until)
         for what, unit, negligible, leak in FLAT:
@@ -230,14 +230,14 @@ class Soak:
                 found.broken.append(f"{name}: {what} grows by {span} an hour")
 
 
-async def soaked(folder: Path, minutes: float, seed: int) -> Findings:
+async def soaked(folder: Path, minutes: float, seed: int) -> Measurements:
     """Run the soak test."""
     async with Processes(folder) as processes:
         soak = Soak(folder, processes, random.Random(seed))
         try:
             return await soak.go(minutes)
-        except (NotStarted, TimeoutError, RuntimeError) as failure:
-            return Findings(broken=[f"{type(failure).__name__}: {failure}"])
+        except (StepError, TimeoutError, RuntimeError) as failure:
+            return Measurements(broken=[f"{type(failure).__name__}: {failure}"])
 
 
 @contextlib.contextmanager

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from bench.demo.fleet import Fleet
 from bench.rows import progress
+from coordinator.demo.fleet import Fleet
 from shard_coordinator import ShardCoordinatorError
 
 BETWEEN_S: Final = (0.3, 2.0)

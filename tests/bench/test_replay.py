@@ -14,6 +14,7 @@ from bench.balance.starts import hashed
 from bench.replay import __main__ as replay
 from bench.replay.play import Setting, play
 from bench.replay.series import read_series
+from coordinator.demo.workload import SERIES
 
 pytestmark = pytest.mark.long
 
@@ -53,7 +54,7 @@ def test_without_a_rule_nothing_moves_and_the_judging_begins_when_the_window_is_
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    series, chart = DATA / "nyc_flights_hourly_8weeks.csv.gz", tmp_path / "replay.svg"
+    series, chart = SERIES, tmp_path / "replay.svg"
     options = ["--series", str(series), "--executors", "10", "--horizon-s", "259200"]
     monkeypatch.setattr("sys.argv", ["bench.replay", *options, "--json", "--svg", str(chart)])
     assert replay.main() == 0

@@ -93,7 +93,7 @@ class Fleet:
 
 @pytest.fixture
 async def fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr("bench.cluster.free_ports", free_ports)
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)
         try:

@@ -11,4 +11,4 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _own_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bench.cluster.free_ports", free_ports)
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)

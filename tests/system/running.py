@@ -4,11 +4,11 @@ import asyncio
 import contextlib
 
 from bench.cluster import Nodes
-from bench.demo.fleet import Fleet
-from bench.demo.ledger import by_key, epoch_faults, overlaps
-from bench.demo.lookups import judge
-from bench.demo.workload import Workload, read_series
 from bench.processes import Processes
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.lookups import classify
+from coordinator.demo.ownership import by_key, epoch_faults, overlaps
+from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
 
 LEASE_S = 2.0
@@ -67,7 +67,7 @@ async def judged(fleet, crashes=(), outages=()):
     tenures = fleet.tenures()
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
-    verdict = judge(fleet.lookups(), by_key(tenures), crashes, outages)
+    verdict = classify(fleet.lookups(), by_key(tenures), crashes, outages)
     assert verdict.lookups > 500
     assert (verdict.lost, verdict.misdirected) == (0, 0), verdict.examples
     return tenures

@@ -7,10 +7,10 @@ import signal
 import pytest
 
 from bench.cluster import Nodes
-from bench.demo.fleet import Fleet
-from bench.demo.ledger import by_key, epoch_faults, moves, overlaps
-from bench.demo.workload import Workload, read_series
 from bench.processes import Processes
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.ownership import by_key, epoch_faults, moves, overlaps
+from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
 
 NAMESPACE = "flights"

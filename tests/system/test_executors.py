@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from bench.demo.ledger import by_key, epoch_faults, moves, orphaned_s, overlaps
-from bench.demo.lookups import LEASE_SLACK_S, Crash
+from coordinator.demo.lookups import LEASE_SLACK_S, Crash
+from coordinator.demo.ownership import by_key, epoch_faults, moves, orphaned_s, overlaps
 from shard_coordinator._support.clock import lease_now_s
 from tests.system.running import LEASE_S, judged, running
 

@@ -6,8 +6,8 @@ import signal
 import pytest
 
 from bench.cluster import Nodes
-from bench.demo.lookups import Outage
 from bench.processes import Processes
+from coordinator.demo.lookups import Outage
 from shard_coordinator._support.clock import lease_now_s
 from tests.system.running import judged, running
 

@@ -6,7 +6,7 @@ import signal
 import aiohttp
 import pytest
 
-from bench.demo.ledger import epoch_faults, overlaps
+from coordinator.demo.ownership import epoch_faults, overlaps
 from shard_coordinator._support.clock import lease_now_s
 from tests.client.cli_run import run
 from tests.system.running import running

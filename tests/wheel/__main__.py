@@ -2,7 +2,8 @@
 
 Installs the wheel twice outside the checkout, with `[server,cli]` and without extras, and runs a
 node, an executor, a router and shardctl. Then checks the import names in a project with its own
-`client`, installed from the wheel and from a git URL of the last commit. Needs a package index.
+`client`, installed from the wheel and from a git URL of the last commit. Both installs also run
+`dev` and `demo`. Needs a package index.
 """
 
 import argparse
@@ -21,7 +22,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from bench.processes import Processes, free_ports
+from coordinator.demo.processes import Processes
+from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv")
@@ -131,11 +133,33 @@ async def check_node(full: Path, base: Path) -> None:
             raise
 
 
-def check_import_names(url: str, python: str) -> None:
-    venv, here = Path("venv").resolve(), Path(__file__).parent
-    scripts = venv / "bin"
+def install_url(url: str, python: str) -> Path:
+    venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
     run(*UV, "pip", "install", "--python", venv, "pytest", f"shard-coordinator[server,cli] @ {url}")
+    return venv / "bin"
+
+
+async def check_dev(scripts: Path) -> None:
+    ports = free_ports(4)
+    port = next(port for port in ports if port + 1 in ports)
+    service = shutil.copy(Path(__file__).with_name("service.py"), ".")
+    argv = ["/usr/bin/env", f"XDG_STATE_HOME={Path.cwd()}", str(scripts / "shard-coordinator")]
+    async with Processes() as processes:
+        await processes.start("dev", [*argv, "dev", "--port", str(port)], without=UNSET)
+        await asyncio.to_thread(run, scripts / "python", service, f"http://127.0.0.1:{port}")
+        assert await processes.terminate("dev") == 0, "the node did not stop cleanly"
+
+
+def check_demo(scripts: Path) -> None:
+    done = run(scripts / "shard-coordinator", "demo", "--seconds", "40", "--json")
+    summary = json.loads(done.stdout)
+    assert (summary["faults"], summary["executors"]) == ([], 10), summary
+    assert summary["spread_after"] < summary["spread_before"], summary
+
+
+def check_import_names(scripts: Path) -> None:
+    here = Path(__file__).parent
     typed = shutil.copy(here / "both_names.py", ".")
     run(sys.executable, "-m", "mypy", "--strict", "--python-executable", scripts / "python", typed)
     shutil.copy(here.parent / "client" / "testing" / "user_tests.py", ".")
@@ -186,11 +210,14 @@ def main() -> None:
             commit = run("git", "-C", ROOT, "rev-parse", "HEAD").stdout.strip()
             sources["git"] = f"git+{ROOT.as_uri()}@{commit}"
         else:
-            print("import names, installed from git: skipped, not a git checkout")
+            print("dev, demo and import names, installed from git: skipped, not a git checkout")
         for source, url in sources.items():
-            print(f"import names, installed from {source}", flush=True)
+            print(f"dev, demo and import names, installed from {source}", flush=True)
             with contextlib.chdir(tempfile.mkdtemp(dir=temporary)):
-                check_import_names(url, python)
+                scripts = install_url(url, python)
+                asyncio.run(check_dev(scripts))
+                check_demo(scripts)
+                check_import_names(scripts)
             print("  passed")
 
 

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold, hash_place
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from tests.core.planner.fleets import SNAPSHOTS, tune, waterfill
+from coordinator.demo.workload import SERIES
+from tests.core.planner.fleets import tune, waterfill
 
 pytestmark = pytest.mark.long
 
@@ -22,7 +23,7 @@ COOLDOWN_H = 18  # a quarter of the horizon
 def flights() -> dict[str, list[float]]:
     """Departures by shard and hour."""
     series: dict[str, list[float]] = {}
-    with gzip.open(SNAPSHOTS / "nyc_flights_hourly_8weeks.csv.gz", "rt") as lines:
+    with gzip.open(SERIES, "rt") as lines:
         next(lines)
         for line in lines:
             key, cells = line.rstrip("\n").split(",")

@@ -1,6 +1,6 @@
 """A demo executor process that runs shards, reports real loads and records its activity.
 
-`python -m bench.demo.executor JSON`, with the fields of `Task`. Exits on SIGTERM or when the
+Its only argument is `Options` as JSON. Exits on SIGTERM or when the
 coordinator tells it to.
 """
 
@@ -11,38 +11,38 @@ from pathlib import Path
 
 import msgspec
 
-from bench.demo.ledger import Note
-from bench.demo.notebook import Notebook
-from bench.demo.workload import CAPACITY, Workload, read_series
+from coordinator.demo.ownership import Activity
+from coordinator.demo.records import RecordWriter
+from coordinator.demo.workload import CAPACITY, Workload, read_series
 from shard_coordinator import Executor, Shard
 from shard_coordinator._support.clock import lease_now_s
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """The interval between load and lease checks: a tenth of a replayed hour."""
 STOP_S = 0.01
 """The simulated time to flush a shard when it stops."""
 
 
-class Task(msgspec.Struct, frozen=True):
+class Options(msgspec.Struct, frozen=True):
     """The settings of this process."""
 
     name: str
     host: str
     urls: list[str]
     namespace: str
-    notes: str
+    records_file: str
     began_at: float
     lock_dir: str | None = None
 
 
-class Desk:
+class ShardRecorder:
     """Tracks this process's shards, sets their loads and records their activity."""
 
-    def __init__(self, workload: Workload, notebook: Notebook[Note]) -> None:
+    def __init__(self, workload: Workload, writer: RecordWriter[Activity]) -> None:
         self._workload = workload
-        self._notebook = notebook
+        self._writer = writer
         self._running: dict[str, tuple[Shard, str]] = {}
-        self._noted: dict[str, int] = {}
+        self._recorded_epochs: dict[str, int] = {}
         self._hour = -1
         self.executor: Executor | None = None
 
@@ -50,17 +50,17 @@ class Desk:
         """Record the start before doing any work on the shard."""
         incarnation = self._incarnation()
         self._running[shard.key] = (shard, incarnation)
-        self._noted[shard.key] = shard.epoch
-        self._notebook.write(self._note("start", shard, incarnation))
+        self._recorded_epochs[shard.key] = shard.epoch
+        self._writer.write(self._activity("start", shard, incarnation))
         shard.set_load(self._workload.load(shard.key, self._workload.hour_at(lease_now_s())))
 
     async def stop(self, shard: Shard) -> None:
         """Stop the shard. It counts as running until the stop completes."""
         _, incarnation = self._running.pop(shard.key)
         await asyncio.sleep(STOP_S)
-        self._notebook.write(self._note("stop", shard, incarnation))
+        self._writer.write(self._activity("stop", shard, incarnation))
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Update the hourly loads and record the lease deadline until cancelled."""
         while True:
             now = lease_now_s()
@@ -69,21 +69,21 @@ class Desk:
                 if hour != self._hour:
                     shard.set_load(self._workload.load(shard.key, hour))
             self._hour = hour
-            self._notebook.write(*self._leases())
-            await asyncio.sleep(LOOK_S)
+            self._writer.write(*self._leases())
+            await asyncio.sleep(POLL_S)
 
-    def _leases(self) -> list[Note]:
-        found: list[Note] = []
+    def _leases(self) -> list[Activity]:
+        result: list[Activity] = []
         for key, (shard, incarnation) in self._running.items():
-            if self._noted[key] != shard.epoch:
-                self._noted[key] = shard.epoch
-                found.append(self._note("epoch", shard, incarnation))
+            if self._recorded_epochs[key] != shard.epoch:
+                self._recorded_epochs[key] = shard.epoch
+                result.append(self._activity("epoch", shard, incarnation))
         if self._running:
             shard, incarnation = next(iter(self._running.values()))
-            found.append(self._note("lease", shard, incarnation))
-        return found
+            result.append(self._activity("lease", shard, incarnation))
+        return result
 
-    def _note(self, kind: str, shard: Shard, incarnation: str) -> Note:
+    def _activity(self, kind: str, shard: Shard, incarnation: str) -> Activity:
         now = lease_now_s()
         return msgspec.convert(
             {
@@ -95,35 +95,36 @@ class Desk:
                 "epoch": shard.epoch,
                 "until": now + shard.lease_left_s,
             },
-            Note,
+            Activity,
         )
 
     def _incarnation(self) -> str:
         return "" if self.executor is None else self.executor.incarnation
 
 
-async def run(task: Task) -> None:
-    workload = Workload(read_series(), task.began_at)
-    with Notebook[Note](Path(task.notes)) as notebook:
-        desk = Desk(workload, notebook)
+async def run(options: Options) -> None:
+    """Run the executor until it is signalled."""
+    workload = Workload(read_series(), options.began_at)
+    with RecordWriter[Activity](Path(options.records_file)) as writer:
+        recorder = ShardRecorder(workload, writer)
         executor = Executor(
-            task.urls,
-            namespace=task.namespace,
-            name=task.name,
-            host=task.host,
-            address=f"{task.host}:7933",
+            options.urls,
+            namespace=options.namespace,
+            name=options.name,
+            host=options.host,
+            address=f"{options.host}:7933",
             capacity=CAPACITY,
-            lock_dir=task.lock_dir,
-            on_start=desk.start,
-            on_stop=desk.stop,
+            lock_dir=options.lock_dir,
+            on_start=recorder.start,
+            on_stop=recorder.stop,
         )
-        desk.executor = executor
+        recorder.executor = executor
         async with executor:
-            looking = asyncio.create_task(desk.look())
+            polling = asyncio.create_task(recorder.poll())
             await executor.run_until_signalled()
-            looking.cancel()
+            polling.cancel()
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
-    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Task)))
+    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Options)))

@@ -1,6 +1,6 @@
 """The demo's load is the real series, and every process replays the same hour."""
 
-from bench.demo.workload import DAYS, Workload, read_series
+from coordinator.demo.workload import DAYS, Workload, read_series
 
 
 def test_the_series_has_a_shard_per_carrier_and_destination_and_every_departure():

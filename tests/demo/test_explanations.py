@@ -1,12 +1,12 @@
 """The explanation check covers a shard's latest move and its earlier ones."""
 
-from bench.demo.ledger import Note, tenures_of
-from bench.demo.why import moves_of, unexplained, why
+from coordinator.demo.explanations import explanation, moves_of, unexplained
+from coordinator.demo.ownership import Activity, tenures_of
 from shard_coordinator.views import EventView, ShardView
 
 
 def note(kind, at, executor, epoch):
-    return Note(kind, at, executor, "1", "k", epoch, at + 3.0)
+    return Activity(kind, at, executor, "1", "k", epoch, at + 3.0)
 
 
 TENURES = tenures_of(
@@ -36,20 +36,23 @@ def test_a_move_is_a_start_elsewhere_within_the_time():
 
 
 def test_the_last_move_is_explained_by_why_the_shard_is_where_it_is():
-    assert why(LAST, view()) == "it was moved from b to balance the load"
+    assert explanation(LAST, view()) == "it was moved from b to balance the load"
     assert unexplained([FIRST, LAST], {"k": view()}) == [FIRST]
 
 
 def test_a_move_before_is_explained_by_an_event_that_says_what_it_was_for():
-    assert why(FIRST, view(event("a", "b", detail="takes a from 3 to 2"))) == "takes a from 3 to 2"
-    assert why(FIRST, view(event("a", "b", reason="an operator's"))) == "an operator's"
-    assert not why(FIRST, view(event("a", "b")))
-    assert not why(FIRST, view(event("a", "c", detail="takes a from 3 to 2")))
+    assert (
+        explanation(FIRST, view(event("a", "b", detail="takes a from 3 to 2")))
+        == "takes a from 3 to 2"
+    )
+    assert explanation(FIRST, view(event("a", "b", reason="an operator's"))) == "an operator's"
+    assert not explanation(FIRST, view(event("a", "b")))
+    assert not explanation(FIRST, view(event("a", "c", detail="takes a from 3 to 2")))
 
 
 def test_what_explains_another_executor_another_epoch_or_nothing_explains_no_move():
-    assert not why(LAST, None)
-    assert not why(LAST, view(why_here=""))
-    assert not why(LAST, view(why_here="it was moved from d to balance the load"))
-    assert not why(LAST, view(epoch=5))
-    assert not why(LAST, view(executor="b"))
+    assert not explanation(LAST, None)
+    assert not explanation(LAST, view(why_here=""))
+    assert not explanation(LAST, view(why_here="it was moved from d to balance the load"))
+    assert not explanation(LAST, view(epoch=5))
+    assert not explanation(LAST, view(executor="b"))

@@ -1,25 +1,25 @@
 """Lookups are classified from executor records as lost, misdirected, excused or correct."""
 
-from bench.demo.ledger import Note, by_key, tenures_of
-from bench.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, judge
+from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify
+from coordinator.demo.ownership import Activity, by_key, tenures_of
 
 HANDED_OVER = by_key(
     tenures_of(
         [
-            Note("start", 0.0, "a", "1", "k", 1, 3.0),
-            Note("stop", 10.0, "a", "1", "k", 1, 12.0),
-            Note("start", 10.1, "b", "1", "k", 2, 13.0),
-            Note("lease", 50.0, "b", "1", "", 0, 53.0),
+            Activity("start", 0.0, "a", "1", "k", 1, 3.0),
+            Activity("stop", 10.0, "a", "1", "k", 1, 12.0),
+            Activity("start", 10.1, "b", "1", "k", 2, 13.0),
+            Activity("lease", 50.0, "b", "1", "", 0, 53.0),
         ]
     )
 )
 CRASHED = by_key(
     tenures_of(
         [
-            Note("start", 0.0, "a", "1", "k", 1, 3.0),
-            Note("lease", 20.0, "a", "1", "", 0, 22.5),
-            Note("start", 23.0, "b", "1", "k", 2, 26.0),
-            Note("lease", 50.0, "b", "1", "", 0, 53.0),
+            Activity("start", 0.0, "a", "1", "k", 1, 3.0),
+            Activity("lease", 20.0, "a", "1", "", 0, 22.5),
+            Activity("start", 23.0, "b", "1", "k", 2, 26.0),
+            Activity("lease", 50.0, "b", "1", "", 0, 53.0),
         ]
     )
 )
@@ -31,7 +31,7 @@ def asked(at, executor="", epoch=0, key="k"):
 
 
 def judged(lookup, tenures, crashes=(), outages=()):
-    verdict = judge([lookup], tenures, crashes, outages)
+    verdict = classify([lookup], tenures, crashes, outages)
     assert verdict.lookups == lookup.count
     return verdict.lost, verdict.misdirected, verdict.excused
 
@@ -64,7 +64,7 @@ def test_a_handoff_that_an_outage_of_the_leader_held_up_has_a_longer_window():
 
 def test_a_table_that_goes_on_naming_a_former_owner_is_misdirected_as_often_as_it_was_asked():
     kept = Lookup(9.0, 15.0, "k", "a", 1, "table", 60)
-    assert judge([kept], HANDED_OVER).misdirected == 60
+    assert classify([kept], HANDED_OVER).misdirected == 60
 
 
 def test_within_a_crashed_executors_lease_its_shards_may_name_it_or_nobody():
@@ -79,9 +79,9 @@ def test_a_shard_given_to_an_executor_in_its_last_moment_may_name_it_within_its_
     given_too_late = by_key(
         tenures_of(
             [
-                Note("start", 0.0, "c", "1", "k", 1, 3.0),
-                Note("stop", 19.9, "c", "1", "k", 1, 22.0),
-                Note("start", 23.0, "b", "1", "k", 3, 26.0),
+                Activity("start", 0.0, "c", "1", "k", 1, 3.0),
+                Activity("stop", 19.9, "c", "1", "k", 1, 22.0),
+                Activity("start", 23.0, "b", "1", "k", 3, 26.0),
             ]
         )
     )
@@ -90,11 +90,11 @@ def test_a_shard_given_to_an_executor_in_its_last_moment_may_name_it_within_its_
 
 
 def test_a_crash_excuses_nothing_about_other_executors_shards():
-    others = by_key(tenures_of([Note("start", 0.0, "b", "1", "k", 1, 60.0)]))
+    others = by_key(tenures_of([Activity("start", 0.0, "b", "1", "k", 1, 60.0)]))
     assert judged(asked(21.0), others, [CRASH]) == (1, 0, 0)
 
 
 def test_what_was_wrong_is_told_with_what_had_happened():
-    (example,) = judge([asked(5.0, "b", 2)], HANDED_OVER).examples
+    (example,) = classify([asked(5.0, "b", 2)], HANDED_OVER).examples
     assert "http k 5.000" in example
     assert "b epoch 2" in example

@@ -14,7 +14,7 @@ import msgspec
 T = TypeVar("T")
 
 
-class Notebook(Generic[T]):
+class RecordWriter(Generic[T]):
     """Appends records to a file, one JSON line each."""
 
     def __init__(self, path: Path) -> None:
@@ -38,7 +38,7 @@ class Notebook(Generic[T]):
             os.write(self._file, b"".join(self._encoder.encode(one) + b"\n" for one in records))
 
 
-def read_notes(paths: list[Path], kind: type[T]) -> Iterator[T]:
+def read_records(paths: list[Path], kind: type[T]) -> Iterator[T]:
     """Read every record in these files, skipping a truncated last line."""
     decoder = msgspec.json.Decoder(kind)
     for path in paths:

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import msgspec
 
-from bench.cluster import Nodes
-from bench.demo import executor, watch
-from bench.demo.ledger import Note, Tenure, tenures_of
-from bench.demo.lookups import Lookup
-from bench.demo.notebook import read_notes
-from bench.demo.workload import Workload
-from bench.processes import Processes
+from coordinator.demo import executor, routers
+from coordinator.demo.lookups import Lookup
+from coordinator.demo.nodes import LocalNodes
+from coordinator.demo.ownership import Activity, Tenure, tenures_of
+from coordinator.demo.processes import Processes
+from coordinator.demo.records import read_records
+from coordinator.demo.workload import Workload
 from shard_coordinator import Operator, Router, ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
 
@@ -23,11 +23,11 @@ JOIN_S: Final = 15.0
 """Eight interpreters start in about three seconds on two cores."""
 PLACE_S: Final = 10.0
 ROUTERS_END_S: Final = 5.0
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 
 
-class NotStarted(Exception):  # noqa: N818 - the name describes the failure
-    """A component did not start in time."""
+class StepError(Exception):
+    """A step of the run failed or timed out."""
 
 
 class Fleet:
@@ -42,7 +42,7 @@ class Fleet:
         executors: Mapping[str, str],
         keys: Sequence[str],
         workload: Workload,
-        nodes: Nodes | None = None,
+        nodes: LocalNodes | None = None,
     ) -> None:
         """`executors` maps names to hosts; `keys` are shards of the workload's series."""
         self.folder = folder
@@ -51,15 +51,15 @@ class Fleet:
         self.executors = dict(executors)
         self.keys = list(keys)
         self.workload = workload
-        self.nodes = nodes or Nodes(folder, processes)
+        self.nodes = nodes or LocalNodes(folder, processes)
         self.operator = Operator(self.nodes.urls)
         self.router = Router(self.nodes.urls, namespace=namespace, on_change=self._count_moves)
         self.moves = 0
         """The number of owner changes seen in the routing table."""
-        self.counts = watch.Counts()
+        self.counts = routers.Counts()
         self._owners: dict[str, str] = {}
-        self._beside = contextlib.AsyncExitStack()
-        self._telling: asyncio.Task[None] | None = None
+        self._exit_stack = contextlib.AsyncExitStack()
+        self._counts_task: asyncio.Task[None] | None = None
 
     # -- starting ---------------------------------------------------------------------------
 
@@ -67,7 +67,7 @@ class Fleet:
         """Start the nodes, create the namespace, and follow its routing table."""
         await self.nodes.start_all()
         await self.operator.create_namespace(self.namespace, kind="open", policy=policy)
-        await self._beside.enter_async_context(self.router)
+        await self._exit_stack.enter_async_context(self.router)
 
     async def start_executors(
         self, timeout_s: float = JOIN_S, *, lock_dir: Path | None = None
@@ -76,20 +76,20 @@ class Fleet:
         for name in self.executors:
             await self.start_executor(name, lock_dir=lock_dir)
         if not await self.until_joined(timeout_s):
-            raise NotStarted(f"not every executor has joined within {timeout_s:.0f} s")
+            raise StepError(f"not every executor has joined within {timeout_s:.0f} s")
 
     async def start_executor(self, name: str, *, lock_dir: Path | None = None) -> None:
         """Start one executor."""
-        task = executor.Task(
+        options = executor.Options(
             name=name,
             host=self.executors[name],
             urls=self.nodes.urls,
             namespace=self.namespace,
-            notes=str(self.folder / f"{name}.notes"),
+            records_file=str(self.folder / f"{name}.notes"),
             began_at=self.workload.began_at,
             lock_dir=None if lock_dir is None else str(lock_dir),
         )
-        await self._start(name, "bench.demo.executor", task)
+        await self._start(name, "coordinator.demo.executor", options)
 
     async def until_joined(self, timeout_s: float) -> bool:
         """Wait until the coordinator knows every executor."""
@@ -106,42 +106,42 @@ class Fleet:
         """Declare the shards and wait until each has an owner; raises NotStarted."""
         await self.operator.declare_shards(self.namespace, self.keys)
         if not await self.until(lambda: len(self._owners) == len(self.keys), timeout_s):
-            raise NotStarted(f"only {len(self._owners)} of {len(self.keys)} shards were placed")
+            raise StepError(f"only {len(self._owners)} of {len(self.keys)} shards were placed")
         self.moves = 0
 
     async def start_routers(self) -> None:
         """Start the router process and wait for its first lookup."""
-        task = watch.Task(
+        options = routers.Options(
             urls=self.nodes.urls,
             namespace=self.namespace,
             keys=self.keys,
-            notes=str(self.folder / "routers.notes"),
+            records_file=str(self.folder / "routers.notes"),
         )
-        process = await self._start("routers", "bench.demo.watch", task, has_output=True)
+        process = await self._start("routers", "coordinator.demo.routers", options, has_output=True)
         if process.stdout is not None:
-            self._telling = asyncio.create_task(self._read_counts(process.stdout))
+            self._counts_task = asyncio.create_task(self._read_counts(process.stdout))
         if not await self.until(lambda: self.counts.lookups > 0, JOIN_S):
-            raise NotStarted(f"no router made a lookup within {JOIN_S:.0f} s")
+            raise StepError(f"no router made a lookup within {JOIN_S:.0f} s")
 
     async def _start(
-        self, name: str, module: str, task: msgspec.Struct, *, has_output: bool = False
+        self, name: str, module: str, options: msgspec.Struct, *, has_output: bool = False
     ) -> asyncio.subprocess.Process:
-        argv = [sys.executable, "-m", module, msgspec.json.encode(task).decode()]
+        argv = [sys.executable, "-P", "-m", module, msgspec.json.encode(options).decode()]
         return await self.processes.start(name, argv, has_output=has_output)
 
-    async def _read_counts(self, told: asyncio.StreamReader) -> None:
-        while line := await told.readline():
-            self.counts = msgspec.json.decode(line, type=watch.Counts)
+    async def _read_counts(self, output: asyncio.StreamReader) -> None:
+        while line := await output.readline():
+            self.counts = msgspec.json.decode(line, type=routers.Counts)
 
     # -- observing --------------------------------------------------------------------------
 
-    async def until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
+    async def until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait for a condition and return whether it held before the timeout."""
         deadline = lease_now_s() + timeout_s
-        while not holds():
+        while not condition():
             if lease_now_s() >= deadline:
                 return False
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return True
 
     def owner_of(self, key: str) -> str:
@@ -162,11 +162,11 @@ class Fleet:
 
     def tenures(self) -> list[Tenure]:
         """Return the ownership periods that executors have recorded so far."""
-        return tenures_of(read_notes(sorted(self.folder.glob("executor-*.notes")), Note))
+        return tenures_of(read_records(sorted(self.folder.glob("executor-*.notes")), Activity))
 
     def lookups(self) -> list[Lookup]:
         """Return the recorded lookups, which are complete once the routers have exited."""
-        return list(read_notes(sorted(self.folder.glob("routers.notes")), Lookup))
+        return list(read_records(sorted(self.folder.glob("routers.notes")), Lookup))
 
     # -- stopping ---------------------------------------------------------------------------
 
@@ -175,13 +175,13 @@ class Fleet:
         if "routers" in self.processes.running:
             status = await self.processes.finish("routers", ROUTERS_END_S)
             if status != 0:
-                raise NotStarted(f"the routers' process ended with status {status}; see its log")
+                raise StepError(f"the routers' process ended with status {status}; see its log")
 
     async def close(self) -> None:
         """Release connections; processes end with `Processes`."""
-        if self._telling is not None:
-            self._telling.cancel()
-            await asyncio.gather(self._telling, return_exceptions=True)
-        await self._beside.aclose()
+        if self._counts_task is not None:
+            self._counts_task.cancel()
+            await asyncio.gather(self._counts_task, return_exceptions=True)
+        await self._exit_stack.aclose()
         await self.operator.close()
         await self.nodes.close()

@@ -1,6 +1,6 @@
-"""Runs a program that dies with its parent: `python bench/tether.py PID PROGRAM [ARG ...]`.
+"""Runs a program that dies with its parent: `python tether.py PID PROGRAM [ARG ...]`.
 
-A killed benchmark cannot clean up, so on Linux the kernel does it. Elsewhere the program runs
+A killed parent cannot clean up, so on Linux the kernel does it. Elsewhere the program runs
 normally. The program keeps this process's id, so signals reach it directly.
 """
 

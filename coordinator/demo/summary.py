@@ -6,11 +6,11 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from bench.demo import ledger, why
-from bench.demo.ledger import Tenure
-from bench.demo.lookups import Lookup, Verdict, judge
-from bench.demo.scene import Balance
-from bench.demo.story import Findings
+from coordinator.demo import explanations, ownership
+from coordinator.demo.display_state import Balance
+from coordinator.demo.lookups import Lookup, LookupCounts, classify
+from coordinator.demo.ownership import Tenure
+from coordinator.demo.scenario import Measurements
 from shard_coordinator.views import ShardView
 
 DIGITS: Final = 4
@@ -71,125 +71,129 @@ class Summary(msgspec.Struct, kw_only=True):
 
 
 def summarise(
-    findings: Findings, tenures: list[Tenure], lookups: list[Lookup], seconds: float
+    measured: Measurements, tenures: list[Tenure], lookups: list[Lookup], seconds: float
 ) -> Summary:
     """Build the summary, listing any failures in `faults`."""
-    overlaps, faults = ledger.overlaps(tenures), ledger.epoch_faults(tenures)
-    by_key = ledger.by_key(tenures)
-    told = judge(lookups, by_key, findings.crashes, findings.outages)
-    before, after = findings.before, findings.after
-    moved = why.moves_of(tenures, 0.0, findings.asked_at or float("inf"))
+    overlaps, faults = ownership.overlaps(tenures), ownership.epoch_faults(tenures)
+    by_key = ownership.by_key(tenures)
+    counts = classify(lookups, by_key, measured.crashes, measured.outages)
+    before, after = measured.before, measured.after
+    moved = explanations.moves_of(tenures, 0.0, measured.inspected_at or float("inf"))
     # A run that ended earlier inspected no shards and reports its own error.
-    dark = [] if findings.asked_at is None else why.unexplained(moved, findings.inspected)
-    example = _example(findings)
-    balancing = ledger.moves(tenures, findings.balancing_from, findings.drain_from or float("inf"))
+    unexplained = (
+        [] if measured.inspected_at is None else explanations.unexplained(moved, measured.inspected)
+    )
+    example = _example(measured)
+    balancing = ownership.moves(
+        tenures, measured.balancing_from, measured.drain_from or float("inf")
+    )
     summary = Summary(
-        spread_before=_short(before.spread if before else None),
-        spread_after=_short(after.spread if after else None),
-        best_possible=_short(after.best_possible if after else None),
-        spread_hash=_short(after.static_hash if after else None),
-        hottest_before=_short(_heat(before)),
-        hottest_after=_short(_heat(after)),
-        spread_scaled=_short(findings.scaled.spread if findings.scaled else None),
-        hottest_scaled=_short(_heat(findings.scaled)),
-        scale_out_s=_short(findings.scale_out_s),
-        moves=ledger.moves(
-            tenures, findings.balancing_from, findings.scale_out_from or float("inf")
+        spread_before=_rounded(before.spread if before else None),
+        spread_after=_rounded(after.spread if after else None),
+        best_possible=_rounded(after.best_possible if after else None),
+        spread_hash=_rounded(after.static_hash if after else None),
+        hottest_before=_rounded(_peak_ratio(before)),
+        hottest_after=_rounded(_peak_ratio(after)),
+        spread_scaled=_rounded(measured.scaled.spread if measured.scaled else None),
+        hottest_scaled=_rounded(_peak_ratio(measured.scaled)),
+        scale_out_s=_rounded(measured.scale_out_s),
+        moves=ownership.moves(
+            tenures, measured.balancing_from, measured.scale_out_from or float("inf")
         ),
         moves_before_drain=balancing,
         moves_after_leader_loss=sum(
-            ledger.moves(tenures, outage.since, crash.at)
-            for outage, crash in zip(findings.outages, findings.crashes, strict=False)
+            ownership.moves(tenures, outage.since, crash.at)
+            for outage, crash in zip(measured.outages, measured.crashes, strict=False)
         ),
         moves_total=len(moved),
-        moves_explained=0 if findings.asked_at is None else len(moved) - len(dark),
+        moves_explained=0 if measured.inspected_at is None else len(moved) - len(unexplained),
         example_shard="" if example is None else example.key,
         example_why="" if example is None else example.why_here,
-        lookups=told.lookups,
-        lost_lookups=told.lost,
-        misdirected_lookups=told.misdirected,
-        excused_lookups=told.excused,
+        lookups=counts.lookups,
+        lost_lookups=counts.lost,
+        misdirected_lookups=counts.misdirected,
+        excused_lookups=counts.excused,
         overlaps=len(overlaps),
         epoch_faults=len(faults),
-        drains_started=findings.drains_started,
-        drains_completed=findings.drains_completed,
-        drain_s=_short(findings.drain_s),
-        failover_s=_short(findings.failover_s),
-        rejoin_s=_short(findings.rejoin_s),
-        crash_recovery_s=_short(_recovery_s(tenures, findings)),
-        settle_s=_short(findings.settle_s),
+        drains_started=measured.drains_started,
+        drains_completed=measured.drains_completed,
+        drain_s=_rounded(measured.drain_s),
+        failover_s=_rounded(measured.failover_s),
+        rejoin_s=_rounded(measured.rejoin_s),
+        crash_recovery_s=_rounded(_recovery_s(tenures, measured)),
+        settle_s=_rounded(measured.settle_s),
         executors=len({tenure.executor for tenure in tenures}),
         shards=len(by_key),
         seconds=round(seconds, 1),
     )
     summary.faults = [
-        *_faults(summary, told),
+        *_faults(summary, counts),
         *(
             f"the fleet was not balanced after {step}"
-            for step, balance in (("balancing", after), ("the scale-out", findings.scaled))
-            if balance is None or not balance.is_level
+            for step, balance in (("balancing", after), ("the scale-out", measured.scaled))
+            if balance is None or not balance.is_balanced
         ),
         *(_overlap(one) for one in overlaps[:3]),
-        *([f"{len(dark)} of {len(moved)} moves are not explained"] if dark else []),
+        *([f"{len(unexplained)} of {len(moved)} moves are not explained"] if unexplained else []),
         *(
             f"no explanation of why {one.key} moved from {one.source} to {one.target}"
-            for one in dark[:3]
+            for one in unexplained[:3]
         ),
     ]
     summary.ok = not summary.faults
     return summary
 
 
-def _example(findings: Findings) -> ShardView | None:
+def _example(measured: Measurements) -> ShardView | None:
     """Pick the shard with the most detailed explanation, preferring balancing moves."""
-    told = sorted(findings.inspected.values(), key=lambda view: (view.why != "balance", view.key))
-    return next(iter(told), None)
+    views = sorted(measured.inspected.values(), key=lambda view: (view.why != "balance", view.key))
+    return next(iter(views), None)
 
 
-def _heat(balance: Balance | None) -> float | None:
+def _peak_ratio(balance: Balance | None) -> float | None:
     """Return the highest load divided by the mean: 1.3 means 30 % above the mean."""
     return None if balance is None or not balance.mean else balance.hottest / balance.mean
 
 
-def _recovery_s(tenures: list[Tenure], findings: Findings) -> float | None:
+def _recovery_s(tenures: list[Tenure], measured: Measurements) -> float | None:
     times = [
         seconds
-        for crash in findings.crashes
-        for seconds in ledger.orphaned_s(tenures, crash.executor, crash.at).values()
+        for crash in measured.crashes
+        for seconds in ownership.orphaned_s(tenures, crash.executor, crash.at).values()
     ]
     return max(times, default=None)
 
 
-def _faults(summary: Summary, told: Verdict) -> list[str]:
-    found = []
+def _faults(summary: Summary, counts: LookupCounts) -> list[str]:
+    result = []
     if not summary.lookups:
-        found.append("no lookup was made")
+        result.append("no lookup was made")
     if summary.lost_lookups:
-        found.append(f"{summary.lost_lookups} lookups found no owner")
+        result.append(f"{summary.lost_lookups} lookups found no owner")
     if summary.misdirected_lookups:
-        found.append(f"{summary.misdirected_lookups} lookups named an executor without the shard")
-    found += told.examples
+        result.append(f"{summary.misdirected_lookups} lookups named an executor without the shard")
+    result += counts.examples
     if summary.overlaps:
-        found.append(f"{summary.overlaps} times two executors ran a shard with valid leases")
+        result.append(f"{summary.overlaps} times two executors ran a shard with valid leases")
     if summary.epoch_faults:
-        found.append(f"{summary.epoch_faults} times an epoch did not rise")
+        result.append(f"{summary.epoch_faults} times an epoch did not rise")
     if not summary.drains_started or summary.drains_completed < summary.drains_started:
-        found.append(f"{summary.drains_completed} of {summary.drains_started} drains completed")
+        result.append(f"{summary.drains_completed} of {summary.drains_started} drains completed")
     if summary.failover_s is None:
-        found.append("writes did not resume after the leader was killed")
+        result.append("writes did not resume after the leader was killed")
     if summary.crash_recovery_s is None or summary.crash_recovery_s == float("inf"):
-        found.append("not all of the killed executor's shards restarted")
-    return found
+        result.append("not all of the killed executor's shards restarted")
+    return result
 
 
-def _overlap(one: ledger.Overlap) -> str:
+def _overlap(one: ownership.Overlap) -> str:
     return (
         f"{one.earlier.key}: {one.earlier.executor} (epoch {one.earlier.epoch_last}) was valid"
         f" {one.seconds:.3f} s into {one.later.executor} (epoch {one.later.epoch_first})"
     )
 
 
-def _short(value: float | None) -> float | None:
+def _rounded(value: float | None) -> float | None:
     return None if value is None else round(value, DIGITS)
 
 
@@ -200,25 +204,25 @@ def show(summary: Summary, console: Console) -> None:
         table.add_column(column, justify="left" if not column else "right")
     table.add_row(
         "spread of load",
-        _figure(summary.spread_before),
-        _figure(summary.spread_after),
-        _figure(summary.best_possible),
-        _figure(summary.spread_scaled),
+        _format(summary.spread_before),
+        _format(summary.spread_after),
+        _format(summary.best_possible),
+        _format(summary.spread_scaled),
     )
     table.add_row(
         "hottest ÷ mean",
-        _figure(summary.hottest_before),
-        _figure(summary.hottest_after),
+        _format(summary.hottest_before),
+        _format(summary.hottest_after),
         "",
-        _figure(summary.hottest_scaled),
+        _format(summary.hottest_scaled),
     )
     console.print(table)
     console.print(
         f"\nBalancing {summary.shards} shards took {summary.moves} moves. The scale-out took"
-        f" {summary.moves_before_drain - summary.moves} moves and {_figure(summary.scale_out_s)} s."
-        f" The host was drained in {_figure(summary.drain_s)} s, writes worked"
-        f" {_figure(summary.failover_s)} s after the leader was killed, and all shards of the"
-        f" killed executor ran again after {_figure(summary.crash_recovery_s)} s.\n"
+        f" {summary.moves_before_drain - summary.moves} moves and {_format(summary.scale_out_s)} s."
+        f" The host was drained in {_format(summary.drain_s)} s, writes worked"
+        f" {_format(summary.failover_s)} s after the leader was killed, and all shards of the"
+        f" killed executor ran again after {_format(summary.crash_recovery_s)} s.\n"
         f"{summary.lookups:,} lookups: {summary.lost_lookups} lost,"
         f" {summary.misdirected_lookups} misdirected, {summary.excused_lookups} within the killed"
         f" executor's lease. {summary.overlaps} overlaps of ownership.\n"
@@ -231,5 +235,5 @@ def show(summary: Summary, console: Console) -> None:
         console.print(f"FAULT: {fault}", style="red", markup=False, highlight=False)
 
 
-def _figure(value: float | None) -> str:
+def _format(value: float | None) -> str:
     return "?" if value is None else f"{value:.2f}"

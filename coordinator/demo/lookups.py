@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from bench.demo.ledger import Tenure
+from coordinator.demo.ownership import Tenure
 
 HANDOFF_S: Final = 1.0
 """Timing tolerance. A stop, acknowledgement, commit, router update and start take milliseconds; the
@@ -59,7 +59,7 @@ class Outage:
 
 
 @dataclass(slots=True)
-class Verdict:
+class LookupCounts:
     """Lookup counts by outcome."""
 
     lookups: int = 0
@@ -73,33 +73,33 @@ class Verdict:
     ways: Counter[str] = field(default_factory=Counter)
 
 
-def judge(
+def classify(
     lookups: Iterable[Lookup],
     tenures: Mapping[str, Sequence[Tenure]],
     crashes: Sequence[Crash] = (),
     outages: Sequence[Outage] = (),
-) -> Verdict:
+) -> LookupCounts:
     """Check every lookup against `tenures`, which is indexed by shard key."""
-    verdict = Verdict()
+    counts = LookupCounts()
     for lookup in lookups:
-        verdict.lookups += lookup.count
-        verdict.ways[lookup.way] += lookup.count
+        counts.lookups += lookup.count
+        counts.ways[lookup.way] += lookup.count
         of_key = tenures.get(lookup.key, ())
-        if lookup.executor and _is_true(lookup, of_key, outages):
+        if lookup.executor and _is_correct(lookup, of_key, outages):
             continue
         if _is_excused(lookup, of_key, crashes):
-            verdict.excused += lookup.count
+            counts.excused += lookup.count
             continue
         if lookup.executor:
-            verdict.misdirected += lookup.count
+            counts.misdirected += lookup.count
         else:
-            verdict.lost += lookup.count
-        if len(verdict.examples) < 5:
-            verdict.examples.append(_told(lookup, of_key))
-    return verdict
+            counts.lost += lookup.count
+        if len(counts.examples) < 5:
+            counts.examples.append(_describe(lookup, of_key))
+    return counts
 
 
-def _is_true(lookup: Lookup, of_key: Sequence[Tenure], outages: Sequence[Outage]) -> bool:
+def _is_correct(lookup: Lookup, of_key: Sequence[Tenure], outages: Sequence[Outage]) -> bool:
     """Whether the named executor ran the shard under that epoch, give or take a handoff."""
     slack_s = HANDOFF_S + sum(
         outage.until - outage.since
@@ -140,14 +140,14 @@ def _ran_at_the_end(of_key: Sequence[Tenure], executor: str) -> bool:
     return any(one.executor == executor and one.ended_at is None for one in of_key)
 
 
-def _told(lookup: Lookup, of_key: Sequence[Tenure]) -> str:
-    said = f"{lookup.executor} epoch {lookup.epoch}" if lookup.executor else "no owner"
+def _describe(lookup: Lookup, of_key: Sequence[Tenure]) -> str:
+    result = f"{lookup.executor} epoch {lookup.epoch}" if lookup.executor else "no owner"
     ran = "; ".join(
         f"{one.executor} {one.epoch_first}-{one.epoch_last} {one.began_at:.3f}-"
         f"{'' if one.ended_at is None else f'{one.ended_at:.3f}'}"
         for one in of_key[-4:]
     )
     return (
-        f"{lookup.way} {lookup.key} {lookup.since:.3f}-{lookup.until:.3f}: {said}"
+        f"{lookup.way} {lookup.key} {lookup.since:.3f}-{lookup.until:.3f}: {result}"
         f" {lookup.error}; ran: {ran}"
     )

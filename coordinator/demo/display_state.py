@@ -1,4 +1,4 @@
-"""The demo's display state, updated by `stage` and rendered by `view`."""
+"""The demo's display state, updated by `monitor` and rendered by `view`."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ import msgspec
 
 EVENTS_SHOWN: Final = 8
 SPREADS_SHOWN: Final = 60
-LEVEL_RATIO: Final = 1.25
+BALANCED_RATIO: Final = 1.25
 """The highest load of a balanced fleet, as a multiple of the mean."""
 
 
@@ -46,19 +46,19 @@ class Balance(msgspec.Struct, frozen=True):
     blocked: str | None = None
 
     @property
-    def is_level(self) -> bool:
+    def is_balanced(self) -> bool:
         """Whether every executor runs shards and the hottest is near the mean."""
         is_used = all(share.shards for share in self.executors)
-        return is_used and 0.0 < self.hottest <= LEVEL_RATIO * self.mean
+        return is_used and 0.0 < self.hottest <= BALANCED_RATIO * self.mean
 
 
 @dataclass(slots=True)
-class Scene:
+class DisplayState:
     """The state of the demo at this moment."""
 
     seconds: float
     phase: str = "starting"
-    passed_s: float = 0.0
+    elapsed_s: float = 0.0
     leader: str = ""
     nodes: dict[str, str] = field(default_factory=dict)
     executors: dict[str, str] = field(default_factory=dict)
@@ -74,6 +74,6 @@ class Scene:
     ownerless: int = 0
     events: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=EVENTS_SHOWN))
 
-    def tell(self, text: str) -> None:
+    def add_event(self, text: str) -> None:
         """Add a message to the display."""
-        self.events.append((self.passed_s, text))
+        self.events.append((self.elapsed_s, text))

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 
-class Note(msgspec.Struct, frozen=True):
+class Activity(msgspec.Struct, frozen=True):
     """An event that an executor recorded as it happened."""
 
     kind: Literal["start", "stop", "lease", "epoch"]
@@ -55,7 +55,7 @@ class Overlap:
         return self.earlier.valid_until - self.later.began_at
 
 
-def tenures_of(notes: Iterable[Note]) -> list[Tenure]:
+def tenures_of(records: Iterable[Activity]) -> list[Tenure]:
     """Return every recorded tenure, ordered by key and time.
 
     A tenure without a stop is valid until its executor's last recorded lease deadline.
@@ -63,49 +63,49 @@ def tenures_of(notes: Iterable[Note]) -> list[Tenure]:
     return sorted(
         (
             tenure
-            for notes_of_one in _by_incarnation(notes).values()
-            for tenure in _tenures_of_one(notes_of_one)
+            for records_of_one in _by_incarnation(records).values()
+            for tenure in _tenures_of_one(records_of_one)
         ),
         key=lambda tenure: (tenure.key, tenure.began_at),
     )
 
 
-def _by_incarnation(notes: Iterable[Note]) -> Mapping[tuple[str, str], list[Note]]:
-    found: dict[tuple[str, str], list[Note]] = defaultdict(list)
-    for note in sorted(notes, key=lambda note: note.at):
-        found[note.executor, note.incarnation].append(note)
-    return found
+def _by_incarnation(records: Iterable[Activity]) -> Mapping[tuple[str, str], list[Activity]]:
+    result: dict[tuple[str, str], list[Activity]] = defaultdict(list)
+    for record in sorted(records, key=lambda record: record.at):
+        result[record.executor, record.incarnation].append(record)
+    return result
 
 
-def _tenures_of_one(notes: list[Note]) -> list[Tenure]:
+def _tenures_of_one(records: list[Activity]) -> list[Tenure]:
     """Return the tenures of one incarnation from its ordered records."""
     finished: list[Tenure] = []
-    open_notes: dict[str, Note] = {}
+    starts: dict[str, Activity] = {}
     epochs: dict[str, int] = {}
     lease_until = 0.0
-    for note in notes:
+    for record in records:
         # A record of an expired lease lacks the expiry time, so use the previous record's.
-        is_over = note.until == note.at
+        is_over = record.until == record.at
         if not is_over:
-            lease_until = max(lease_until, note.until)
-        match note.kind:
+            lease_until = max(lease_until, record.until)
+        match record.kind:
             case "start":
-                open_notes[note.key], epochs[note.key] = note, note.epoch
+                starts[record.key], epochs[record.key] = record, record.epoch
             case "epoch":
-                epochs[note.key] = note.epoch
-            case "stop" if note.key in open_notes:
-                begun = open_notes.pop(note.key)
-                epoch = max(epochs.pop(note.key), note.epoch)
-                until = lease_until if is_over else note.until
-                finished.append(_tenure(begun, epoch, note.at, min(note.at, until)))
+                epochs[record.key] = record.epoch
+            case "stop" if record.key in starts:
+                begun = starts.pop(record.key)
+                epoch = max(epochs.pop(record.key), record.epoch)
+                until = lease_until if is_over else record.until
+                finished.append(_tenure(begun, epoch, record.at, min(record.at, until)))
             case "stop" | "lease":
                 pass
     return finished + [
-        _tenure(begun, epochs[key], None, lease_until) for key, begun in open_notes.items()
+        _tenure(begun, epochs[key], None, lease_until) for key, begun in starts.items()
     ]
 
 
-def _tenure(begun: Note, epoch: int, ended_at: float | None, valid_until: float) -> Tenure:
+def _tenure(begun: Activity, epoch: int, ended_at: float | None, valid_until: float) -> Tenure:
     return Tenure(
         key=begun.key,
         executor=begun.executor,
@@ -120,15 +120,15 @@ def _tenure(begun: Note, epoch: int, ended_at: float | None, valid_until: float)
 
 def by_key(tenures: Iterable[Tenure]) -> dict[str, list[Tenure]]:
     """The tenures of each shard in the order in which they began."""
-    found: dict[str, list[Tenure]] = defaultdict(list)
+    result: dict[str, list[Tenure]] = defaultdict(list)
     for tenure in sorted(tenures, key=lambda tenure: tenure.began_at):
-        found[tenure.key].append(tenure)
-    return dict(found)
+        result[tenure.key].append(tenure)
+    return dict(result)
 
 
 def overlaps(tenures: Iterable[Tenure]) -> list[Overlap]:
     """Find tenures that began while another executor's was valid."""
-    found: list[Overlap] = []
+    result: list[Overlap] = []
     for of_key in by_key(tenures).values():
         longest: Tenure | None = None
         for tenure in of_key:
@@ -138,10 +138,10 @@ def overlaps(tenures: Iterable[Tenure]) -> list[Overlap]:
                     tenure.incarnation,
                 )
                 if tenure.began_at < longest.valid_until and not is_same:
-                    found.append(Overlap(longest, tenure))
+                    result.append(Overlap(longest, tenure))
             if longest is None or tenure.valid_until > longest.valid_until:
                 longest = tenure
-    return found
+    return result
 
 
 def epoch_faults(tenures: Iterable[Tenure]) -> list[tuple[Tenure, Tenure]]:
@@ -175,7 +175,7 @@ def moves(tenures: Iterable[Tenure], since: float, until: float) -> int:
 
 def orphaned_s(tenures: Iterable[Tenure], executor: str, crashed_at: float) -> dict[str, float]:
     """Seconds from an executor's crash until each of its shards ran again; infinite if never."""
-    found: dict[str, float] = {}
+    result: dict[str, float] = {}
     for key, of_key in by_key(tenures).items():
         for tenure in of_key:
             if tenure.executor == executor and tenure.ended_at is None:
@@ -184,5 +184,5 @@ def orphaned_s(tenures: Iterable[Tenure], executor: str, crashed_at: float) -> d
                     for other in of_key
                     if other.began_at > max(crashed_at, tenure.began_at)
                 ]
-                found[key] = min(later, default=float("inf")) - crashed_at
-    return found
+                result[key] = min(later, default=float("inf")) - crashed_at
+    return result

@@ -1,11 +1,19 @@
 """The ownership checker finds violations without false positives."""
 
-from bench.demo.ledger import Note, by_key, epoch_faults, moves, orphaned_s, overlaps, tenures_of
+from coordinator.demo.ownership import (
+    Activity,
+    by_key,
+    epoch_faults,
+    moves,
+    orphaned_s,
+    overlaps,
+    tenures_of,
+)
 
 
 def note(kind, at, executor, key="", epoch=0, *, until=None, incarnation="1"):
     lease_until = at + 3.0 if until is None else until
-    return Note(kind, at, executor, incarnation, key, epoch, lease_until)
+    return Activity(kind, at, executor, incarnation, key, epoch, lease_until)
 
 
 def handed_over(stopped_at=10.0, started_at=10.1, epochs=(1, 2)):

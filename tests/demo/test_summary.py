@@ -5,21 +5,21 @@ import io
 import pytest
 from rich.console import Console
 
-from bench.demo.__main__ import main
-from bench.demo.ledger import Note, tenures_of
-from bench.demo.lookups import Crash, Lookup, Outage
-from bench.demo.scene import Balance, Scene, Share
-from bench.demo.story import Findings
-from bench.demo.summary import show, summarise
-from bench.demo.view import frame
+from coordinator.demo.command import main
+from coordinator.demo.display_state import Balance, DisplayState, Share
+from coordinator.demo.lookups import Crash, Lookup, Outage
+from coordinator.demo.ownership import Activity, tenures_of
+from coordinator.demo.scenario import Measurements
+from coordinator.demo.summary import show, summarise
+from coordinator.demo.view import frame
 from shard_coordinator.views import ShardView
 
 NOTES = [
-    Note("start", 0.0, "executor-1", "1", "k", 1, 3.0),
-    Note("lease", 10.0, "executor-1", "1", "", 0, 12.5),
-    Note("start", 13.0, "executor-2", "1", "k", 2, 16.0),
-    Note("start", 0.0, "executor-2", "1", "l", 3, 16.0),
-    Note("lease", 30.0, "executor-2", "1", "", 0, 33.0),
+    Activity("start", 0.0, "executor-1", "1", "k", 1, 3.0),
+    Activity("lease", 10.0, "executor-1", "1", "", 0, 12.5),
+    Activity("start", 13.0, "executor-2", "1", "k", 2, 16.0),
+    Activity("start", 0.0, "executor-2", "1", "l", 3, 16.0),
+    Activity("lease", 30.0, "executor-2", "1", "", 0, 33.0),
 ]
 LOOKUPS = [
     Lookup(5.0, 9.0, "k", "executor-1", 1, "table", 40),
@@ -30,7 +30,7 @@ WHY = "it was placed here when executor-1 was lost: its lease expired"
 
 
 def findings(**changes):
-    found = Findings(
+    found = Measurements(
         before=Balance(spread=0.4, hottest=1.9, mean=1.0, best_possible=0.0),
         after=Balance(spread=0.03, hottest=1.04, mean=1.0, best_possible=0.01, static_hash=0.41),
         balancing_from=1.0,
@@ -42,7 +42,7 @@ def findings(**changes):
         failover_s=0.2,
         crashes=[Crash("executor-1", 10.0, 3.0)],
         outages=[Outage(6.0, 6.2)],
-        asked_at=20.0,
+        inspected_at=20.0,
         inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=WHY)},
     )
     for name, value in changes.items():
@@ -91,7 +91,7 @@ def test_what_did_not_come_to_its_end_is_a_fault(changes, said):
 
 
 def test_a_run_that_ended_early_asked_nothing_and_complains_of_nothing_else():
-    told = summary(findings(failover_s=None, asked_at=None, inspected={}))
+    told = summary(findings(failover_s=None, inspected_at=None, inspected={}))
     assert told.faults == ["writes did not resume after the leader was killed"]
     assert (told.moves_total, told.moves_explained) == (1, 0)
 
@@ -99,7 +99,7 @@ def test_a_run_that_ended_early_asked_nothing_and_complains_of_nothing_else():
 def test_a_lost_look_up_an_overlap_or_no_look_up_at_all_is_a_fault():
     lost = summary(lookups=[*LOOKUPS, Lookup(25.0, 25.1, "k", way="http", error="Unassigned")])
     assert "1 lookups found no owner" in lost.faults
-    early = [*NOTES[:2], Note("start", 12.0, "executor-2", "1", "k", 2, 16.0), *NOTES[3:]]
+    early = [*NOTES[:2], Activity("start", 12.0, "executor-2", "1", "k", 2, 16.0), *NOTES[3:]]
     overlapping = summary(notes=early)
     assert overlapping.overlaps == 1
     assert not overlapping.ok
@@ -118,23 +118,24 @@ def test_people_see_before_and_after_and_every_fault():
 
 
 def test_the_picture_shows_every_executor_the_figures_and_what_happened():
-    scene = Scene(60.0, phase="balancing", passed_s=20.0, moves=7, drain="host/host-1 draining")
-    scene.nodes = {"n1": "leader", "n2": "follower"}
-    scene.executors = {"executor-1": "active", "executor-2": "draining", "executor-3": "killed"}
+    display = DisplayState(
+        60.0, phase="balancing", elapsed_s=20.0, moves=7, drain="host/host-1 draining"
+    )
+    display.nodes = {"n1": "leader", "n2": "follower"}
+    display.executors = {"executor-1": "active", "executor-2": "draining", "executor-3": "killed"}
     shares = [Share("executor-1", 8.0, 0.5, 30), Share("executor-2", 4.0, 0.25, 20)]
-    scene.balance = Balance(executors=shares, hottest=0.5, mean=0.4, coldest=0.25, spread=0.2)
-    scene.spreads.extend([0.4, 0.2])
-    scene.tell("balancer on")
+    display.balance = Balance(executors=shares, hottest=0.5, mean=0.4, coldest=0.25, spread=0.2)
+    display.spreads.extend([0.4, 0.2])
+    display.add_event("balancer on")
     paper = io.StringIO()
-    Console(file=paper, width=100).print(frame(scene))
+    Console(file=paper, width=100).print(frame(display))
     seen = paper.getvalue()
     for text in ("executor-1", "50%", "30 shards", "killed", "n1 leader", "balancer on", "0.200"):
         assert text in seen
 
 
-def test_a_time_that_is_too_short_is_refused_before_anything_starts(monkeypatch, capsys):
-    monkeypatch.setattr("sys.argv", ["bench.demo", "--seconds", "5"])
+def test_a_time_that_is_too_short_is_refused_before_anything_starts(capsys):
     with pytest.raises(SystemExit) as ended:
-        main()
+        main(["--seconds", "5"])
     assert ended.value.code == 2
     assert "between 40 and 3600" in capsys.readouterr().err

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from bench.demo.fleet import Fleet
-from bench.demo.scene import Balance, Scene
-from bench.demo.workload import Workload
-from bench.processes import Processes
+from coordinator.demo.display_state import Balance, DisplayState
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.processes import Processes
+from coordinator.demo.workload import Workload
 from shard_coordinator import ShardCoordinatorError, calls
 
 NAMESPACE: Final = "flights"
@@ -25,16 +25,18 @@ POLICY: Final = {
     "initial_placement": "hash",  # the demo starts from what most services use
     "initial_hold_s": 0.5,  # shards are declared after all executors join, so none is delayed
 }
-LOOK_S: Final = 0.3
+POLL_S: Final = 0.3
 """The refresh interval, short enough for changes to appear immediate."""
-LOOK_TIMEOUT_S: Final = 1.0
+POLL_TIMEOUT_S: Final = 1.0
 
 
-class Stage:
+class Monitor:
     """The running fleet and its display state."""
 
-    def __init__(self, folder: Path, processes: Processes, workload: Workload, scene: Scene):
-        self.scene = scene
+    def __init__(
+        self, folder: Path, processes: Processes, workload: Workload, display: DisplayState
+    ) -> None:
+        self.display = display
         self.fleet = Fleet(
             folder,
             processes,
@@ -43,62 +45,62 @@ class Stage:
             keys=workload.keys,
             workload=workload,
         )
-        self._looking: asyncio.Task[None] | None = None
+        self._polling: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Start the nodes and begin polling them."""
         await self.fleet.start_nodes(POLICY)
-        self.scene.tell(f"dashboard: {self.fleet.nodes.urls[0]}/#ns={NAMESPACE}")
-        self._looking = asyncio.create_task(self._look())
+        self.display.add_event(f"dashboard: {self.fleet.nodes.urls[0]}/#ns={NAMESPACE}")
+        self._polling = asyncio.create_task(self._poll())
 
     async def close(self) -> None:
         """Stop the routers cleanly, stop polling and close connections."""
         with contextlib.suppress(TimeoutError):
             await self.fleet.end_routers()
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
+        if self._polling is not None:
+            self._polling.cancel()
+            await asyncio.gather(self._polling, return_exceptions=True)
         await self.fleet.close()
 
     async def balance(self, timeout_s: float = 5.0) -> Balance:
         """The balance as the leader sees it."""
         connection = self.fleet.operator.connection
-        answer = await connection.fetch(calls.balance(NAMESPACE), timeout_s=timeout_s)
-        return msgspec.json.decode(answer.body, type=Balance)
+        response = await connection.fetch(calls.balance(NAMESPACE), timeout_s=timeout_s)
+        return msgspec.json.decode(response.body, type=Balance)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Refresh the display state until cancelled."""
         while True:
             with contextlib.suppress(ShardCoordinatorError):
-                self._show(await self.balance(LOOK_TIMEOUT_S))
-            await self._look_at_nodes()
-            await self._look_at_executors()
+                self._show(await self.balance(POLL_TIMEOUT_S))
+            await self._poll_nodes()
+            await self._poll_executors()
             counts = self.fleet.counts
-            self.scene.moves = self.fleet.moves
-            self.scene.lookups, self.scene.ownerless = counts.lookups, counts.ownerless
-            await asyncio.sleep(LOOK_S)
+            self.display.moves = self.fleet.moves
+            self.display.lookups, self.display.ownerless = counts.lookups, counts.ownerless
+            await asyncio.sleep(POLL_S)
 
     def _show(self, balance: Balance) -> None:
         """Show only complete statistics. A new leader knows the loads of only some shards."""
-        self.scene.unmeasured = balance.unmeasured
+        self.display.unmeasured = balance.unmeasured
         if not balance.unmeasured:
-            self.scene.balance = balance
-            self.scene.spreads.append(balance.spread)
+            self.display.balance = balance
+            self.display.spreads.append(balance.spread)
 
-    async def _look_at_nodes(self) -> None:
+    async def _poll_nodes(self) -> None:
         nodes = self.fleet.nodes
-        asked = nodes.living
-        sights = await asyncio.gather(*[nodes.sight(name) for name in asked])
+        names = nodes.running
+        views = await asyncio.gather(*[nodes.view(name) for name in names])
         roles = dict.fromkeys(nodes.names, "killed")
-        for name, sight in zip(asked, sights, strict=True):
-            roles[name] = "starting" if sight is None else sight.role_of(name)
-        self.scene.nodes = roles
-        self.scene.leader = next((name for name, role in roles.items() if role == "leader"), "")
+        for name, view in zip(names, views, strict=True):
+            roles[name] = "starting" if view is None else view.role_of(name)
+        self.display.nodes = roles
+        self.display.leader = next((name for name, role in roles.items() if role == "leader"), "")
 
-    async def _look_at_executors(self) -> None:
+    async def _poll_executors(self) -> None:
         with contextlib.suppress(ShardCoordinatorError):
             views = await self.fleet.operator.executors(NAMESPACE)
             seen = {view.executor: view.status for view in views}
             for name in self.fleet.executors:
                 is_running = name in self.fleet.processes.running
-                self.scene.executors[name] = seen.get(name, "joining") if is_running else "killed"
+                self.display.executors[name] = seen.get(name, "joining") if is_running else "killed"

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
-from bench.demo.ledger import Tenure, by_key
+from coordinator.demo.ownership import Tenure, by_key
 from shard_coordinator.views import EventView, ShardView
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class Move:
     """A shard's move between two executors."""
 
     key: str
@@ -24,10 +24,10 @@ class Moved:
     epoch_last: int
 
 
-def moves_of(tenures: Iterable[Tenure], since: float, until: float) -> list[Moved]:
+def moves_of(tenures: Iterable[Tenure], since: float, until: float) -> list[Move]:
     """Return the moves whose new owner started within this period."""
     return [
-        Moved(
+        Move(
             key,
             earlier.executor,
             later.executor,
@@ -41,25 +41,25 @@ def moves_of(tenures: Iterable[Tenure], since: float, until: float) -> list[Move
     ]
 
 
-def why(move: Moved, view: ShardView | None) -> str:
+def explanation(move: Move, view: ShardView | None) -> str:
     """Return a move's explanation; empty if there is none."""
     if view is None:
         return ""
     is_last = view.executor == move.target and move.epoch_first <= view.epoch <= move.epoch_last
     if is_last and move.source in (word.rstrip(",:;.") for word in view.why_here.split()):
         return view.why_here
-    return next((_in_words(event) for event in view.history if _is_of(event, move)), "")
+    return next((_reason(event) for event in view.history if _describes(event, move)), "")
 
 
-def _is_of(event: EventView, move: Moved) -> bool:
+def _describes(event: EventView, move: Move) -> bool:
     is_between = (event.executor, event.target) == (move.source, move.target)
-    return event.shard == move.key and is_between and bool(_in_words(event))
+    return event.shard == move.key and is_between and bool(_reason(event))
 
 
-def _in_words(event: EventView) -> str:
+def _reason(event: EventView) -> str:
     return event.reason or event.detail
 
 
-def unexplained(moves: Iterable[Moved], told: Mapping[str, ShardView]) -> list[Moved]:
+def unexplained(moves: Iterable[Move], views: Mapping[str, ShardView]) -> list[Move]:
     """Return the moves that have no explanation."""
-    return [move for move in moves if not why(move, told.get(move.key))]
+    return [move for move in moves if not explanation(move, views.get(move.key))]

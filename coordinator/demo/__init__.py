@@ -1,0 +1,1 @@
+"""`shard-coordinator demo`: a local cluster under real load and faults."""

@@ -1,0 +1,85 @@
+"""`shard-coordinator init` writes a cluster that starts, and never overwrites one."""
+
+import contextlib
+import ssl
+import sys
+
+import pytest
+
+from coordinator.config.settings import load_settings
+from coordinator.demo.processes import Processes
+from coordinator.init_command import main
+from shard_coordinator import Operator, errors
+from tests.ports import free_ports
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.long
+async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
+    free = free_ports(12)
+    ports = [port for port in free[::2] if port + 1 in free]
+    hosts = [f"localhost:{ports[0]}", f"127.0.0.1:{ports[1]}", f"127.0.0.1:{ports[2]}"]
+    assert main([*hosts, "--config-dir", ".", "--data-dir", "journal"]) == 0
+    tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
+    tls.verify_flags |= ssl.VERIFY_X509_STRICT
+
+    def connect(host, role):
+        token_file = role and f"cluster/clients/{role}.token"
+        return Operator([f"https://{host}"], tls=tls, token_file=token_file, timeout_s=40)
+
+    async with Processes() as processes:
+        for name in ("n1", "n2", "n3"):
+            with contextlib.chdir(f"cluster/{name}"):
+                argv = [sys.executable, "-m", "coordinator", "--config", "node.toml"]
+                await processes.start(name, argv)
+        for host in hosts:  # two of them forward to the leader
+            async with connect(host, "operator") as operator:
+                assert (await operator.create_namespace("jobs", kind="open")).namespace == "jobs"
+        for role, error in ((None, errors.Unauthenticated), ("viewer", errors.Forbidden)):
+            async with connect(hosts[0], role) as operator:
+                with pytest.raises(error):
+                    await operator.delete_namespace("jobs")
+    assert all((tmp_path / f"cluster/n{number}/journal").is_dir() for number in (1, 2, 3))
+
+
+def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
+    def files():
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    assert main(["A.example,192.0.2.1:8000", "[2001:db8::1]", "--data-dir", '/a "b"\\é']) == 0
+    nodes = [load_settings(f"cluster/n{number}/node.toml", {}) for number in (1, 2, 3)]
+    assert [(node.api_url, node.node.raft_bind) for node in nodes] == [
+        ("https://a.example:7070", "0.0.0.0:7071"),
+        ("https://192.0.2.1:8000", "0.0.0.0:8001"),
+        ("https://[2001:db8::1]:7070", "[::]:7071"),
+    ]
+    assert nodes[0].storage.dir == '/a "b"\\é'
+    before = files()
+    assert {path.stat().st_mode & 0o777 for path in before} == {0o600}
+    assert {path.parent.name for path in tmp_path.rglob("*ca.key")} == {"ca"}
+    with pytest.raises(SystemExit):
+        main(["a", "b", "c"])
+    assert "exists and was not changed" in capsys.readouterr().err
+    assert files() == before
+
+
+@pytest.mark.parametrize(
+    ("hosts", "message"),
+    [
+        ("a b", "three or five hosts"),
+        ("a b A:7071", "at least 2 apart"),
+        ("a b c$d", "not a DNS name"),
+        ("a b 192.0.2.300", "not a DNS name"),
+        ("a b http://c", "is not HOST[:PORT]"),
+        ("a b c:65535", "below 65535"),
+    ],
+)
+def test_invalid_hosts_write_nothing(tmp_path, capsys, hosts, message):
+    with pytest.raises(SystemExit):
+        main(hosts.split())
+    assert message in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
