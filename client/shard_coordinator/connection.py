@@ -1,6 +1,7 @@
 """Sends API requests to a cluster, handling authentication, failover, retries and errors."""
 
 import asyncio
+import contextlib
 import math
 import os
 import random
@@ -27,6 +28,11 @@ ATTEMPT_TIMEOUT_S: Final = 5.0  # after this, try another node
 NOT_MODIFIED: Final = 304
 _UNAUTHORIZED: Final = 401
 _OK_STATUSES: Final = range(200, 300)
+_GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
+# A probe takes at most this part of an attempt's timeout. A heartbeat that follows a failed probe
+# is then still on time.
+_PROBE_RATIO: Final = 0.2
+_PROBE_MAX_S: Final = 0.5
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
 
 
@@ -42,7 +48,7 @@ class Access(TypedDict, total=False):
     token: str | None
     """A bearer token. Cannot be combined with `token_file`."""
     token_file: str | os.PathLike[str] | None
-    """A private file that contains the token. It is reloaded when it changes."""
+    """A file that contains the token. It is reloaded when it changes."""
     tls: ssl.SSLContext | None
     """The trusted CAs (default: the system's), and optionally a client certificate."""
 
@@ -50,7 +56,7 @@ class Access(TypedDict, total=False):
 class Connection:
     """A client's connection to a cluster. It follows the leader and retries transient errors.
 
-    Connection errors, 429, 503 and 504 are retried with full jitter, within the caller's deadline
+    Connection errors, 429 and 502 to 504 are retried with full jitter, within the caller's deadline
     and a retry budget that all requests share.
     """
 
@@ -83,13 +89,15 @@ class Connection:
         self._token_file: Final = (
             None if token_file is None else TokenFile(token_file, monotonic=monotonic)
         )
+        self._may_use_certificate: Final = tls is not None and not token and token_file is None
         self._transport: Final[Transport] = transport or transport_to(endpoints, tls)
         self._monotonic: Final = monotonic
         self._sleep: Final = sleep
         self._new_id: Final = mint
         self._attempt_timeout_s: Final = attempt_timeout_s
         self._budget: Final = RetryBudget()
-        self.answered_at = -math.inf  # monotonic time of the last response from any node
+        self.answered_at = -math.inf  # monotonic time of the last response
+        self.quorum_at = -math.inf  # the latest time at which a response shows that a node led
         self.cluster_id = ""  # from the last response
 
     async def __aenter__(self) -> Self:
@@ -111,6 +119,11 @@ class Connection:
     def leader(self) -> str | None:
         """The base URL of the last known leader."""
         return self._endpoints.leader
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The configured base URLs."""
+        return self._endpoints.urls
 
     def move_on(self) -> None:
         """Send future reads to the next node, because this one is behind or partitioned."""
@@ -147,12 +160,19 @@ class Connection:
         """Send a request without retries and return the raw response, which may be a 304."""
         return await self._attempt(call, self._new_id() if call.is_mutation else "", timeout_s)
 
+    async def send_to(self, node_url: str, call: Call[T], *, timeout_s: float) -> T:
+        """Send a read to one node, without retries, and return the decoded response."""
+        url = self._endpoints.usable_url(node_url)
+        if url is None:
+            raise errors.Unreachable(f"{node_url!r} is invalid, or lacks the endpoints' TLS")
+        return decoded_answer(call, await self._attempt_at(url, call, "", timeout_s))
+
     def _wait_s(self, failure: errors.ShardCoordinatorError, failures: int) -> float | None:
         """Return the delay before the next attempt, or None if the error is not retryable."""
         match failure:
             case errors.RateLimited(retry_after_s=None, reason="quota_exceeded"):
                 return None  # waiting does not free a quota
-            case errors.Unavailable(status=status) if status not in {None, 429, 503, 504}:
+            case errors.Unavailable(status=status) if status not in {None, 429, *_GATEWAY_STATUSES}:
                 return None
             case errors.BadAnswer():
                 return None
@@ -167,14 +187,41 @@ class Connection:
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
         url = self._endpoints.pick(needs_leader=call.needs_leader)
+        if not self._endpoints.is_confirmed(url):
+            timeout_s -= await self._probe(url, min(timeout_s * _PROBE_RATIO, _PROBE_MAX_S))
+            if not self._endpoints.is_confirmed(url):
+                url = self._endpoints.pick(needs_leader=False)
+        return await self._attempt_at(url, call, key, timeout_s, is_cut_short=is_cut_short)
+
+    async def _probe(self, url: str, timeout_s: float) -> float:
+        """Confirm an advertised address if it responds. Return how much of the timeout was used."""
+        began_at = self._monotonic()
+        if self._endpoints.begin_probe(url, began_at):
+            with contextlib.suppress(TransportFailed):
+                response = await self._transport.request(
+                    "GET", f"{url}/livez", headers={}, body=None, timeout_s=timeout_s
+                )
+                if response.status in _OK_STATUSES:
+                    self._endpoints.confirm(url)
+            if not self._endpoints.is_confirmed(url):
+                self._endpoints.observe_failure(url, self._monotonic())
+        return min(self._monotonic() - began_at, timeout_s)
+
+    async def _attempt_at(
+        self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
+    ) -> Response:
         response = await self._request(url, call, key, timeout_s, is_cut_short=is_cut_short)
         token_file = self._token_file
         if response.status == _UNAUTHORIZED and token_file is not None and token_file.renew():
             # The token was just rotated. Repeat the request with the new one.
             response = await self._request(url, call, key, timeout_s, is_cut_short=is_cut_short)
         if response.status in _OK_STATUSES or response.status == NOT_MODIFIED:
+            self.quorum_at = max(self.quorum_at, self.answered_at - response.leader_contact_s)
             return response
         error = error_of(response)
+        if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:
+            # Followers cannot forward such a client's requests, however slow the direct path is.
+            self._endpoints.confirm(self.leader)
         if isinstance(error, errors.Unauthenticated):
             self._endpoints.move_on(url)  # this node's token file may be out of date
         if isinstance(error, errors.Unavailable | errors.RateLimited) and not isinstance(
@@ -245,7 +292,10 @@ def error_of(response: Response) -> errors.ShardCoordinatorError:
         return errors.IncarnationClosed(
             detail, cause=problem.cause, status=response.status, request_id=request_id
         )
-    return errors.class_of(response.status, problem.reason)(
+    kind = errors.class_of(response.status, problem.reason)
+    if response.status in _GATEWAY_STATUSES and not problem.reason:
+        kind, detail = errors.Unreachable, f"{detail} from a proxy or an overloaded node"
+    return kind(
         detail,
         reason=problem.reason,
         status=response.status,
@@ -277,6 +327,10 @@ def _may_have_happened(failure: errors.ShardCoordinatorError) -> bool:
             return True
         case errors.Unavailable(status=None, __cause__=TransportFailed(was_sent=was_sent)):
             return was_sent
+        case errors.Unreachable(status=503, retry_after_s=float()):
+            return False  # a node at its connection limit has not read the request
+        case errors.Unreachable():
+            return True  # a proxy may have lost the response
         case _:
             return False
 

@@ -25,7 +25,7 @@ class LeaseState(enum.Enum):
     CONNECTED = "connected"  # renewals arrive on time
     SUSPENDED = "suspended"  # renewals are late: shards keep running, but none start
     LOST = "lost"  # expired or about to expire: all shards stop
-    # Expired with no coordinator reachable, under `on_lease_loss = "continue"`. Shards keep
+    # Expired with no quorum reachable, under `on_lease_loss = "continue"`. Shards keep
     # running, possibly beside a second owner, but none start.
     CONTINUED = "continued"
 

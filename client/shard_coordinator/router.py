@@ -14,8 +14,10 @@ from shard_coordinator._support.callbacks import is_cancelling
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.retry import (
     CAP_S,
+    DEFAULT_LEASE_S,
     PollLimiter,
     full_jitter_s,
+    poll_limits_s,
     poll_wait_s,
     spread_s,
 )
@@ -28,11 +30,11 @@ from shard_coordinator.transport import Transport
 
 _log: Final = logging.getLogger("client.router")
 
-# Long-poll duration, which limits how long a partitioned node goes unnoticed.
-POLL_WAIT_S: Final = 20.0
-_POLL_SLACK_S: Final = 5.0  # added to a poll's timeout, for jitter and network delay
+POLL_WAIT_S: Final = 20.0  # longest poll, below the idle timeout of common proxies
+# The first request for the table may go to a frozen node. Each retry gets this much more time.
+_SNAPSHOT_STEP_S: Final = 5.0
 _SNAPSHOT_TIMEOUT_S: Final = 30.0  # enough for a million shards over a slow link
-# Extra timeout per shard, because any poll may return a full snapshot.
+# Extra timeout per shard for a refresh or a retry, which may return a full snapshot.
 _TIMEOUT_PER_SHARD_S: Final = 20e-6
 _CONTACT_MAX_S: Final = 3.0  # a node without leader contact for this long misses changes
 LOOKUP_TIMEOUT_S: Final = 10.0
@@ -96,6 +98,7 @@ class Router:
         """Set and cleared each time a response is applied."""
         self._task: asyncio.Task[None] | None = None
         self._failures = 0
+        self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
         self._confirmed_at: float | None = None
         self._last_error: errors.ShardCoordinatorError | None = None
         self._refresh: asyncio.Task[None] | None = None
@@ -154,8 +157,8 @@ class Router:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the last poll failed, or no node has confirmed the table recently."""
-        return self._failures > 0 or self.age_s > POLL_WAIT_S + _POLL_SLACK_S
+        """Whether the last poll failed, or its response is overdue."""
+        return self._failures > 0 or self.age_s > self._wait_s + self._slack_s
 
     @property
     def age_s(self) -> float:
@@ -225,7 +228,7 @@ class Router:
             await asyncio.sleep(self._limiter.delay_s(self._clock()))
             try:
                 # After a failure, skip the long poll so that `is_stale` clears promptly.
-                await self._poll(0.0 if self._failures else poll_wait_s(POLL_WAIT_S, self._rng))
+                await self._poll(0.0 if self._failures else poll_wait_s(self._wait_s, self._rng))
                 self._failures = 0
             except errors.ShardCoordinatorError as error:
                 await self._back_off(error)
@@ -260,11 +263,15 @@ class Router:
         cursor = self._table.cursor
         after = None if cursor is None else str(cursor)
         call = calls.routing(self._namespace, after=after, wait_s=wait_s)
-        timeout_s = wait_s + _POLL_SLACK_S if wait_s else _REFRESH_TIMEOUT_S
-        timeout_s += _TIMEOUT_PER_SHARD_S * len(self._table)
         if cursor is None:
-            timeout_s = _SNAPSHOT_TIMEOUT_S
+            timeout_s = min(_SNAPSHOT_STEP_S * (self._failures + 1), _SNAPSHOT_TIMEOUT_S)
+        elif wait_s:
+            timeout_s = wait_s + self._slack_s
+        else:
+            timeout_s = _REFRESH_TIMEOUT_S + _TIMEOUT_PER_SHARD_S * len(self._table)
         response = await self._connection.once(call, timeout_s=timeout_s)
+        if lease_s := response.lease_s:
+            self._wait_s, self._slack_s = poll_limits_s(lease_s, POLL_WAIT_S)
         is_applied = response.status == NOT_MODIFIED or self._apply(decoded_answer(call, response))
         if not is_applied and self._table.cursor == cursor:
             self._connection.move_on()

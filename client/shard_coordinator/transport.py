@@ -1,6 +1,7 @@
 """The `Transport` interface, which sends one HTTP request without retries, and its default."""
 
 import asyncio
+import math
 import os
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -37,11 +38,24 @@ class Response:
 
     @property
     def leader_contact_s(self) -> float:
-        """Seconds since the node's last leader contact, or 0 if it is not reported."""
+        """Seconds since the node's last leader contact, or 0 if the route does not report it.
+
+        Infinite if the node has had no contact since it started.
+        """
+        default = math.inf if "x-revision" in self.headers else 0.0
         try:
-            return float(self.headers.get("x-leader-contact-seconds", "0"))
+            return float(self.headers.get("x-leader-contact-seconds", default))
         except ValueError:
             return 0.0
+
+    @property
+    def lease_s(self) -> float | None:
+        """The lease duration of the namespace that was read, if the node reports it."""
+        try:
+            lease_s = float(self.headers["x-lease-seconds"])
+        except (KeyError, ValueError):
+            return None
+        return lease_s if lease_s > 0.0 else None
 
 
 class TransportFailed(Exception):  # noqa: N818 - a released name

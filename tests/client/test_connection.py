@@ -77,7 +77,7 @@ async def test_changes_go_straight_to_the_leader_once_it_is_named():
     ):
         await connection.send(calls.cluster(), timeout_s=5)
         await connection.send(CHANGE, timeout_s=5)
-    assert [request.method for request in leader.seen] == ["DELETE"]
+    assert [request.method for request in leader.seen] == ["GET", "DELETE"]  # a probe first
     assert [request.method for request in follower.seen] == ["GET"]
 
 

@@ -10,10 +10,12 @@ from urllib.parse import urlsplit
 
 DEFAULT_PORT: Final = 7070
 # How long to ignore leader hints for an unreachable node. Followers keep naming it until the next
-# election (about a second), and its address may not be reachable from this client at all.
+# election (about a second).
 AVOID_S: Final = 5.0
 # Limit on remembered unreachable nodes. A typical cluster has three.
 AVOIDED_MAX: Final = 16
+# Time between probes of a leader's address that did not respond. Followers forward meanwhile.
+PROBE_EVERY_S: Final = 30.0
 
 
 def normalize_url(url: str) -> str:
@@ -65,6 +67,13 @@ class Endpoints:
         self._index = rng.randrange(len(normalized))
         self._leader: str | None = None
         self._avoid_until: dict[str, float] = {}
+        self._confirmed: str | None = None
+        self._last_probe: tuple[str, float] | None = None
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """The configured URLs."""
+        return self._urls
 
     @property
     def count(self) -> int:
@@ -82,21 +91,42 @@ class Endpoints:
             return self._leader
         return self._urls[self._index]
 
+    def usable_url(self, advertised: str) -> str | None:
+        """Return a node's advertised URL in normal form, or None if it is invalid or insecure."""
+        try:
+            url = normalize_url(advertised)
+        except ValueError:
+            return None
+        return None if self._is_tls_only and not url.startswith("https://") else url
+
+    def is_confirmed(self, url: str) -> bool:
+        """Whether requests may go to `url`. An advertised address may be behind a firewall."""
+        return url in self._urls or url == self._confirmed
+
+    def confirm(self, url: str) -> None:
+        """Allow requests to an advertised address until one fails."""
+        self._confirmed, self._last_probe = url, None
+
+    def begin_probe(self, url: str, now: float) -> bool:
+        """Record the start of a probe, or return False if `url` was probed recently."""
+        last = self._last_probe
+        if last is not None and last[0] == url and now < last[1] + PROBE_EVERY_S:
+            return False
+        self._last_probe = url, now
+        return True
+
     def observe_leader(self, url: str, now: float) -> None:
         """Record a leader hint, unless it is invalid, insecure or recently unreachable."""
-        try:
-            leader = normalize_url(url)
-        except ValueError:
-            return
-        if self._is_tls_only and not leader.startswith("https://"):
-            return
-        if now < self._avoid_until.get(leader, now):
+        leader = self.usable_url(url)
+        if leader is None or now < self._avoid_until.get(leader, now):
             return
         self._avoid_until.pop(leader, None)
         self._leader = leader
 
     def observe_failure(self, url: str, now: float) -> None:
         """Record a connection error or timeout."""
+        if url == self._confirmed:
+            self._confirmed = None
         if url == self._leader:
             self._leader = None
         if url not in self._avoid_until and len(self._avoid_until) >= AVOIDED_MAX:

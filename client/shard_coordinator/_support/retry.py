@@ -11,6 +11,7 @@ CAP_S: Final = 5.0  # longest backoff; more would delay noticing a cluster's rec
 BUDGET_BURST: Final = 10.0
 BUDGET_PER_REQUEST: Final = 0.2
 BUDGET_PER_S: Final = 0.5
+DEFAULT_LEASE_S: Final = 10.0  # assumed until a node reports the namespace's lease
 
 
 def full_jitter_s(
@@ -33,6 +34,15 @@ def poll_wait_s(longest_s: float, rng: random.Random) -> float:
     A change wakes all pollers at once. Without jitter they would stay synchronized.
     """
     return longest_s * rng.uniform(0.75, 1.0)
+
+
+def poll_limits_s(lease_s: float, wait_max_s: float) -> tuple[float, float]:
+    """Return a long poll's longest wait, and how much later its response may arrive.
+
+    A frozen node keeps its connections open, so only a timeout reveals it. For leases of 3 s or
+    more, the sum leaves time to ask another node before one lease has passed.
+    """
+    return min(max(lease_s / 2, 0.5), wait_max_s), min(max(lease_s / 5, 1.0), 2.0)
 
 
 class RetryBudget:

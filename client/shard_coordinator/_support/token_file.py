@@ -17,9 +17,9 @@ _log: Final = logging.getLogger("client.token_file")
 
 CHECK_INTERVAL_S: Final = 1.0  # one `stat` call per second
 BYTES_MAX: Final = 4096
-# Mode bits that the file must not have. Group read access is allowed, because mounted secrets often
-# need it.
-_FORBIDDEN: Final = stat.S_IWGRP | stat.S_IRWXO
+# Others must not be able to replace the token. They may read it, because Kubernetes mounts secrets
+# with mode 0644 and Docker with 0444.
+_FORBIDDEN: Final = stat.S_IWGRP | stat.S_IWOTH
 
 
 class TokenFileError(ValueError):

@@ -9,8 +9,10 @@ from typing import Final
 from shard_coordinator import calls, errors
 from shard_coordinator._support.retry import (
     CAP_S,
+    DEFAULT_LEASE_S,
     PollLimiter,
     full_jitter_s,
+    poll_limits_s,
     poll_wait_s,
     spread_s,
 )
@@ -22,10 +24,9 @@ from shard_coordinator.protocol import Acks, AssignmentsAnswer, Cursor, EpochRef
 
 _log: Final = logging.getLogger("client.assignments")
 
-# Duration of a long poll. It limits how long a release request goes unnoticed when the polled node
+# The longest poll. It limits how long a release request goes unnoticed when the polled node
 # is partitioned or paused. One poll every five seconds is cheap compared with the heartbeats.
 POLL_WAIT_S: Final = 5.0
-_POLL_SLACK_S: Final = 2.0  # added to a poll's timeout, for jitter and network delay
 _ACK_TIMEOUT_S: Final = 5.0
 # A node without leader contact for this long misses changes, so poll another one.
 _CONTACT_MAX_S: Final = 3.0
@@ -59,6 +60,7 @@ class AssignmentPoller:
         self._rng: Final = rng
         self._on_closed: Final = on_closed  # called when a node reports the incarnation closed
         self._limiter: Final = PollLimiter()
+        self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
         self._failures = 0
         self._stale_responses = 0
 
@@ -95,7 +97,8 @@ class AssignmentPoller:
             poll.result()  # an unexpected error ends the executor
 
     async def _poll_once(self, incarnation: str, after: Cursor | None) -> None:
-        wait_s = 0.0 if after is None else poll_wait_s(POLL_WAIT_S, self._rng)
+        wait_s = 0.0 if after is None else poll_wait_s(self._wait_s, self._rng)
+        timeout_s = wait_s + self._slack_s
         call = calls.assignments(
             self._profile.namespace,
             self._profile.name,
@@ -104,7 +107,9 @@ class AssignmentPoller:
             wait_s=wait_s,
         )
         try:
-            response = await self._connection.once(call, timeout_s=wait_s + _POLL_SLACK_S)
+            response = await self._connection.once(call, timeout_s=timeout_s)
+            if lease_s := response.lease_s:
+                self._wait_s, self._slack_s = poll_limits_s(lease_s, POLL_WAIT_S)
             if response.leader_contact_s > _CONTACT_MAX_S:
                 self._connection.move_on()
             if response.status == NOT_MODIFIED:
@@ -148,6 +153,7 @@ class AssignmentPoller:
             error,
         )
         if isinstance(error, errors.IncarnationClosed):
+            self._runner.end_lease()
             self._on_closed()
         elif isinstance(error, errors.NotFound):
             self._connection.move_on()  # this node has not applied the join yet

@@ -74,7 +74,7 @@ class HeartbeatSender:
         self._back_within_s: float | UnsetType = UNSET
         self._continues_on_loss = False  # the namespace's `on_lease_loss` policy
         self._cluster_id = ""  # the cluster that granted the lease
-        self._silent_since: float | None = None  # send time of the first unanswered attempt
+        self._silent_since: float | None = None  # since when heartbeats have found no quorum
         self._wakeup: Final = asyncio.Event()
 
     def leave(self, back_within_s: float | None = None) -> None:
@@ -90,11 +90,11 @@ class HeartbeatSender:
     def may_continue(self) -> bool:
         """Whether shards may keep running after the lease expires.
 
-        Requires `on_lease_loss = "continue"` and no response from any node for a full attempt. Even
-        a "no leader" response rules it out, because others may still reach a quorum.
+        Requires `on_lease_loss = "continue"` and no sign of a quorum for a full attempt. Responses
+        from a proxy or a leaderless node are no such sign.
         """
         since = self._silent_since
-        if not self._continues_on_loss or since is None or self._connection.answered_at >= since:
+        if not self._continues_on_loss or since is None:
             return False
         return self._clock() - since >= self._lease_ttl_s * _TIMEOUT_RATIO
 
@@ -231,13 +231,17 @@ class HeartbeatSender:
         self, error: errors.ShardCoordinatorError, failures: int, sent_at: float
     ) -> None:
         self.last_error = error
-        if self._silent_since is None or self._connection.answered_at >= self._silent_since:
-            self._silent_since = sent_at
+        # A proxy's error page has no reason.
+        is_rejected = isinstance(error, errors.Refused) and bool(error.reason)
+        since = sent_at if self._silent_since is None else self._silent_since
+        self._silent_since = None if is_rejected else max(since, self._connection.quorum_at)
         is_final = isinstance(error, errors.Refused) and error.reason != "stale_sequence"
         if is_final and not isinstance(error, errors.RateLimited):
             if not self.joined.is_set():
                 raise error  # retrying cannot fix a wrong name, token or namespace
-            if not (isinstance(error, errors.NotFound) and self._is_other_cluster()):
+            if is_rejected and not (
+                isinstance(error, errors.NotFound) and self._is_other_cluster()
+            ):
                 self._runner.end_lease()
         level = logging.WARNING if failures == 0 else logging.DEBUG
         _log.log(

@@ -109,7 +109,10 @@ class AppContext:
     def freshness(self, namespace: NamespaceState) -> dict[str, str]:
         """Return the headers that show how current a local read is."""
         age_s = self.recent_status().leader_contact_age_s
-        headers = {"X-Revision": str(namespace.revision)}
+        headers = {
+            "X-Revision": str(namespace.revision),
+            "X-Lease-Seconds": str(namespace.info.policy.lease_ttl_s),
+        }
         if age_s is not None:
             headers["X-Leader-Contact-Seconds"] = f"{age_s:.3f}"
         return headers

@@ -96,18 +96,38 @@ async def test_the_default_is_to_stop(fake, diary):
         await until(lambda: diary.of("a") == [("e1", "start"), ("e1", "stop")])
 
 
-async def test_reaching_a_leaderless_node_stops_shards(fake, diary):
+@pytest.mark.parametrize(
+    ("response", "state"),
+    [
+        (refusal(503, "no_leader"), LeaseState.CONTINUED),
+        (refusal(503, "recovering"), LeaseState.CONTINUED),
+        (Response(502, {}, b"<html>"), LeaseState.CONTINUED),
+        (Response(404, {}, b"no backend"), LeaseState.CONTINUED),
+        (refusal(429, "rate_limited"), LeaseState.LOST),
+        (refusal(403, "forbidden"), LeaseState.LOST),
+    ],
+)
+@pytest.mark.parametrize("contact", [{}, {"x-leader-contact-seconds": "1000"}])
+async def test_shards_continue_without_a_quorum(fake, diary, response, state, contact):
     async with fake.executor(diary, leave_timeout_s=0.2) as executor:
         await until(executor.running)
-        fake.refuse_beats = refusal(503, "no_leader")
-        for _ in range(3):
-            fake.clock.skip(0.3 * TTL_S)
-            await asyncio.sleep(0.1)
+        fake.refuse_beats = response
+        fake.refuse_polls = Response(304, {"x-revision": "2", **contact})
+        await asyncio.sleep(1.1 * TTL_S)
+        assert executor.lease_state is state
+
+
+async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, diary):
+    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+        await outage(fake, executor)
+        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
+        fake.refuse_beats = Response(502)
+        fake.refuse_polls = refusal(409, "incarnation_closed", cause="expired")
+        fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
-        assert not diary.shards["e1", "a"].may_act()
 
 
-async def test_a_poll_response_counts_as_reaching_a_node(fake, diary):
+async def test_shards_stop_if_polls_show_a_quorum(fake, diary):
     async with fake.executor(diary, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         ask = fake.request

@@ -56,12 +56,16 @@ def test_an_unusable_file_keeps_the_previous_token_and_warns_once(path, caplog):
     assert kept.current() == "third"
 
 
-@pytest.mark.parametrize("mode", [0o604, 0o620, 0o602, 0o644])
-def test_a_file_that_others_can_read_or_change_is_refused(path, mode):
+@pytest.mark.parametrize("mode", [0o620, 0o602, 0o666])
+def test_a_file_that_others_can_change_is_refused(path, mode):
     path.chmod(mode)
     with pytest.raises(TokenFileError, match=f"mode {mode:04o}"):
         TokenFile(path)
-    path.chmod(0o640)
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o644, 0o444])
+def test_the_modes_of_mounted_secrets_are_accepted(path, mode):
+    path.chmod(mode)
     assert TokenFile(path).current() == "first"
 
 
@@ -156,14 +160,14 @@ async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (("--token-file", "TOKEN"), "unsafe permissions (mode 0644)"),
+        (("--token-file", "TOKEN"), "unsafe permissions (mode 0666)"),
         (("--key", "k"), "--key requires --certificate"),
         (("--ca-file", "/nowhere"), "cannot load the TLS files (/nowhere)"),
         (("--certificate", "TOKEN"), "cannot load the TLS files"),
     ],
 )
 def test_shardctl_says_which_file_is_wrong(path, words, told):
-    path.chmod(0o644)
+    path.chmod(0o666)
     words = [str(path) if word == "TOKEN" else word for word in words]
     ended = run(*words, "namespace", "list")
     assert ended.status == 2

@@ -1,0 +1,140 @@
+"""Frozen nodes, unreachable leader addresses and errors from proxies."""
+
+import asyncio
+import random
+import ssl
+
+import pytest
+
+from shard_coordinator import Executor, LeaseState, Operator, Router, errors
+from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transport import Response, TransportFailed
+from tests.client.fake_coordinator import refusal
+from tests.waiting import until
+
+LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
+
+
+class FirstNode(random.Random):
+    def randrange(self, *_):
+        return 0
+
+
+class Network:
+    """Gives one node several addresses. Responses from frozen addresses never arrive."""
+
+    def __init__(self, cluster):
+        self.cluster, self.inner = cluster, cluster.transport()
+        self.close = self.inner.close
+        self.frozen = set()
+        self.heartbeats = []
+
+    async def request(self, method, url, *, timeout_s, **options):
+        base = LEADER if url.startswith(LEADER) else FOLLOWER
+        target = self.cluster.endpoints[0] + url.removeprefix(base)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        if url.endswith("/heartbeat"):
+            self.heartbeats.append(base)
+        response = await self.inner.request(method, target, timeout_s=timeout_s, **options)
+        if base in self.frozen:
+            await asyncio.sleep(deadline - loop.time())
+            raise TransportFailed("frozen", was_sent=True, has_timed_out=True)
+        return Response(response.status, {**response.headers, "x-leader": LEADER}, response.body)
+
+    def client(self, kind, *endpoints, **options):
+        if kind is Executor:
+            options |= {"name": "e", "on_start": ignore, "on_stop": ignore, "leave_timeout_s": 1}
+        namespace = self.cluster.namespace
+        return kind(endpoints, namespace=namespace, transport=self, rng=FirstNode(0), **options)
+
+
+async def ignore(_shard):
+    pass
+
+
+@pytest.mark.parametrize("lease_s", [3, 10, 60])
+async def test_polls_leave_a_frozen_follower_within_a_lease(lease_s):
+    policy = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
+    async with LocalCluster(policy=policy) as cluster:
+        network = Network(cluster)
+        async with (
+            network.client(Executor, FOLLOWER, LEADER) as executor,
+            network.client(Router, FOLLOWER, LEADER) as router,
+            cluster.router() as other,
+        ):
+            await other.lookup("a")
+            await until(lambda: executor.running() and router.owner("a"))
+            network.frozen.add(FOLLOWER)
+            await other.lookup("b")
+            await asyncio.sleep(0.95 * lease_s)
+            assert "b" in executor.running()
+            assert router.owner("b") is not None
+            assert not router.is_stale
+            network.frozen.add(LEADER)
+            await asyncio.sleep(0.85 * lease_s)
+            assert router.is_stale
+            network.frozen.clear()
+
+
+async def test_a_router_that_starts_on_a_frozen_node_is_ready_within_a_lease():
+    async with LocalCluster() as cluster:
+        network = Network(cluster)
+        network.frozen.add(FOLLOWER)
+        async with network.client(Router, FOLLOWER, LEADER) as router:
+            await router.ready(timeout_s=10)
+            assert not router.is_stale
+
+
+async def test_an_advertised_leader_is_used_only_once_it_is_reachable():
+    policy = {"lease_ttl_s": 10, "heartbeat_interval_s": 2}
+    async with LocalCluster(policy=policy) as cluster:
+        network, states = Network(cluster), []
+        network.frozen.add(LEADER)
+        async with network.client(Executor, FOLLOWER, on_lease=states.append):
+            await asyncio.sleep(70)
+            assert set(network.heartbeats) == {FOLLOWER}
+            network.frozen.clear()
+            await asyncio.sleep(35)
+            assert network.heartbeats[-1] == LEADER
+            assert states == [LeaseState.CONNECTED]
+
+
+class Script:
+    """Returns its responses in order and repeats the last."""
+
+    def __init__(self, *responses):
+        self.responses, self.keys, self.urls = responses, [], []
+
+    async def request(self, _method, url, *, headers, **_):
+        self.urls.append(url)
+        self.keys.append(headers.get("Idempotency-Key"))
+        return self.responses[min(len(self.keys), len(self.responses)) - 1]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_client_with_a_certificate_follows_the_leader_without_a_probe():
+    redirect = Response(503, {"x-leader": LEADER}, refusal(503, "no_leader").body)
+    script = Script(redirect, Response(200, {}, b"{}"))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    await Operator(FOLLOWER, transport=script, tls=tls).transfer_leadership()
+    assert script.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("status", [502, 503, 504])
+async def test_a_proxy_error_is_retried_and_leaves_the_outcome_unknown(status):
+    script = Script(Response(status, {}, b"<html>"))
+    operator = Operator(FOLLOWER, transport=script)
+    with pytest.raises(errors.OutcomeUnknown):
+        await operator.transfer_leadership()
+    assert len(script.keys) > len(set(script.keys)) == 1
+    with pytest.raises(errors.Unreachable, match="proxy"):
+        await operator.cluster()
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_node_at_its_connection_limit_has_applied_nothing():
+    operator = Operator(FOLLOWER, transport=Script(Response(503, {"retry-after": "1"})))
+    with pytest.raises(errors.Unreachable):
+        await operator.transfer_leadership()
