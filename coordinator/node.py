@@ -120,6 +120,7 @@ class Node:
         self.consensus.on_fatal = self._fail
         try:
             await self._listener.start(*self.settings.api_address, self._credentials.tls.server)
+            self.consensus.services.update(self._listener.peer_services())
             await self.consensus.start()
             self._credentials_task = asyncio.create_task(self._credentials.watch())
         except (OSError, ConsensusError) as error:
@@ -155,6 +156,7 @@ class Node:
         if self._credentials_task is not None:
             self._credentials_task.cancel()
         await self.leader.stop()
+        self.consensus.services.clear()
         await self._listener.stop()
         await self.consensus.stop()
         log.info("node_stopped node=%s", self.settings.node.name)

@@ -32,7 +32,7 @@ FOREIGN: Final = (
     b"\x91" * 600,
     b"\x81\xa1x" * 600,
 )
-BY_TYPE: Final[dict[type, Any]] = {int: 7, bool: True, bytes: b"x", str: "x", dict: {}}
+BY_TYPE: Final[dict[type, Any]] = {tuple: (), int: 7, bool: True, bytes: b"x", str: "x", dict: {}}
 
 
 def valid_messages() -> list[dict[str, Any]]:

@@ -76,6 +76,11 @@ class Owner:
     def check(self, _hello: Hello, _dialled: Any, _names: Any) -> Rejection | None:
         return None
 
+    def is_redundant(self, link: Link, peer: str) -> bool:
+        """Return False: there is only one link."""
+        del link, peer
+        return False
+
     def hello_to(self, _peer: str) -> Hello:
         return HELLO
 

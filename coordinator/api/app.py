@@ -54,7 +54,9 @@ def make_app(
         settings=settings,
         clock=clock,
         polls=polls,
-        forwarder=Forwarder(settings.node.name, is_secured=settings.api_url.startswith("https://")),
+        forwarder=Forwarder(
+            settings.node.name, store.consensus, is_secured=settings.api_url.startswith("https://")
+        ),
         metrics=NodeMetrics(store, leader, clock, settings.limits, waiters=lambda: polls.count),
         plan_worker=PlanWorker(clock),
         access=access,

@@ -20,6 +20,7 @@ from coordinator.consensus.base.interface import (
 from coordinator.consensus.forced_recovery import force_new_cluster
 from coordinator.consensus.node import ConsensusNode
 from coordinator.consensus.raft.confirmations import Confirmation
+from coordinator.consensus.transport.streams import Multiplexer, Stream
 
 __all__ = [
     "ENTRY_BYTES_MAX",
@@ -28,6 +29,7 @@ __all__ = [
     "ConsensusConfig",
     "ConsensusError",
     "ConsensusNode",
+    "Multiplexer",
     "NotLeader",
     "OutcomeUnknown",
     "Overloaded",
@@ -36,6 +38,7 @@ __all__ = [
     "ProbeTimeout",
     "StateMachine",
     "Status",
+    "Stream",
     "TooLarge",
     "TransferFailed",
     "UnknownEntry",

@@ -45,9 +45,11 @@ from coordinator.consensus.raft.confirmations import (
     resolve,
 )
 from coordinator.consensus.raft.member import RaftMember
+from coordinator.consensus.raft.read_index import PendingRead, ReadIndex
 from coordinator.consensus.raft.transfer import LeadershipTransfer
 from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from coordinator.consensus.transport.pool import LinkPool
+from coordinator.consensus.transport.streams import Multiplexer
 
 # Patches see a message in this order. The first ones check whether this node may act at all, the
 # next ones whether the sender's message counts, and the last ones its content.
@@ -98,6 +100,8 @@ class ConsensusNode:
         self.on_applied: Callable[[int], None] | None = None
         self.on_leadership: Callable[[bool, int], None] | None = None
         self.on_fatal: Callable[[str], None] | None = None
+        self.services: dict[str, Callable[[], asyncio.Protocol]] = {}
+        """The services to which peers can open streams."""
         self._rng = rng
         self._raft = RaftMember(
             config, machine, [patch() for patch in self.patches], rng=rng, clock=monotonic
@@ -142,6 +146,8 @@ class ConsensusNode:
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
         links.on_foreign_majority = self._on_foreign_majority
+        links.services = self.services
+        self._reads = ReadIndex(self._raft, links, self._confirmations)
         await links.start()
         self._links = links
         self._timer = asyncio.create_task(self._tick_forever(), name="raft timer")
@@ -211,6 +217,7 @@ class ConsensusNode:
             self._resolve(future, result, error)
         self._notify_listeners()
         self._confirmations.notify(started_s)
+        self._reads.after_step()
         if raft.has_unsent_entries or raft.engine.log.is_behind or raft.engine.is_behind:
             self._schedule_step()  # work remains, and nothing else may trigger a step soon
 
@@ -347,6 +354,26 @@ class ConsensusNode:
         finally:
             confirmation.forget()
 
+    def when_current(self, callback: Callable[[bool], None]) -> PendingRead | None:
+        """On a follower, call `callback` with whether a local read is now linearizable.
+
+        Returns None, without a call, if there is no leader that supports this.
+        """
+        return None if self._links is None else self._reads.request(callback)
+
+    async def confirm_current(self) -> bool | None:
+        """Wait for the result of `when_current`."""
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self.when_current(future.set_result) is None:
+            return None
+        return await asyncio.shield(future)
+
+    @property
+    def leader_streams(self) -> Multiplexer | None:
+        """The streams to the leader, if it is another node and supports them."""
+        leader = self._raft.leader
+        return None if leader is None or self._links is None else self._links.streams.get(leader)
+
     async def transfer_leadership(self, to: str | None = None) -> str:
         """Transfer leadership and return the new leader. Raises NotLeader or TransferFailed."""
         return await self._transfer.run(to)
@@ -443,6 +470,7 @@ def _build_status(
         certificate_left_s=None if links is None else links.certificate_left_s,
         formats=raft.config.formats,
         format_in_force=format_in_force,
+        missing_links=() if links is None else links.missing_links(),
         peers=tuple(_build_peer_status(raft, links, peer) for peer in raft.peers),
     )
 

@@ -71,6 +71,8 @@ class AppContext:
     routing_cache: RoutingCache = field(default_factory=RoutingCache)
     before_handler: "Callable[[str, RequestContext[Any]], Awaitable[None]] | None" = None
     """Called with the operation id on the ordinary path. The development node sets it."""
+    has_joined: bool = False
+    """Whether the node has been ready since it started."""
     _status: Status | None = None
     _status_at: float = 0.0
 

@@ -106,6 +106,8 @@ class Pipeline:
             payload = b""
             if request.body_exists:
                 payload = await self._read_body(request, route)
+            if is_linearizable and is_shared and await self._is_current_follower():
+                needs_leader = is_linearizable = False
             if (needs_leader or route.leader is not LeaderForwarding.NO) and not leader.is_leading:
                 request[EXTRA_TIMEOUT_S] = route.extra_timeout_s
                 forwarded = await self._route_to_leader(request, payload, needs_leader=needs_leader)
@@ -143,6 +145,13 @@ class Pipeline:
                 return forwarded
 
         return serve
+
+    async def _is_current_follower(self) -> bool:
+        """Wait until a read on this follower is linearizable. False leaves it to the leader."""
+        app = self._app
+        if app.leader_url in {None, app.settings.api_url}:
+            return False
+        return bool(await app.store.consensus.confirm_current())
 
     def _add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Add the request id, CORS headers and, for authenticated callers, the cluster headers."""

@@ -20,20 +20,29 @@ async def livez(ctx: RequestContext[None]) -> web.Response:
 
 
 async def readyz(ctx: RequestContext[None]) -> web.Response:
-    """Respond 200 if this node can serve requests, otherwise 503."""
-    app = ctx.app
-    status = app.store.consensus.status()
-    return _health_response(
-        ctx,
-        {
-            "leader known": status.leader is not None,
-            "caught up": app.store.state.cluster_id is not None
-            and status.role != "quarantined"
-            and status.applied_index == status.commit_index,
-            "disk writable": status.disk_fault is None,
-            "not stopping": not app.store.watches.is_closed,
-        },
-    )
+    """Respond 200 if this node can serve requests, otherwise 503.
+
+    The first 200 lets a rolling update stop the next node. It therefore also requires a link to
+    every running member, and everything that the leader has committed. Later ones do not, or one
+    broken link would remove two working nodes from a load balancer.
+    """
+    app, consensus = ctx.app, ctx.app.store.consensus
+    is_behind = False
+    if not app.has_joined and app.leader_url not in {None, app.settings.api_url}:
+        is_behind = await consensus.confirm_current() is False
+    status = consensus.status()
+    checks = {
+        "leader known": status.leader is not None,
+        "caught up": app.store.state.cluster_id is not None
+        and status.role != "quarantined"
+        and status.applied_index == status.commit_index
+        and not is_behind,
+        "disk writable": status.disk_fault is None,
+        "not stopping": not app.store.watches.is_closed,
+        "peers connected": app.has_joined or not status.missing_links,
+    }
+    app.has_joined |= all(checks.values())
+    return _health_response(ctx, checks)
 
 
 async def leader(ctx: RequestContext[None]) -> web.Response:

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import StreamReader, hdrs, web
 
 from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
-from coordinator.api.server.slot import ConnectionSlot
+from coordinator.api.server.slot import ConnectionEvents
 from coordinator.config.settings import LimitSettings
 
 KEEPALIVE_S: Final = 75.0
@@ -65,7 +65,7 @@ class HttpConnection(web.RequestHandler):
         "_write_timer",
     )
 
-    def __init__(self, server: web.Server, slot: ConnectionSlot, limits: LimitSettings) -> None:
+    def __init__(self, server: web.Server, slot: ConnectionEvents, limits: LimitSettings) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),

@@ -3,15 +3,17 @@
 Those objects are most of the cost of such a request. The fast path runs the route's `SharedHandler`
 and writes the response itself, but only a 200 or a 304. Wherever a method here returns None, the
 ordinary path (`Pipeline`) handles the request from the start, so errors are reported in one place.
+The exception is a relayed request with an unknown outcome, which must not be started again.
 """
 
 import logging
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from email.utils import formatdate
 from functools import lru_cache
+from http import HTTPStatus
 from typing import Final, Protocol
 
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, hdrs
@@ -24,11 +26,14 @@ from coordinator.api.dispatch.router import PathTemplate
 from coordinator.api.dispatch.shared import EncodedReply, Reply, SharedHandler, Wait
 from coordinator.api.http.body_limits import LARGE_BYTES
 from coordinator.api.http.encoding import JSON, MSGPACK, encode
-from coordinator.api.http.problems import ApiError
+from coordinator.api.http.forward import HOP_HEADER, forwarded_headers
+from coordinator.api.http.peer_http import HOST
+from coordinator.api.http.problems import PROBLEM_TYPE, ApiError
 from coordinator.api.http.request_ids import HEADER as ID_HEADER
 from coordinator.api.http.request_ids import RequestIds
-from coordinator.api.server.header_cache import Payload
-from coordinator.consensus import ConsensusError
+from coordinator.api.server import relay
+from coordinator.api.server.header_cache import Payload, RepeatedRequest
+from coordinator.consensus import ConsensusError, Multiplexer
 from coordinator.leader.service import ConfirmedTerm
 
 log = logging.getLogger("coordinator.api")
@@ -68,7 +73,7 @@ class Subscription(Protocol):
 
 @dataclass(slots=True)
 class PendingRequest:
-    """A request that is waiting for a leadership confirmation or for a change.
+    """A request that is waiting for a leadership confirmation, the leader or a change.
 
     The callback must not refer to this object: a reference cycle would keep the body in memory
     until a garbage collection, or much longer once frozen by `gc_tuning`.
@@ -123,6 +128,8 @@ class FastPath:
         self._match = lru_cache(PATHS_MAX)(self._match_path)
         self._cluster_headers: Mapping[str, str] = {}
         self._cluster_lines = ""
+        self._relays: dict[Multiplexer, relay.RelayClient] = {}
+        """The relay to each node that has been the leader."""
 
     def take(
         self, message: RawRequestMessage, payload: Payload, connection: Responder
@@ -140,8 +147,6 @@ class FastPath:
             return None
         app, route, headers = self._app, target.route, message.headers
         needs_leader = route.leader is LeaderForwarding.REQUIRED or wants_linearizable(query)
-        if needs_leader and not app.leader.is_leading:
-            return None
         caller = app.access.try_authorize(message.method, headers, path, route)
         if caller is None:
             return None
@@ -150,7 +155,7 @@ class FastPath:
             app, path, query, headers, caller, now, target.decode, is_msgpack, b"", None
         )
         if needs_leader:
-            return self._confirm_leadership(target, ctx, payload, connection)
+            return self._involve_leader(target, ctx, payload, connection, message.path)
         result = self._run(target, ctx)
         if isinstance(result, Wait):
             return self._start_poll(target, ctx, payload, connection, result)
@@ -165,8 +170,91 @@ class FastPath:
         path = target.template.variables(parts)
         return None if path is None else (target, path)
 
+    def serve_relayed(
+        self,
+        method: str,
+        raw_path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        respond: Callable[[bytes | None], None],
+    ) -> bool:
+        """Authorize and start a follower's request, and return whether `respond` will be called."""
+        app = self._app
+        match = self._match(method, raw_path) if len(raw_path) <= TARGET_CHARS_MAX else None
+        if match is None or not app.leader.is_leading:
+            return False
+        target, path = match
+        caller = app.access.try_authorize(method, headers, path, target.route)
+        if caller is None:
+            return False
+        now, is_msgpack = app.clock.monotonic(), target.route.responds_in_msgpack(headers)
+        ctx = BaseContext(
+            app, path, NO_QUERY, headers, caller, now, target.decode, is_msgpack, b"", None
+        )
+        return self._confirm_leadership(target, ctx, RepeatedRequest(body, 0), respond) is not None
+
+    def _involve_leader(
+        self,
+        target: FastRoute,
+        ctx: BaseContext,
+        payload: Payload,
+        connection: Responder,
+        raw_path: str,
+    ) -> PendingRequest | None:
+        """Confirm this node's leadership or, on a follower, relay a write or confirm a read."""
+        if self._app.leader.is_leading:
+            return self._confirm_leadership(target, ctx, payload, connection.respond_soon)
+        if target.route.leader is LeaderForwarding.REQUIRED:
+            return self._relay(target.route, ctx, payload, connection, raw_path)
+
+        def on_done(is_current: bool) -> None:  # noqa: FBT001 - a callback
+            connection.respond_soon(self._resume(target, ctx, payload) if is_current else None)
+
+        read = self._app.store.consensus.when_current(on_done)
+        return None if read is None else PendingRequest(ctx, payload, read, is_short=True)
+
+    def _relay(
+        self, route: Route, ctx: BaseContext, payload: Payload, connection: Responder, raw_path: str
+    ) -> PendingRequest | None:
+        is_large = int(ctx.headers.get(hdrs.CONTENT_LENGTH, 0)) > relay.BODY_BYTES_MAX
+        if is_large or ctx.query or HOP_HEADER in ctx.headers:
+            return None
+        client = self._relay_client()
+        if client is None or client.is_full:
+            return None
+        headers = forwarded_headers(ctx.headers, self._request_ids.assign(ctx.headers))
+        headers["Host"] = HOST
+        ctx.headers, ctx.payload = headers, payload.read_nowait()
+
+        def on_response(response: bytes | ConnectionError | None) -> None:
+            if isinstance(response, ConnectionError):
+                response = self._render_unknown_outcome(route, ctx, response)
+            elif response is not None:
+                self._count(route, ctx, 200)
+            connection.respond(response)
+
+        sent = client.request(route.method, raw_path, headers, ctx.payload, on_response)
+        return PendingRequest(ctx, payload, sent, is_short=True)
+
+    def _relay_client(self) -> relay.RelayClient | None:
+        streams = self._app.forwarder.streams
+        if streams is None:
+            return None
+        client = self._relays.get(streams)
+        if client is None or client.stream.is_closing():
+            self._relays = {
+                link: other for link, other in self._relays.items() if not other.stream.is_closing()
+            }
+            client = self._relays[streams] = relay.RelayClient()
+            streams.open(relay.SERVICE, client)
+        return client
+
     def _confirm_leadership(
-        self, target: FastRoute, ctx: BaseContext, payload: Payload, connection: Responder
+        self,
+        target: FastRoute,
+        ctx: BaseContext,
+        payload: Payload,
+        respond: Callable[[bytes | None], None],
     ) -> PendingRequest | None:
         batch_delay_s = target.route.batch_delay_s
         delay_s = 0.0 if batch_delay_s is None else batch_delay_s(self._app, ctx.path)
@@ -175,9 +263,7 @@ class FastPath:
 
         def on_confirmed(confirmed: ConfirmedTerm | None) -> None:
             ctx.confirmed = confirmed
-            connection.respond_soon(
-                None if confirmed is None else self._resume(target, ctx, payload)
-            )
+            respond(None if confirmed is None else self._resume(target, ctx, payload))
 
         try:
             confirmation = self._app.leader.when_confirmed(on_confirmed, delay_s)
@@ -266,11 +352,25 @@ class FastPath:
             f"HTTP/1.1 200 OK\r\n{content}{freshness}"
             f"Content-Length: {len(body)}\r\n{self._common_headers(ctx)}"
         )
+        self._count(route, ctx, 200)
+        return header.encode() + body
+
+    def _count(self, route: Route, ctx: BaseContext, status: int) -> None:
         stats = self._app.store.stats
-        stats.responses[route.path, 200] += 1
+        stats.responses[route.path, status] += 1
         if "wait" not in ctx.query:  # a long poll's duration is not latency
             stats.record_duration(route.path, stats.monotonic() - ctx.received_at)
-        return header.encode() + body
+
+    def _render_unknown_outcome(self, route: Route, ctx: BaseContext, cause: Exception) -> bytes:
+        error = ApiError("outcome_unknown", f"the leader did not respond: {cause}")
+        body = error.encode(request_id=ctx.headers[ID_HEADER], leader=self._app.leader_url)
+        status = HTTPStatus(error.kind.status)
+        self._count(route, ctx, status.value)
+        return (
+            f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {PROBLEM_TYPE}\r\n"
+            f"{_header_lines(error.headers)}Content-Length: {len(body)}\r\n"
+            f"{self._common_headers(ctx)}"
+        ).encode() + body
 
     def _render_not_modified(self, route: Route, ctx: BaseContext, wait: Wait) -> bytes:
         freshness = _header_lines(self._app.freshness(wait.namespace))

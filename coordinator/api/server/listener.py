@@ -7,17 +7,20 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
 
 from coordinator.api.auth.rate_limit import RateLimiter, network_of
 from coordinator.api.dispatch.router import RawHandler
+from coordinator.api.http import peer_http
+from coordinator.api.server import relay
 from coordinator.api.server.acceptor import Acceptor, OnAccept, send_and_close
 from coordinator.api.server.aiohttp_internals import FastConnection, check_internals
 from coordinator.api.server.connection import HttpConnection, install_hooks
 from coordinator.api.server.fast_path import FastPath
-from coordinator.api.server.slot import ConnectionSlot
+from coordinator.api.server.slot import ConnectionEvents, ConnectionSlot
 from coordinator.api.server.throttle import AddressThrottle, HandshakeQueue
 from coordinator.config.settings import LimitSettings
 from coordinator.runtime.fd_limits import max_connections
@@ -85,6 +88,17 @@ class Listener:
         if self._fast_path is not None and not check_internals(server):
             self._fast_path = None
         await self._acceptor.open(host, port, TLS_RECEIVE_BYTES if tls else None)
+
+    def peer_services(self) -> dict[str, Callable[[], asyncio.Protocol]]:
+        """Return the services for requests that followers forward. Valid from `start` to `stop`."""
+        services: dict[str, Callable[[], asyncio.Protocol]] = {
+            peer_http.SERVICE: partial(
+                HttpConnection, self._server, ConnectionEvents(), self._limits
+            )
+        }
+        if self._fast_path is not None:
+            services[relay.SERVICE] = partial(relay.RelayServer, self._fast_path.serve_relayed)
+        return services
 
     def renew(self, tls: ssl.SSLContext) -> None:
         """Use another TLS context for new connections. Existing ones stay open."""

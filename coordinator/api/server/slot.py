@@ -41,7 +41,23 @@ class ConnectionProtocol(Protocol):
         """Clean up after a close or a failed handshake."""
 
 
-class ConnectionSlot:
+class ConnectionEvents:
+    """Receives the events of a connection and ignores them, as is right for a peer's stream."""
+
+    def on_request(self) -> None:
+        """Handle a complete request header."""
+
+    def on_strike(self) -> None:
+        """Handle a rejection or timeout."""
+
+    def on_linger(self) -> None:
+        """Handle the end of the last response."""
+
+    def on_closed(self) -> None:
+        """Handle the end of the connection."""
+
+
+class ConnectionSlot(ConnectionEvents):
     """One accepted connection, which counts against the connection limit until it closes."""
 
     def __init__(

@@ -64,6 +64,9 @@ REQUIRED_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "probe": {"id": _INT, "term": _INT},
     "probe_ack": {"id": _INT, "term": _INT},
     "ping": {},
+    "read_index": {"id": _INT},
+    "read_index_ack": {"id": _INT},
+    "streams": {"frames": (tuple,)},
 }
 OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "append_entries": {
@@ -79,7 +82,8 @@ OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "rejoin_ack": {"adopts": _BOOL},
     "request_vote": {"transfer": _BOOL},
     "admitted": {"nonce": _STR},
-    "ping": {"moved": _MAP, "members": (tuple,)},
+    "ping": {"moved": _MAP, "members": (tuple,), "links": (tuple,)},
+    "read_index_ack": {"term": _INT, "index": _INT},
 }
 NONCE_FIELDS: Final = {"rejoin": "views", "rejoin_ack": "views", "proceed": "nonces"}
 """By message type, the field that maps member names to nonces."""

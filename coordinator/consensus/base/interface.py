@@ -188,6 +188,8 @@ class Status:
     """Oldest and newest entry format that this node reads."""
     format_in_force: int = 0
     """The newest format that was used; 0 before the first entry."""
+    missing_links: tuple[str, ...] = ()
+    """Members that this node cannot reach, although one of its peers may."""
 
 
 @dataclass(frozen=True, slots=True)

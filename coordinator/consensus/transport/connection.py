@@ -123,6 +123,8 @@ class Link(asyncio.Protocol):
         self._deadline: asyncio.TimerHandle | None = None
         self.transport: asyncio.Transport | None = None
         self.hello: Hello | None = None
+        self.peer_links: tuple[object, ...] | None = None
+        """The members that the peer is connected to. None if it has not reported them."""
         self.is_up = False
         self.heard_at_s = 0.0
         self.closed: asyncio.Future[None] = owner.loop.create_future()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from coordinator.consensus.base.adapter import logger
-from coordinator.consensus.base.codec import Message, pack
+from coordinator.consensus.base.codec import Malformed, Message, pack
 from coordinator.consensus.base.interface import ConsensusConfig, ConsensusError
 from coordinator.consensus.transport.addresses import (
     Addresses,
@@ -28,6 +28,7 @@ from coordinator.consensus.transport.handshake import (
     check_hello,
 )
 from coordinator.consensus.transport.resolver import Resolver
+from coordinator.consensus.transport.streams import Multiplexer, Services
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
 from coordinator.runtime.addresses import is_loopback, split_address_lenient
 
@@ -63,6 +64,11 @@ class LinkPool:
         self.cluster_id: str | None = None
         self.api_urls: dict[str, str] = {}
         self.up: dict[str, Link] = {}
+        self.streams: dict[str, Multiplexer] = {}
+        """The streams to each connected peer that supports them."""
+        self.services: Services = {}
+        self.handlers: dict[str, Callable[[str, Message], None]] = {"streams": self._on_streams}
+        """By type, the handlers of messages that do not go to `on_message`."""
         self.foreign: set[str] = set()
         """Peers that were last seen in another cluster."""
         self.on_foreign_majority: Callable[[], None] = lambda: None
@@ -126,7 +132,12 @@ class LinkPool:
             return
         self.members = MemberList(revision, dict(members))
         self._update_peers()
-        ping = pack({"type": "ping", "members": self.members})
+        self._announce()
+
+    def _announce(self) -> None:
+        """Send the peers this node's links and, if they ever changed, its members."""
+        members = {"members": self.members} if self.members.revision else {}
+        ping = pack({"type": "ping", "links": list(self.up), **members})
         self.send({peer: [ping] for peer in self.up if self.supports(peer, 2)})
 
     def _learn_members(self, peer: str, members: MemberList | None) -> None:
@@ -302,10 +313,11 @@ class LinkPool:
         self.foreign.discard(peer)
         self.api_urls[peer] = hello.api_url
         logger.info("link_up node=%s peer=%s", self.config.name, peer)
-        if self.members.revision and self.supports(peer, 2):  # the hello may be outdated by now
-            link.write((pack({"type": "ping", "members": self.members}),))
+        if self.supports(peer, 2):
+            self.streams[peer] = Multiplexer(link, self.services)
         self._on_opened(peer)
         self._learn_members(peer, hello.members)
+        self._announce()
 
     def link_down(self, link: Link, *, was_up: bool) -> None:
         """Unregister a closed link."""
@@ -316,25 +328,47 @@ class LinkPool:
             del self.up[peer]
             self._heard_at[peer] = link.heard_at_s
             logger.info("link_down node=%s peer=%s", self.config.name, peer)
+            if peer in self.streams:
+                self.streams.pop(peer).close()
             self._on_closed(peer)
+            self._announce()
 
     def deliver(self, link: Link, message: Message) -> None:
         """Pass a message on. Pings, which may carry members and their moves, are handled here."""
         if link.hello is None:
             return
         if message["type"] == "ping":
+            link.peer_links = message.get("links", link.peer_links)
             if "members" in message:
                 self._learn_members(link.hello.name, decode_members(message["members"]))
             if "moved" in message:
                 self.learn_moves(decode_moved(message["moved"]))
             return
         try:
-            self._on_message(link.hello.name, message)
+            self.handlers.get(message["type"], self._on_message)(link.hello.name, message)
+        except Malformed:
+            raise
         except Exception:  # noqa: BLE001 - a bad message closes only its link
             logger.exception("message_failed node=%s peer=%s", self.config.name, link.hello.name)
             link.abort()
 
+    def _on_streams(self, peer: str, message: Message) -> None:
+        if peer not in self.streams:
+            raise Malformed("streams were not announced in the hello")
+        self.streams[peer].receive(message)
+
     # Operations for the node.
+
+    def missing_links(self) -> tuple[str, ...]:
+        """Return the unconnected members, except those that all peers report as unconnected too."""
+        reports = [link.peer_links for link in self.up.values()]
+        return tuple(
+            member
+            for member in self.members.addresses
+            if member != self.config.name
+            and member not in self.up
+            and any(links is None or member in links for links in reports)
+        )
 
     @property
     def certificate_left_s(self) -> float | None:
