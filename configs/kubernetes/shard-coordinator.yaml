@@ -117,10 +117,6 @@ spec:
   template:
     metadata:
       labels: { app.kubernetes.io/name: shard-coordinator }
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "7070"
-        prometheus.io/scheme: https
     spec:
       # Nodes do not use the Kubernetes API.
       automountServiceAccountToken: false

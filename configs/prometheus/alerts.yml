@@ -2,33 +2,37 @@
 #
 # Severity "page": users are affected now or within minutes. Severity "ticket": act within days.
 # Leader-only series are aggregated over all nodes, so the rules keep working after an election.
+#
+# The labels `job` and `cluster` identify a cluster: give each its own job, or its own `cluster`
+# target label. A target counts as a node for a day after it last served a node's metrics, and always
+# if its job name ends in "shard-coordinator".
 
 groups:
   - name: shard-coordinator nodes
     rules:
       - alert: ShardCoordinatorNoLeader
-        expr: max(shard_coordinator_raft_is_leader) < 1 or absent(shard_coordinator_raft_is_leader)
+        expr: (group by (job, cluster) (last_over_time(shard_coordinator_raft_is_leader[1d])) unless max by (job, cluster) (shard_coordinator_raft_is_leader) == 1) or absent_over_time(shard_coordinator_raft_is_leader[1d])
         for: 1m
         labels: { severity: page }
         annotations:
           summary: "The cluster has no leader. Executors stop their shards when their leases expire."
           runbook: docs/runbook.md#shardcoordinatornoleader
       - alert: ShardCoordinatorNodeDown
-        expr: up{job="shard-coordinator"} == 0
+        expr: up{job=~".*shard-coordinator"} == 0 or (up == 0 and on (job, cluster, instance) last_over_time(shard_coordinator_build_info[1d]))
         for: 2m
         labels: { severity: ticket }
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook: docs/runbook.md#shardcoordinatornodedown
       - alert: ShardCoordinatorQuorumAtRisk
-        expr: count(shard_coordinator_raft_has_quorum == 1) <= floor(max(shard_coordinator_raft_members) / 2) + 1 < max(shard_coordinator_raft_members)
+        expr: count by (job, cluster) (shard_coordinator_raft_has_quorum == 1) <= floor(max by (job, cluster) (shard_coordinator_raft_members) / 2) + 1 < max by (job, cluster) (shard_coordinator_raft_members)
         for: 10m
         labels: { severity: page }
         annotations:
           summary: "One more node failure will stop the cluster."
           runbook: docs/runbook.md#shardcoordinatorquorumatrisk
       - alert: ShardCoordinatorLeaderFlapping
-        expr: sum(increase(shard_coordinator_raft_leader_changes_total[15m])) > 3
+        expr: sum by (job, cluster) (increase(shard_coordinator_raft_leader_changes_total[15m])) > 3
         labels: { severity: ticket }
         annotations:
           summary: "The leader changed {{ $value | humanize }} times in 15 minutes."
@@ -83,48 +87,48 @@ groups:
           summary: "Commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99)."
           runbook: docs/runbook.md#shardcoordinatorcommitsslow
       - alert: ShardCoordinatorNearLimit
-        expr: shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or process_open_fds{job="shard-coordinator"} / process_max_fds{job="shard-coordinator"} > 0.8
+        expr: shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info)
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection, long poll or open file limit."
           runbook: docs/runbook.md#shardcoordinatornearlimit
       - alert: ShardCoordinatorRequestsFailing
-        expr: sum by (instance) (rate(shard_coordinator_http_requests_total{code=~"5.."}[5m])) / sum by (instance) (rate(shard_coordinator_http_requests_total[5m])) > 0.02
+        expr: sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{code=~"5.."}[5m])) / sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total[5m])) > 0.02
         for: 5m
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.instance }} return 5xx."
           runbook: docs/runbook.md#shardcoordinatorrequestsfailing
       - alert: ShardCoordinatorHeartbeatsRefused
-        expr: sum(rate(shard_coordinator_heartbeats_total{outcome!="ok"}[5m])) / sum(rate(shard_coordinator_heartbeats_total[5m])) > 0.05
+        expr: sum by (job, cluster) (rate(shard_coordinator_heartbeats_total{outcome!="ok"}[5m])) / sum by (job, cluster) (rate(shard_coordinator_heartbeats_total[5m])) > 0.05
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of heartbeats are rejected."
           runbook: docs/runbook.md#shardcoordinatorheartbeatsrefused
       - alert: ShardCoordinatorTurnedAway
-        expr: sum by (reason) (rate(shard_coordinator_http_turned_away_total[5m])) > 0.5
+        expr: sum by (job, cluster, reason) (rate(shard_coordinator_http_turned_away_total[5m])) > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} requests per second are rejected: {{ $labels.reason }}."
           runbook: docs/runbook.md#shardcoordinatorturnedaway
       - alert: ShardCoordinatorErrorsLogged
-        expr: sum by (instance) (increase(shard_coordinator_log_lines_total{level=~"error|critical"}[15m])) > 0
+        expr: sum by (job, cluster, instance) (increase(shard_coordinator_log_lines_total{level=~"error|critical"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} logged {{ $value | humanize }} errors in 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorerrorslogged
       - alert: ShardCoordinatorVersionsMixed
-        expr: count(count by (version) (shard_coordinator_build_info)) > 1
+        expr: count by (job, cluster) (count by (job, cluster, version) (shard_coordinator_build_info)) > 1
         for: 2h
         labels: { severity: ticket }
         annotations:
           summary: "Nodes have run different versions for 2 hours. Finish or roll back the upgrade."
           runbook: docs/runbook.md#shardcoordinatorversionsmixed
       - alert: ShardCoordinatorSeriesLeftOut
-        expr: max(shard_coordinator_namespaces_unlisted) > 0 or max by (namespace) (shard_coordinator_executors_unlisted) > 0
+        expr: max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -134,58 +138,58 @@ groups:
   - name: shard-coordinator shards
     rules:
       - alert: ShardCoordinatorDoubleOwned
-        expr: max by (namespace) (shard_coordinator_shards_double_owned) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_shards_double_owned) > 0
         labels: { severity: page }
         annotations:
           summary: "Two live executors in {{ $labels.namespace }} report holding the same shard."
           runbook: docs/runbook.md#shardcoordinatordoubleowned
       - alert: ShardCoordinatorHeldAstray
-        expr: max by (namespace) (shard_coordinator_shards_held_astray) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_shards_held_astray) > 0
         for: 2m
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} is running a shard that it does not own."
           runbook: docs/runbook.md#shardcoordinatorheldastray
       - alert: ShardCoordinatorUnassigned
-        expr: max by (namespace) (shard_coordinator_shards_unassigned - shard_coordinator_shards_reserved) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_shards_unassigned - shard_coordinator_shards_reserved) > 0
         for: 2m
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} have no owner."
           runbook: docs/runbook.md#shardcoordinatorunassigned
       - alert: ShardCoordinatorMassFailure
-        expr: max by (namespace) (shard_coordinator_mass_failure) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_mass_failure) == 1
         labels: { severity: page }
         annotations:
           summary: "Many executors in {{ $labels.namespace }} are unresponsive, and failover is held. Run `shardctl cluster check`."
           runbook: docs/runbook.md#shardcoordinatormassfailure
       - alert: ShardCoordinatorExecutorsLost
-        expr: sum by (namespace) (increase(shard_coordinator_lease_expirations_total[15m])) > 2
+        expr: sum by (job, cluster, namespace) (increase(shard_coordinator_lease_expirations_total[15m])) > 2
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} executor leases in {{ $labels.namespace }} expired in 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorexecutorslost
       - alert: ShardCoordinatorHeartbeatsLate
-        expr: min by (namespace) (shard_coordinator_lease_left_min_ratio) < 0.4
+        expr: min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4
         for: 2m
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} has less than 40% of its lease left."
           runbook: docs/runbook.md#shardcoordinatorheartbeatslate
       - alert: ShardCoordinatorHandoffStuck
-        expr: max by (namespace) (shard_coordinator_handoff_oldest_seconds) > 120
+        expr: max by (job, cluster, namespace) (shard_coordinator_handoff_oldest_seconds) > 120
         labels: { severity: ticket }
         annotations:
           summary: "A handoff in {{ $labels.namespace }} has been in progress for {{ $value | humanizeDuration }}."
           runbook: docs/runbook.md#shardcoordinatorhandoffstuck
       - alert: ShardCoordinatorPoison
-        expr: max by (namespace) (shard_coordinator_shards_parked_for_poison) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_shards_parked_for_poison) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} are parked after crashes or failed starts. They are retried with backoff."
           runbook: docs/runbook.md#shardcoordinatorpoison
       - alert: ShardCoordinatorDrainLeftOver
-        expr: max by (namespace) (shard_coordinator_drains) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_drains) > 0
         for: 24h
         labels: { severity: ticket }
         annotations:
@@ -195,70 +199,70 @@ groups:
   - name: shard-coordinator balance
     rules:
       - alert: ShardCoordinatorStartsFailing
-        expr: max by (namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "Shards in {{ $labels.namespace }} fail to start, and balancing is stopped."
           runbook: docs/runbook.md#shardcoordinatorstartsfailing
       - alert: ShardCoordinatorExecutorBackedOff
-        expr: max by (namespace) (shard_coordinator_hold{kind="backed_off"}) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1
         for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts or crashes."
           runbook: docs/runbook.md#shardcoordinatorexecutorbackedoff
       - alert: ShardCoordinatorBalanceSkipped
-        expr: max by (namespace) (shard_coordinator_hold{kind="skipped"}) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "Balancing of {{ $labels.namespace }} has been skipped for 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorbalanceskipped
       - alert: ShardCoordinatorBlockedByFloor
-        expr: max by (namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "The hottest executor in {{ $labels.namespace }} has shards that would make any other executor as hot. Adding executors will not help."
           runbook: docs/runbook.md#shardcoordinatorblockedbyfloor
       - alert: ShardCoordinatorBlocked
-        expr: max by (namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data"}) == 1
+        expr: max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data"}) == 1
         for: 30m
         labels: { severity: ticket }
         annotations:
           summary: "No move can relieve the hottest executor in {{ $labels.namespace }}: {{ $labels.reason }}."
           runbook: docs/runbook.md#shardcoordinatorblocked
       - alert: ShardCoordinatorCapacityShort
-        expr: max by (namespace) (shard_coordinator_executors_needed) > sum by (namespace) (max by (namespace, state) (shard_coordinator_executors{state="active"}))
+        expr: max by (job, cluster, namespace) (shard_coordinator_executors_needed) > sum by (job, cluster, namespace) (max by (job, cluster, namespace, state) (shard_coordinator_executors{state="active"}))
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.namespace }} needs {{ $value | humanize }} executors to stay under its high mark."
           runbook: docs/runbook.md#shardcoordinatorcapacityshort
       - alert: ShardCoordinatorExecutorsSaturated
-        expr: max by (namespace) (shard_coordinator_executors_saturated) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_executors_saturated) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} executors in {{ $labels.namespace }} are saturated. Demand may exceed the reported load."
           runbook: docs/runbook.md#shardcoordinatorexecutorssaturated
       - alert: ShardCoordinatorUneven
-        expr: max by (namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (namespace) (shard_coordinator_balance_paused) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1
         for: 2h
         labels: { severity: ticket }
         annotations:
           summary: "The load spread in {{ $labels.namespace }} exceeds the best possible by {{ $value | humanizePercentage }} of the mean load."
           runbook: docs/runbook.md#shardcoordinatoruneven
       - alert: ShardCoordinatorPauseLeftOver
-        expr: max by (namespace) (shard_coordinator_balance_paused) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1
         for: 8h
         labels: { severity: ticket }
         annotations:
           summary: "Balancing of {{ $labels.namespace }} has been paused for 8 hours."
           runbook: docs/runbook.md#shardcoordinatorpauseleftover
       - alert: ShardCoordinatorPlanOverrun
-        expr: histogram_quantile(0.95, sum by (namespace, le) (rate(shard_coordinator_plan_seconds_bucket[15m]))) > 5
+        expr: histogram_quantile(0.95, sum by (job, cluster, namespace, le) (rate(shard_coordinator_plan_seconds_bucket[15m]))) > 5
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -11,7 +11,7 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # The alert rules and the Grafana dashboard depend on this job name.
+  # Use one job per cluster, or give each cluster's targets a `cluster` label.
   - job_name: shard-coordinator
     static_configs:
       - targets: ["127.0.0.1:7070", "127.0.0.1:7170", "127.0.0.1:7270"]

@@ -58,7 +58,7 @@ def test_referenced_label_values_exist() -> None:
         "kind": set(HoldKind),
         "state": {"active"},
         "outcome": {"ok", *(reason.value for reason in Reason)},
-        "job": {"shard-coordinator"},
+        "job": {".*shard-coordinator"},
         "code": {"5.."},
         "level": {"error", "critical"},
     }
@@ -146,6 +146,42 @@ def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
             if step_of(scenario) == step
         ],
     }
+    run_suite(tmp_path, suite)
+
+
+def test_no_rule_aggregates_over_clusters() -> None:
+    for alert, rule in RULES.items():
+        pattern = r"\b(sum|min|max|avg|count|group)\b(?! by \(job, cluster)"
+        assert not re.search(pattern, rule["expr"]), alert
+
+
+@promtool
+@pytest.mark.parametrize("label", ["job", "cluster"])
+def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
+    series = {f'up{{{label}="healthy",instance="another-program"}}': "0x9"}
+    for name, up, leads in [
+        ("healthy", "1x9", "1x9"),
+        ("leaderless", "1x9", "0x9"),
+        ("down", "1 0x8", "1 stale"),
+    ]:
+        labels = f'{{{label}="{name}",instance="n1"}}'
+        series[f"up{labels}"] = up
+        series[f"{PREFIX}raft_is_leader{labels}"] = series[f"{PREFIX}build_info{labels}"] = leads
+    firing = [("NoLeader", "leaderless"), ("NoLeader", "down"), ("NodeDown", "down")]
+    expected = {
+        "expr": f'count by (alertname, {label}) (ALERTS{{alertstate="firing"}})',
+        "eval_time": "9m",
+        "exp_samples": [
+            {"labels": f'{{alertname="{NAME}{alert}",{label}="{name}"}}', "value": 1}
+            for alert, name in firing
+        ],
+    }
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [expected]}
+    run_suite(tmp_path, {"rule_files": [str(ALERTS)], "tests": [test]})
+
+
+def run_suite(tmp_path: Path, suite: dict[str, Any]) -> None:
     path = tmp_path / "alerts_test.yml"
     path.write_text(json.dumps(suite))  # JSON is YAML
     result = subprocess.run(

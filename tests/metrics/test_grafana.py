@@ -40,6 +40,7 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
     assert set(re.findall(r"\$\{?(\w+)", TEXT)) <= names | {"__rate_interval", "__all"}
     for query in QUERIES:
         for name, matchers in re.findall(rf"{PREFIX}(\w+)(\{{[^}}]*\}})?", query):
+            assert 'job="$job",cluster=~"$cluster"' in matchers, query
             base = re.sub(r"_(total|bucket)$", "", name)
             if "namespace" in METRICS[base][1]:
                 assert 'namespace=~"$namespace"' in matchers, query
@@ -88,7 +89,10 @@ def test_replication_lag_has_a_value_per_node(tmp_path: Path) -> None:
         {"series": f'{PREFIX}raft_commit_index{{instance="n1"}}', "values": "10"},
         {"series": f'{PREFIX}raft_applied_index{{instance="n2"}}', "values": "7"},
     ]
-    expected = {"expr": query, "exp_samples": [{"labels": '{instance="n2"}', "value": 3}]}
+    expected = {
+        "expr": query.replace("$job", "").replace("$cluster", ".*"),
+        "exp_samples": [{"labels": '{instance="n2"}', "value": 3}],
+    }
     case = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
     path = tmp_path / "lag.yml"
     path.write_text(json.dumps({"tests": [case]}))
