@@ -51,7 +51,7 @@ def test_imports_resolve_and_every_file_is_used() -> None:
     imported = {
         item for text in SCRIPTS.values() for item in re.findall(r'from "\./([^"]+)"', text)
     }
-    loaded = set(re.findall(r'"/assets/([^"]+)"', PAGE))
+    loaded = set(re.findall(r'"assets/([^"]+)"', PAGE))
     assert imported | loaded == set(FILES) - {"index.html"}
     exports = {
         name: set(re.findall(r"^export (?:const|function|class) (\w+)", text, re.MULTILINE))

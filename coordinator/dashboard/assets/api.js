@@ -18,22 +18,25 @@ export class ApiError extends Error {
 /** No node responded. */
 export class UnreachableError extends Error {}
 
+/** The base URL that served this page, including a proxy's path prefix. */
+export const PAGE_URL = location.origin + location.pathname.replace(/\/[^/]*$/, "");
+
 export class Api {
   #token = "";
-  #urls = [location.origin];
+  #urls = [PAGE_URL];
   #lostAt = new Map();
   #pendingLogin = null;
 
   constructor(askForToken) {
-    this.url = location.origin;
+    this.url = PAGE_URL;
     this.askForToken = askForToken;
     this.onSwitch = () => {};
   }
 
-  /** Set the failover URLs. The page's own origin is always included. */
+  /** Set the failover URLs. The page's own URL is always included. */
   setUrls(urls) {
-    const others = urls.filter((url) => url && url !== location.origin);
-    this.#urls = [location.origin, ...others];
+    const others = urls.filter((url) => url && url !== PAGE_URL);
+    this.#urls = [PAGE_URL, ...others];
   }
 
   get urls() {

@@ -1,6 +1,6 @@
 // Entry point. Connects the data feed to the views, and shows connection status and data age.
 
-import { Api, ApiError, UnreachableError } from "./api.js";
+import { Api, ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { Chart } from "./chart.js";
 import { Detail } from "./detail.js";
 import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
@@ -238,10 +238,10 @@ function describeStatus(cluster, error) {
   const lost = cluster.nodes.filter((node) => !node.is_reachable).map((node) => node.node);
   if (lost.length > 0) return ["bad", text, `Unreachable: ${lost.join(", ")}. The cluster still has a leader.`];
   const advertisedUrl = cluster.nodes.find((node) => node.node === cluster.node)?.api;
-  if (api.url !== location.origin) {
+  if (api.url !== PAGE_URL) {
     return ["live", text, `The node that served this page was unavailable. Switched to ${cluster.node}.`];
   }
-  if (advertisedUrl && advertisedUrl !== location.origin && cluster.nodes.length > 1) {
+  if (advertisedUrl && advertisedUrl !== PAGE_URL && cluster.nodes.length > 1) {
     byId("advice").textContent = `Open this page at ${advertisedUrl} to let it fail over to the other nodes.`;
   }
   return ["live", text, null];

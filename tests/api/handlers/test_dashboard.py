@@ -22,10 +22,10 @@ async def test_the_page_and_all_it_loads_are_served(api: Caller):
     page = await api.get("/")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
     assert page.raw == assets()["index.html"].body
-    loaded = re.findall(r'(?:src|href)="(/assets/[^"]+)"', page.raw.decode())
+    loaded = re.findall(r'(?:src|href)="(assets/[^"]+)"', page.raw.decode())
     assert loaded
     for path in loaded:
-        assert (await api.get(path)).status == 200, path
+        assert (await api.get(f"/{path}")).status == 200, path
     kinds = {name: (await api.get(f"/assets/{name}")) for name in assets() if name != "index.html"}
     assert all(response.status == 200 for response in kinds.values())
     scripts = {a.headers["Content-Type"] for name, a in kinds.items() if name.endswith(".js")}
