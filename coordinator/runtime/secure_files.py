@@ -3,10 +3,13 @@
 The checks use the open file descriptor, so the file cannot be replaced between check and read.
 """
 
+import logging
 import os
 import stat
 from pathlib import Path
 from typing import Final
+
+log = logging.getLogger("coordinator.secure_files")
 
 WRITABLE_BY_OTHERS: Final = stat.S_IWGRP | stat.S_IRWXO
 """Mode bits forbidden for files of token hashes. The group may read them."""
@@ -43,6 +46,29 @@ def forbidden_bits(status: os.stat_result, forbidden: int) -> int:
     return forbidden & ~stat.S_IRGRP if is_provided_by_root else forbidden
 
 
+def has_safe_mode(path: str, status: os.stat_result, forbidden: int) -> bool:
+    """Whether the file's mode is acceptable.
+
+    On a read-only mount, read access for others is only a warning. Kubernetes and Docker mount
+    secrets that way by default, and `chmod` cannot change them.
+    """
+    excess = status.st_mode & forbidden_bits(status, forbidden)
+    if not excess:
+        return True
+    if excess & ~(stat.S_IRGRP | stat.S_IROTH) or not _is_mounted_read_only(path):
+        return False
+    mode = f"{stat.S_IMODE(status.st_mode):04o}"
+    log.warning("secret_readable_by_others path=%s mode=%s", path, mode)
+    return True
+
+
+def _is_mounted_read_only(path: str) -> bool:
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False
+
+
 def file_stamp(path: str) -> object:
     """Return a value that changes when the file does, or None if the file is inaccessible."""
     try:
@@ -63,7 +89,7 @@ def _check_permissions(path: str, status: os.stat_result, forbidden: int) -> str
         )
     mode = stat.S_IMODE(status.st_mode)
     forbidden = forbidden_bits(status, forbidden)
-    if mode & forbidden:
+    if not has_safe_mode(path, status, forbidden):
         safe_mode = mode & ~forbidden & 0o777
         return f"{path} is open to others (mode {mode:04o}): chmod {safe_mode:o} {path}"
     return None

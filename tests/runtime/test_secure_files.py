@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -27,6 +28,18 @@ def written(tmp_path: Path, mode: int) -> str:
 def test_a_key_of_ones_own_that_others_read_is_refused(tmp_path: Path, mode: int) -> None:
     with pytest.raises(SecureFileError, match=r"chmod 600"):
         read_secure_file(written(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
+
+
+@pytest.mark.parametrize("forbidden", [ACCESSIBLE_BY_OTHERS, WRITABLE_BY_OTHERS])
+@pytest.mark.parametrize("mode", [0o644, 0o444])
+def test_a_secret_on_a_read_only_mount_is_accepted_with_a_warning(
+    tmp_path, monkeypatch, caplog, forbidden, mode
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=os.ST_RDONLY))
+    with pytest.raises(SecureFileError):
+        read_secure_file(written(tmp_path, 0o666), forbidden=forbidden, bytes_max=6)
+    assert read_secure_file(written(tmp_path, mode), forbidden=forbidden, bytes_max=6) == b"secret"
+    assert "secret_readable_by_others" in caplog.text
 
 
 @ROOTS

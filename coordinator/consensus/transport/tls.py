@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.interface import ConsensusError, PeerCertificates
-from coordinator.runtime.secure_files import ACCESSIBLE_BY_OTHERS, file_stamp, forbidden_bits
+from coordinator.runtime.secure_files import ACCESSIBLE_BY_OTHERS, file_stamp, has_safe_mode
 
 READ_BYTES: Final = 16 << 10
 """The size of one TLS record, which is the most that one read returns."""
@@ -241,7 +241,7 @@ def _check_key_permissions(path: str) -> None:
     except OSError as error:
         raise CertificatesRefused(f"{path}: {_describe_error(error)}") from None
     mode = stat.S_IMODE(status.st_mode)
-    if mode & forbidden_bits(status, ACCESSIBLE_BY_OTHERS):
+    if not has_safe_mode(path, status, ACCESSIBLE_BY_OTHERS):
         raise CertificatesRefused(
             f"{path} can be read by others (mode {mode:04o}): chmod 600 {path}"
         )
