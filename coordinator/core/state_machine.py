@@ -10,6 +10,7 @@ from typing import Final
 
 from coordinator.core.commands import (
     Applied,
+    BeginRestore,
     Bootstrap,
     Command,
     CreateNamespace,
@@ -30,6 +31,7 @@ from coordinator.core.model.types import EPOCH_MAX, ClaimWindow, Namespace, Name
 from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
 from coordinator.core.rules.epochs import check_floor, record_floor
+from coordinator.core.rules.transfer import begin_restore, creation_for
 from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state.transaction import Transaction
@@ -129,6 +131,8 @@ class ClusterState:
                 return self._check_force(entry)
             case CreateNamespace():
                 return self._check_create(entry)
+            case BeginRestore():
+                return self._check_create(creation_for(entry))
             case DeleteNamespace():
                 return self._check_delete(entry)
             case MoveMember():
@@ -153,7 +157,7 @@ class ClusterState:
             f"idempotency key {once.key!r} was already used for a different request; use a new key",
         )
 
-    def _apply(self, command: Command) -> Outcome:
+    def _apply(self, command: Command) -> Outcome:  # noqa: C901 - one case per command
         match command:
             case Bootstrap():
                 outcome = self._check_bootstrap(command)
@@ -168,6 +172,8 @@ class ClusterState:
                 if isinstance(outcome, Applied) and outcome.created:
                     self._create(command)
                 return outcome
+            case BeginRestore():
+                return self._begin_restore(command)
             case DeleteNamespace():
                 outcome = self._check_delete(command)
                 if isinstance(outcome, Applied):
@@ -290,6 +296,15 @@ class ClusterState:
         if command.kind is NamespaceKind.FIXED:
             created.load(Shard(key=str(number)) for number in range(command.shard_count))
         self.namespaces[command.namespace] = created
+
+    def _begin_restore(self, command: BeginRestore) -> Outcome:
+        outcome = self._apply(creation_for(command))
+        if isinstance(outcome, Applied):
+            namespace = self.namespaces[command.namespace]
+            txn = Transaction(namespace, self.next_epoch, at_ms=command.at_ms)
+            begin_restore(txn, command)
+            self._commit(txn)
+        return outcome
 
     def _check_delete(self, command: DeleteNamespace) -> Outcome:
         namespace = self.namespaces.get(command.namespace)

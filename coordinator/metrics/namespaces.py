@@ -76,7 +76,7 @@ def add_replicated_state(
     info = namespace.info
     alarm, pause = info.mass_failure, info.pause
     families.add("shards_unassigned", vacant, name)
-    families.add("shards_reserved", vacant - len(namespace.vacant), name)
+    families.add("shards_reserved", vacant - namespace.unassigned_count, name)
     families.add("shards_pinned", len(namespace.pinned), name)
     families.add("drains", len(namespace.drains), name)
     families.add("handoffs_open", len(namespace.in_flight), name)

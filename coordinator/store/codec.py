@@ -76,6 +76,10 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "FinishDrains": commands.FinishDrains,
     "ExpireOrders": commands.ExpireActions,
     "UndoOrder": commands.UndoAction,
+    "ImportShards": commands.ImportShards,
+    "BeginRestore": commands.BeginRestore,
+    "RestoreRecords": commands.RestoreRecords,
+    "EndRestore": commands.EndRestore,
     "RaiseEpochFloor": commands.RaiseEpochFloor,
     "ReissueEpochs": commands.ReissueEpochs,
     "MarkSilent": commands.MarkSilent,
@@ -84,6 +88,10 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
 
 _FORMAT_2: Final[tuple[type[Command], ...]] = (
     commands.RaiseEpochFloor,
+    commands.ImportShards,
+    commands.BeginRestore,
+    commands.RestoreRecords,
+    commands.EndRestore,
     commands.ReissueEpochs,
     commands.MarkSilent,
 )

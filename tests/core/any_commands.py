@@ -11,6 +11,7 @@ from typing import Any, get_args
 from hypothesis import strategies as st
 
 from coordinator.core import commands as c
+from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
@@ -22,6 +23,7 @@ from coordinator.core.model.types import (
     HandoffStart,
     Incarnation,
     NamespaceKind,
+    Pause,
     Placement,
     TargetKind,
 )
@@ -100,6 +102,13 @@ _POOLS: dict[str, Sequence[Any]] = {
         for host, version in zip(HOSTS, ("v1", "v2"), strict=True)
     ),
     "reserve_s": (5.0, 0.0, -1.0),
+    "wait_until_ms": (0, 5),
+    "pause": (None, Pause(reason="why", by="ops", since_ms=0, until_ms=1)),
+    "drains": (
+        (),
+        (Drain(id="d", kind=TargetKind.HOST, target="h1", reason="", by="", since_ms=0),),
+    ),
+    "cordons": ((), (Cordon(kind=TargetKind.EXECUTOR, target="a", reason="", by="", since_ms=0),)),
     "sweep_ms": (1, 1, 2),
     "number": (0, 0, 1, 2),
     "chunk": (b"", b"x"),
@@ -110,16 +119,28 @@ _POOLS: dict[str, Sequence[Any]] = {
 _EPOCHS = (PRESENT,) * 6 + (BEFORE, 7, 2**53)
 
 
-def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:
+def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
     match name:
         case "incarnation" if kind is c.JoinExecutor:
             return pick((pick(FRESH), pick(FRESH), pick(INCARNATIONS)))
         case "cause":
             return pick(tuple(CloseCause if kind is c.CloseIncarnation else Cause))
         case "kind":
-            return pick(tuple(NamespaceKind if kind is c.CreateNamespace else TargetKind))
+            return pick(
+                tuple(NamespaceKind if kind in (c.CreateNamespace, c.BeginRestore) else TargetKind)
+            )
         case "target" if kind is c.MoveShard:
             return pick(EXECUTORS)
+        case "shards" if kind in (c.ImportShards, c.RestoreRecords):
+            return tuple(
+                c.ImportedShard(
+                    key=pick(KEYS),
+                    executor=pick((None, *EXECUTORS)),
+                    pin=pick((None, None, "", "a")),
+                    park_note=pick((None, None, None, "why")),
+                )
+                for _ in range(pick((0, 1, 3)))
+            )
         case "keys":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
         case "claims" | "released" | "prepared" | "failed":

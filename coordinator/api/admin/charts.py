@@ -121,7 +121,7 @@ def _build_placement(
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
     skipped = why_held_up(namespace, soft, now, at_ms) or why_not_tuning(soft, inputs, now)
     reserved = sum(len(namespace.reserved(name)) for name in namespace.reservations)
-    unassigned = len(namespace.vacant) + reserved
+    unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
     return PlacementResponse(
         at=timestamp(at_ms),

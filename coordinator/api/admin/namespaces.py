@@ -63,10 +63,7 @@ async def create_namespace(ctx: RequestContext[NamespaceRequest]) -> web.Respons
     If it exists with the same kind and shard count, the response is 200 and its policy is kept.
     """
     name, body = ctx.namespace_name, ctx.body
-    if body.kind is NamespaceKind.FIXED and body.shard_count is None:
-        raise invalid("shard_count", "is required for a fixed namespace")
-    if body.kind is NamespaceKind.OPEN and body.shard_count is not None:
-        raise invalid("shard_count", "is not allowed for an open namespace")
+    check_size(body.kind, body.shard_count)
     policy = _merge_policy(ctx, Policy(), body.policy)
     state = ctx.app.store.state
     if name in state.namespaces:
@@ -141,11 +138,24 @@ def _parse_if_match(ctx: RequestContext[Any]) -> int | None:
     return int(digits)
 
 
-def _merge_policy(ctx: RequestContext[Any], base: Policy, fields: PolicyFields) -> Policy:
-    policy = merged(base, fields)
+def check_size(kind: NamespaceKind, shard_count: int | None) -> None:
+    """Raise `invalid` unless exactly a fixed namespace has a shard count."""
+    if kind is NamespaceKind.FIXED and shard_count is None:
+        raise invalid("shard_count", "is required for a fixed namespace")
+    if kind is NamespaceKind.OPEN and shard_count is not None:
+        raise invalid("shard_count", "is not allowed for an open namespace")
+
+
+def check_policy(policy: Policy) -> None:
+    """Raise `invalid` if fields of the policy contradict each other."""
     errors = tuple(FieldError(f"policy.{path}", text) for path, text in contradictions(policy))
     if errors:
         raise ApiError("invalid", f"{errors[0].path}: {errors[0].message}", errors=errors)
+
+
+def _merge_policy(ctx: RequestContext[Any], base: Policy, fields: PolicyFields) -> Policy:
+    policy = merged(base, fields)
+    check_policy(policy)
     # During an upgrade, a value that the user did not set must not get the request rejected.
     implied = with_implied_scope(policy, fields)
     is_writable = added_fields.needed(implied) <= ctx.app.store.consensus.format_for_all

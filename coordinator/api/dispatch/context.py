@@ -23,6 +23,7 @@ from coordinator.api.http.cursor import Cursor, parse
 from coordinator.api.http.encoding import JSON, MSGPACK, Decode, encode
 from coordinator.api.http.forward import CALLER_HEADER, Forwarder
 from coordinator.api.http.long_poll import LongPolls
+from coordinator.api.http.paged_reads import PagedReads
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import executor_id, namespace_name, raw_segment, shard_key, wait_s
 from coordinator.api.http.response_cache import ResponseCache
@@ -73,6 +74,7 @@ class AppContext:
     """Called with the operation id on the ordinary path. The development node sets it."""
     has_joined: bool = False
     """Whether the node has been ready since it started."""
+    paged_reads: PagedReads = field(default_factory=PagedReads)
     _status: Status | None = None
     _status_at: float = 0.0
 

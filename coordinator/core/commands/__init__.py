@@ -72,6 +72,13 @@ from coordinator.core.commands.shards import (
     UnparkShard,
     UnpinShard,
 )
+from coordinator.core.commands.transfer import (
+    BeginRestore,
+    EndRestore,
+    ImportedShard,
+    ImportShards,
+    RestoreRecords,
+)
 
 __all__ = [
     "AbortHandoffs",
@@ -79,6 +86,7 @@ __all__ = [
     "AdoptClaims",
     "Applied",
     "AssignShards",
+    "BeginRestore",
     "Bootstrap",
     "CloseIncarnation",
     "CloseWindow",
@@ -92,6 +100,7 @@ __all__ = [
     "EndDrain",
     "EndMassFailure",
     "EndReservation",
+    "EndRestore",
     "Entry",
     "EvictExecutor",
     "ExpireActions",
@@ -99,6 +108,8 @@ __all__ = [
     "FinishOverdue",
     "ForceNewCluster",
     "ForgetStrikes",
+    "ImportShards",
+    "ImportedShard",
     "InheritShards",
     "JoinExecutor",
     "MarkOverdue",
@@ -120,6 +131,7 @@ __all__ = [
     "RecordLoads",
     "Refused",
     "ReissueEpochs",
+    "RestoreRecords",
     "ResumeBalancer",
     "RetireShard",
     "SetPolicy",
@@ -177,9 +189,18 @@ NamespaceCommand = (
     | FinishDrains
     | ExpireActions
     | UndoAction
+    | ImportShards
+    | RestoreRecords
+    | EndRestore
 )
 ClusterCommand = (
-    Bootstrap | ForceNewCluster | CreateNamespace | DeleteNamespace | MoveMember | RaiseEpochFloor
+    Bootstrap
+    | ForceNewCluster
+    | CreateNamespace
+    | DeleteNamespace
+    | BeginRestore
+    | MoveMember
+    | RaiseEpochFloor
 )
 Command = ClusterCommand | NamespaceCommand
 

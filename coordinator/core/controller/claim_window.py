@@ -4,6 +4,8 @@ The window lasts one lease from the start of the term or the creation of the nam
 is later. Until then, an unclaimed shard may still be running under an earlier lease.
 """
 
+from math import inf
+
 from coordinator.core.commands import AdoptClaims, CloseWindow, Command
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
@@ -74,4 +76,6 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
         soft.claims.close()
         return None
     soft.claims.open(now)
+    if namespace.info.is_restoring:  # Parks may still be missing.
+        return inf
     return soft.leases.lease_end(soft.claims.open_since(now), window.lease_s)

@@ -148,7 +148,7 @@ class Controller:
         ]
         if soft.starts.keys():  # poll: a confirmed start does not wake the leader
             times.append(now + namespace.info.policy.heartbeat_interval_s / 8)
-        if namespace.vacant:
+        if namespace.vacant or namespace.imported:
             hold = hold_until(namespace, soft)
             times.append(hold if hold > now else soft.failures.next_retry(after=now))
         return min(at for at in times if at is not None)

@@ -62,7 +62,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
     executors = soft.roster.of(namespace).executors
     loads, counts, unmeasured = soft.totals.of_all(namespace, executors, leaving)
     mean = 0.0
-    if namespace.vacant or any(unmeasured.values()):
+    if namespace.vacant or namespace.imported or any(unmeasured.values()):
         mean = soft.loads.mean()
         loads = {name: load + unmeasured[name] * mean for name, load in loads.items()}
     newest = _newest(namespace) if soft.rollout.is_mixed(namespace, now) else frozenset()

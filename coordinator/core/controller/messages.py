@@ -72,6 +72,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
 }
 
 _CAUSES: Final[Mapping[Cause, str]] = {
+    Cause.IMPORTED: "an import or a backup named {executor} as its owner",
     Cause.PLACED: "it had no owner, and {executor} was the least loaded available executor",
     Cause.BALANCE: "it was moved from {previous} to balance the load",
     Cause.DRAIN: "it was moved here because {previous} was drained",

@@ -1,7 +1,7 @@
 """Chooses executors for shards that are unassigned or must move.
 
-Pins come first, then load. The newest version is preferred and new executors stay within their
-ramp-up limits, unless no other executor can take the shard.
+Pins and imported owners come first, then load. The newest version is preferred and new executors
+stay within their ramp-up limits, unless no other executor can take the shard.
 """
 
 from collections.abc import Iterator
@@ -41,12 +41,12 @@ def choose_executors(
     names = fleet.open_executors.copy()
     names.pop(without, None)
     open_executors = [*names.values()]
-    free = [shard for shard in shards if shard.pin not in names]
+    free = [shard for shard in shards if shard.preferred not in names]
     placements: list[Placement] = []
     for shard in shards:
-        if shard.pin is not None and shard.pin in names:
-            placements.append(Placement(shard.key, shard.pin))
-            fleet.place(shard, shard.pin, soft.load_of(shard, fleet.mean))
+        if (preferred := shard.preferred) is not None and preferred in names:
+            placements.append(Placement(shard.key, preferred))
+            fleet.place(shard, preferred, soft.load_of(shard, fleet.mean))
     candidates = to_plan_shards(fleet, soft, free)
     by_key = {shard.key: shard for shard in free}
     ownerless = [

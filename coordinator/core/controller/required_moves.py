@@ -10,6 +10,7 @@ from typing import Final
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
 from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.controller.imported import imported_batches
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.placement import (
     PLANNED_MAX,
@@ -47,12 +48,13 @@ def plan_assignments(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Assign the next batch of unassigned shards."""
-    if not namespace.vacant or now < hold_until(namespace, soft):
+    if not (namespace.vacant or namespace.imported) or now < hold_until(namespace, soft):
         return []
     fleet = build_fleet(namespace, soft, now)
     if not fleet.open_executors:
         return []
-    for batch in _unassigned_batches(namespace):
+    imported = imported_batches(namespace, at_ms, PLANNED_MAX)
+    for batch in chain(imported, _unassigned_batches(namespace)):
         commands = _place(namespace, soft, fleet, batch, now=now, at_ms=at_ms)
         if commands:
             return commands
@@ -88,7 +90,7 @@ def _place(
     vacant = [shard for shard in vacant if shard.key not in withheld]
     by_hash: list[Placement] = []
     if namespace.info.policy.initial_placement is InitialPlacement.HASH:
-        fresh = [shard.key for shard in vacant if shard.epoch == 0 and shard.pin is None]
+        fresh = [shard.key for shard in vacant if shard.epoch == 0 and shard.preferred is None]
         by_hash = [Placement(k, e) for k, e in sorted(hash_place(fresh, open_names).items())]
     hashed = {placement.key for placement in by_hash}
     by_load = choose_executors(soft, fleet, [s for s in vacant if s.key not in hashed])

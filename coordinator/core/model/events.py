@@ -102,6 +102,9 @@ class EventKind(StrEnum):
     """Two executors claimed a shard: `target` keeps it and `executor` must stop it."""
     CLAIMS_CLOSED = "claims_closed"
     """All earlier leases have expired, so unclaimed shards can be assigned."""
+    SHARDS_IMPORTED = "shards_imported"
+    RESTORE_STARTED = "restore_started"
+    RESTORE_ENDED = "restore_ended"
     EPOCH_FLOOR_RAISED = "epoch_floor_raised"
 
 

@@ -94,6 +94,8 @@ class Cause(StrEnum):
     FAILED = "failed"
     CLAIM = "claim"
     """The owner already held the shard in a previous cluster."""
+    IMPORTED = "imported"
+    """An import or a backup named the owner."""
 
 
 class Fate(StrEnum):
@@ -273,6 +275,17 @@ class Shard:
     def strikes(self) -> tuple[Strike, ...]:
         """The failures that count against the shard, oldest first."""
         return self.marks.strikes
+
+    @property
+    def imported_owner(self) -> str | None:
+        """The previous owner of an unassigned shard, according to an import or a backup."""
+        is_imported = self.cause is Cause.IMPORTED and self.state is ShardState.VACANT
+        return self.previous if is_imported else None
+
+    @property
+    def preferred(self) -> str | None:
+        """The executor that gets the shard regardless of load, if it is available."""
+        return self.marks.pin or self.imported_owner
 
     @property
     def is_auto_parked(self) -> bool:

@@ -186,6 +186,10 @@ class Namespace:
     mass_failure: MassFailure | None = None
     window: ClaimWindow | None = None
     """The claim window, or None once the leader has closed it."""
+    is_restoring: bool = field(default=False, metadata=since_format(2))
+    """Whether an unfinished restore keeps the claim window open."""
+    import_wait_until_ms: int = field(default=0, metadata=since_format(2))
+    """Until when imported shards wait for their owners to join."""
 
 
 @dataclass(frozen=True, slots=True)

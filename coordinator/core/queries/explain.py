@@ -181,6 +181,10 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
 
 def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, now: float) -> str:
     """What an unassigned shard is waiting for."""
+    if namespace.info.is_restoring:
+        return "it will be assigned when the restore has ended"
+    if shard.imported_owner and shard.preferred not in namespace.executors:
+        return f"it waits for {shard.preferred} to join, until the import's join timeout"
     starts_at, window = hold_until(namespace, soft), namespace.info.window
     if window is not None:
         starts_at = max(

@@ -22,6 +22,7 @@ from coordinator.core.controller.balancing.urgent import find_relievable
 from coordinator.core.controller.failover import hold_limit_s
 from coordinator.core.controller.fleet import Fleet, counts_shards, load_distribution
 from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason
 from coordinator.core.state.namespace import NamespaceState
@@ -64,6 +65,9 @@ _REMEDIES: Final = {
     "failed_starts": "Fix the start error in the executor's log. A successful probe ends the hold.",
     "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
     "no_relief": "Add executors or split the heaviest shards: see `{ctl} balance capacity`.",
+    "restoring": "If `shardctl backup restore` was interrupted, run it again."
+    " To continue without the rest of the backup, run `{ctl} backup abandon`.",
+    "not_joined": "Start those executors, or import again with `--join-timeout 0`.",
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
 
@@ -80,6 +84,7 @@ class HoldKind(StrEnum):
     PARKED = "parked"
     BACKED_OFF = "backed_off"
     SATURATED = "saturated"
+    IMPORT = "import"
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +116,7 @@ def list_holds(
     """The current holds, at most one per kind and reason."""
     return [
         *_failover(namespace, soft, now, at_ms),
+        *_imports(namespace, at_ms),
         *_failing_starts(soft),
         *_passes(namespace, soft, fleet, now, at_ms),
         *_parks(namespace, soft, now),
@@ -172,6 +178,16 @@ def _failover(
         left_s = max(0.0, left_s)
         message = f"{held} for {ceil(left_s)} s more."
         yield NamespaceHold(HoldKind.FAILOVER, "waiting", message, retry_in_s=left_s)
+
+
+def _imports(namespace: NamespaceState, at_ms: int) -> Iterator[NamespaceHold]:
+    if namespace.info.is_restoring:
+        message = "No shard starts, because a restore has not ended."
+        yield NamespaceHold(HoldKind.IMPORT, "restoring", message)
+    if names := awaited_executors(namespace, at_ms):
+        left_s = (namespace.info.import_wait_until_ms - at_ms) / 1000
+        message = f"Imported shards wait {ceil(left_s)} s more for {_names(names)} to join."
+        yield NamespaceHold(HoldKind.IMPORT, "not_joined", message, retry_in_s=left_s)
 
 
 def _failing_starts(soft: SoftState) -> Iterator[NamespaceHold]:

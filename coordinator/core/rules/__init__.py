@@ -20,6 +20,7 @@ from coordinator.core.rules import (
     poison,
     reservations,
     shards,
+    transfer,
     undo,
 )
 from coordinator.core.state.transaction import Transaction
@@ -66,6 +67,9 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.NoteStrays: shards.note_strays,
     c.PinShard: shards.pin,
     c.UnpinShard: shards.unpin,
+    c.ImportShards: transfer.import_shards,
+    c.RestoreRecords: transfer.restore_records,
+    c.EndRestore: transfer.end_restore,
     c.UndoAction: undo.undo,
 }
 

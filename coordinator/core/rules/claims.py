@@ -120,9 +120,11 @@ def close_window(txn: Transaction, command: CloseWindow) -> Outcome:
     info = txn.base.info
     if command.created_revision != info.created_revision:
         return Refused(Reason.CONFLICT, f"namespace {info.name!r} was deleted and recreated")
+    if info.is_restoring:
+        return Refused(Reason.CONFLICT, f"namespace {info.name!r} is being restored")
     if info.window is not None:
         txn.info = replace(info, window=None)
-        held = len(txn.base.shards) - len(txn.base.vacant)
+        held = len(txn.base.shards) - txn.base.unassigned_count
         if held:  # A new namespace needs no event.
             txn.emit(EventKind.CLAIMS_CLOSED, command.at_ms, count=held)
     return Applied(resource=info.name)

@@ -45,7 +45,9 @@ def assign(txn: Transaction, command: AssignShards) -> Outcome:
         if shard is None or shard.state is not ShardState.VACANT or shard.reserved is not None:
             continue
         if txn.accepts(placement.executor):
-            txn.grant(shard, placement.executor, command.cause, command.at_ms)
+            is_imported = placement.executor == shard.imported_owner
+            cause = Cause.IMPORTED if is_imported else command.cause
+            txn.grant(shard, placement.executor, cause, command.at_ms)
             assigned.append((shard, placement.executor))
     if assigned:
         _emit_placed(txn, assigned, command.cause, command.at_ms)

@@ -24,6 +24,11 @@ from coordinator.core.state.transaction import Transaction
 
 def declare(txn: Transaction, command: DeclareShards) -> Outcome:
     """Create the shards that do not exist yet."""
+    return declare_within(txn, command, txn.base.info.policy.max_shards)
+
+
+def declare_within(txn: Transaction, command: DeclareShards, limit: int) -> Outcome:
+    """Create the missing shards, unless the namespace would have more than `limit`."""
     info = txn.base.info
     new_keys = [key for key in dict.fromkeys(command.keys) if txn.shard(key) is None]
     if not new_keys:
@@ -32,7 +37,7 @@ def declare(txn: Transaction, command: DeclareShards) -> Outcome:
         return Refused(
             Reason.SHARD_NOT_FOUND, f"namespace {info.name!r} is fixed: no shard {new_keys[0]!r}"
         )
-    room = min(info.policy.max_shards, SHARDS_MAX) - len(txn.base.shards)
+    room = min(limit, SHARDS_MAX) - len(txn.base.shards)
     if len(new_keys) > room:
         return Refused(
             Reason.QUOTA_EXCEEDED,
@@ -122,6 +127,11 @@ def pin(txn: Transaction, command: PinShard) -> Outcome:
     is_restarting = command.executor in txn.base.reservations
     if txn.executor(command.executor) is None and not is_restarting:
         return Refused(Reason.EXECUTOR_NOT_FOUND, f"no executor {command.executor!r}")
+    return set_pin(txn, shard, command)
+
+
+def set_pin(txn: Transaction, shard: Shard, command: PinShard) -> Outcome:
+    """Pin a shard, whether or not the executor has joined."""
     requested = (command.executor, command.note, command.until_ms)
     if (shard.pin, shard.pin_note, shard.pin_until_ms) != requested:
         pinned = shard.replace(

@@ -6,7 +6,7 @@ from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 
 _INDEXES = (
-    *("_owned", "_incoming", "_reserved"),
+    *("_owned", "_incoming", "_reserved", "imported"),
     *("vacant", "in_flight", "pinned", "expiring", "strikes", "ending"),
 )
 

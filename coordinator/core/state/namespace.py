@@ -78,6 +78,7 @@ class NamespaceState:
         "events",
         "executors",
         "expiring",
+        "imported",
         "in_flight",
         "info",
         "key_order",
@@ -104,7 +105,9 @@ class NamespaceState:
         self.closed: dict[tuple[str, str], CloseCause] = {}
         self.reservations: dict[str, Reservation] = {}
         self.vacant: Table[None] = Table()
-        """Keys of the unassigned shards, except reserved ones."""
+        """Keys of the unassigned shards, except reserved and imported ones."""
+        self.imported: dict[str, dict[str, None]] = {}
+        """Keys of the unassigned shards with an imported owner, by preferred executor."""
         self.in_flight: dict[str, None] = {}
         self.pinned: dict[str, None] = {}
         self.expiring: dict[str, None] = {}
@@ -132,6 +135,11 @@ class NamespaceState:
     def reserved(self, executor: str) -> Mapping[str, None]:
         """Return the keys of the shards reserved for the executor."""
         return self._reserved.get(executor, {})
+
+    @property
+    def unassigned_count(self) -> int:
+        """The number of unassigned shards, except reserved ones."""
+        return len(self.vacant) + sum(map(len, self.imported.values()))
 
     @property
     def has_owners(self) -> bool:
@@ -223,7 +231,7 @@ class NamespaceState:
     def tables(self) -> list[Mapping[str, object]]:
         """Return the potentially large tables, so that they can be freed incrementally."""
         flat = (self.in_flight, self.pinned, self.expiring)
-        nested = (self._owned, self._incoming, self._reserved)
+        nested = (self._owned, self._incoming, self._reserved, self.imported)
         per_executor = (keys for by_executor in nested for keys in by_executor.values())
         strikes = self.strikes.tables()
         return [*self.shards.parts, *self.vacant.parts, *flat, *strikes, *per_executor]
@@ -307,7 +315,9 @@ class NamespaceState:
         if shard.executor is not None:
             self._owned.setdefault(shard.executor, {})[key] = shard.epoch
         if shard.state is ShardState.VACANT:
-            if shard.reserved is None:
+            if owner := shard.imported_owner:
+                index_add(self.imported, shard.pin or owner, key)
+            elif shard.reserved is None:
                 self.vacant[key] = None
         elif shard.state in HANDOFF_STATES:
             self.in_flight[key] = None
@@ -330,6 +340,8 @@ class NamespaceState:
             index_remove(self._owned, shard.executor, key)
         if shard.state is ShardState.VACANT:
             self.vacant.pop(key, None)
+            if owner := shard.imported_owner:
+                index_remove(self.imported, shard.pin or owner, key)
         elif shard.state in HANDOFF_STATES:
             del self.in_flight[key]
         if shard.marks is UNMARKED:

@@ -117,7 +117,7 @@ class LeaderStats:
 
 def unowned_count(namespace: NamespaceState) -> int:
     """The number of shards that wait for an owner, including reserved ones."""
-    return len(namespace.vacant) + sum(
+    return namespace.unassigned_count + sum(
         len(namespace.reserved(executor)) for executor in namespace.reservations
     )
 

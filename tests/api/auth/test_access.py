@@ -52,7 +52,7 @@ def roles_of(route: Route) -> set[str]:
             return {"router", "viewer", "operator"}
         case "operator", "GET":
             return {"viewer", "operator"}
-        case "operator", _ if route.path.endswith("/balance/what-if"):
+        case "operator", _ if route.path.endswith(("/balance/what-if", "/import/preview")):
             return {"viewer", "operator"}
         case "operator", _:
             return {"operator"}

@@ -25,6 +25,9 @@ PERIOD_S: Final = 60.0
 """Time between checkpoints. A leader change loses about a minute of reports, which is little
 compared with a one-hour smoothing horizon."""
 
+REQUEST_DELAY_S: Final = 2.0
+"""Delay of a requested checkpoint, so that it covers all batches of a small import."""
+
 WRITE_RATIO: Final = 0.9
 """The fraction of the period used for writing, so that checkpoints do not overlap."""
 
@@ -115,6 +118,12 @@ class LoadCheckpointer:
                 point=point if is_last else None,
             )
         ]
+
+    def request(self, now: float) -> None:
+        """Write a checkpoint soon even without new reports, because loads were imported."""
+        self.report_count = -1
+        if self.writing is None:
+            self.next_at = min(self.next_at, now + REQUEST_DELAY_S)
 
     def record_outcome(self, command: RecordLoads, now: float, *, is_applied: bool) -> None:
         """Schedule the next chunk, or a new checkpoint if this one is complete or failed."""

@@ -1,0 +1,201 @@
+"""Routes that restore a backup and import shards, a batch at a time. All can be repeated."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+
+from coordinator.api.admin.leader_state import leader_view
+from coordinator.api.admin.namespaces import check_policy, check_size
+from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.admin.submit import origin_fields, submit_command
+from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.dispatch.parameters import NS
+from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding
+from coordinator.api.http.problems import refused
+from coordinator.api.http.query import shard_key
+from coordinator.api.schemas.transfer import (
+    ImportRequest,
+    ImportResponse,
+    RestoreRequest,
+    SavedRecords,
+    ShardRecord,
+)
+from coordinator.config.policy import merged
+from coordinator.core.commands import (
+    Applied,
+    BeginRestore,
+    EndRestore,
+    Entry,
+    ImportedShard,
+    ImportShards,
+    Outcome,
+    Refused,
+    RestoreRecords,
+)
+from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import Pause
+from coordinator.core.rules.transfer import takes_preference
+from coordinator.core.tracking.loads.seeding import seed_loads
+
+routes: Final = RouteTable()
+_BATCH_ERRORS: Final = ("shard_not_found", "quota_exceeded")
+_restore = partial(routes.action, f"{NS}/restore", response=None, statuses=(204,))
+
+
+@_restore("backup.begin_restore", method="PUT", errors=("namespace_exists", "quota_exceeded"))
+async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
+    """Start to restore a namespace: create it if needed, and replace its policy.
+
+    Unless the namespace is in service, it starts no shard until the restore is ended.
+    """
+    body = ctx.body
+    check_size(body.kind, body.shard_count)
+    policy = merged(Policy(), body.policy)
+    check_policy(policy)
+    command = BeginRestore(
+        namespace=ctx.namespace_name,
+        kind=body.kind,
+        shard_count=body.shard_count or 0,
+        policy=policy,
+        pause=msgspec.convert(body.pause, Pause | None, from_attributes=True),
+        by=ctx.actor,
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    would = f"start to restore namespace {command.namespace}"
+    return await submit_command(ctx, command, _no_content, would=would)
+
+
+@_restore("backup.restore_records", errors=_BATCH_ERRORS, body_bytes_max=LIST_BYTES)
+async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
+    """Add the `records` of a backup page to a namespace."""
+    body = ctx.body
+    command = RestoreRecords(
+        **origin_fields(ctx),
+        shards=_imported(body.shards),
+        drains=msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True),
+        cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
+    )
+    age_s = max(0.0, (command.at_ms - body.saved_at_ms) / 1000)
+    return await submit_command(
+        ctx,
+        command,
+        _no_content,
+        would="restore these records",
+        shards=len(body.shards),
+        execute=partial(_commit_with_loads, ctx, body.shards, age_s),
+    )
+
+
+@_restore("backup.end_restore", method="DELETE")
+async def end_restore(ctx: RequestContext[None]) -> web.Response:
+    """End the restore of a namespace, so that its shards can start."""
+    would = f"end the restore of namespace {ctx.namespace_name}"
+    return await submit_command(ctx, EndRestore(**origin_fields(ctx)), _no_content, would=would)
+
+
+@routes.action(
+    f"{NS}/import",
+    "shards.import_batch",
+    ImportResponse,
+    errors=_BATCH_ERRORS,
+    body_bytes_max=LIST_BYTES,
+)
+async def import_shards(ctx: RequestContext[ImportRequest]) -> web.Response:
+    """Import shards with their preferred owners, loads, pins and parks."""
+    command, effect = _import_command(ctx), _import_effect(ctx)
+    return await submit_command(
+        ctx,
+        command,
+        lambda applied: ctx.respond(msgspec.structs.replace(effect, created=applied.count)),
+        would="import these shards",
+        shards=len(command.shards),
+        execute=partial(_commit_with_loads, ctx, ctx.body.shards, 0.0),
+    )
+
+
+@routes.read(
+    f"{NS}/import/preview",
+    "shards.preview_import",
+    ImportResponse,
+    method="POST",
+    leader=LeaderForwarding.REQUIRED,
+    errors=(*_BATCH_ERRORS, "conflict", "too_large"),
+    body_bytes_max=LIST_BYTES,
+)
+async def preview_import(ctx: RequestContext[ImportRequest]) -> web.Response:
+    """Check a batch of shards and show what importing it would do."""
+    outcome = ctx.app.store.check(_import_command(ctx))
+    if isinstance(outcome, Refused):
+        raise refused(outcome)
+    return ctx.respond(_import_effect(ctx))
+
+
+def _import_command(ctx: RequestContext[ImportRequest]) -> ImportShards:
+    fields = origin_fields(ctx)
+    until_ms = fields["at_ms"] + round(ctx.body.join_timeout_s * 1000)
+    return ImportShards(**fields, shards=_imported(ctx.body.shards), wait_until_ms=until_ms)
+
+
+def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
+    namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
+    created = preferred = owned_elsewhere = 0
+    for key, row in rows.items():
+        shard = namespace.shards.get(key)
+        created += shard is None
+        if row.executor is None or row.parked is not None:
+            continue
+        if shard is None or takes_preference(shard):
+            preferred += 1
+        elif not row.pin and (shard.executor or shard.reserved) not in (None, row.executor):
+            owned_elsewhere += 1
+    named = {name for row in rows.values() for name in (row.executor, row.pin) if name}
+    return ImportResponse(
+        created=created,
+        preferred=preferred,
+        owned_elsewhere=owned_elsewhere,
+        absent_executors=sorted(named.difference(namespace.executors)),
+        room=max(0, namespace.info.policy.max_shards - len(namespace.shards)),
+    )
+
+
+def _imported(rows: Sequence[ShardRecord]) -> tuple[ImportedShard, ...]:
+    return tuple(
+        ImportedShard(
+            key=shard_key(row.key, f"shards[{index}].key"),
+            executor=row.executor,
+            pin=row.pin,
+            pin_note=row.pin_reason,
+            pin_until_ms=row.pin_until_ms,
+            park_note=row.parked,
+        )
+        for index, row in enumerate(rows)
+    )
+
+
+async def _commit_with_loads(
+    ctx: RequestContext[Any], rows: Sequence[ShardRecord], age_s: float, entry: Entry
+) -> Outcome:
+    """Commit a batch, and give its loads to the leader, which saves them in a checkpoint."""
+    store = ctx.app.store
+    loads = [(row.key, row.load, row.load_weight) for row in rows if row.load is not None]
+
+    def seed() -> None:
+        (namespace, soft), now = leader_view(ctx), ctx.app.clock.monotonic()
+        seed_loads(namespace, soft.loads, loads, now, age_s)
+        soft.checkpoint.request(now)
+
+    # The leader may place the shards before this handler resumes, and needs their loads for that.
+    if loads and ctx.namespace.info.window is None and isinstance(store.check(entry), Applied):
+        seed()
+    outcome = await store.execute(entry)
+    if loads and isinstance(outcome, Applied):
+        seed()  # Until the commit, the leader was free to drop the loads of unknown shards.
+    return outcome
+
+
+def _no_content(_: Applied) -> web.Response:
+    return web.Response(status=204)

@@ -1,0 +1,70 @@
+"""Commands that import shards and restore a namespace from a backup. All can be repeated."""
+
+from dataclasses import dataclass
+
+from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import NamespaceKind, Pause
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportedShard:
+    """What a file says about one shard. None leaves an attribute unchanged."""
+
+    key: str
+    executor: str | None = None
+    """The preferred owner, which applies only if the shard is unassigned."""
+    pin: str | None = None
+    """The executor to pin the shard to, or "" to remove its pin."""
+    pin_note: str = ""
+    pin_until_ms: int | None = None
+    park_note: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportShards:
+    """Create missing shards, and set preferred owners, pins and parks."""
+
+    namespace: str
+    shards: tuple[ImportedShard, ...]
+    wait_until_ms: int
+    """Until when all imported shards of the namespace wait for their preferred owners to join."""
+    by: str
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginRestore:
+    """Create a namespace if needed and set its policy.
+
+    Unless the namespace is in service, its claim window stays open until `EndRestore`.
+    """
+
+    namespace: str
+    kind: NamespaceKind
+    shard_count: int
+    policy: Policy
+    pause: Pause | None
+    by: str
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreRecords:
+    """Add one part of a backup to a namespace."""
+
+    namespace: str
+    shards: tuple[ImportedShard, ...]
+    drains: tuple[Drain, ...]
+    cordons: tuple[Cordon, ...]
+    by: str
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndRestore:
+    """Let the claim window close."""
+
+    namespace: str
+    by: str
+    at_ms: int

@@ -1,0 +1,150 @@
+"""Rules that import shards and restore backups. None of them grants a shard."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from coordinator.core.commands import (
+    Applied,
+    BeginRestore,
+    CreateNamespace,
+    DeclareShards,
+    EndRestore,
+    ImportedShard,
+    ImportShards,
+    Outcome,
+    ParkShard,
+    PinShard,
+    Reason,
+    Refused,
+    RestoreRecords,
+    SetPolicy,
+    UnpinShard,
+)
+from coordinator.core.model.actions import Cordon, Drain, Target
+from coordinator.core.model.events import EventKind
+from coordinator.core.model.policy import SHARDS_MAX
+from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
+from coordinator.core.model.types import ClaimWindow
+from coordinator.core.rules import admin, shards
+from coordinator.core.state.transaction import Transaction
+
+_Action = TypeVar("_Action", Drain, Cordon)
+
+
+def import_shards(txn: Transaction, command: ImportShards) -> Outcome:
+    """Import a batch of shards. `count` is the number created."""
+    info = txn.base.info
+    outcome = _merge_shards(txn, command.shards, command.by, info.policy.max_shards)
+    txn.info = replace(info, import_wait_until_ms=command.wait_until_ms)
+    if txn.shards:
+        txn.emit(EventKind.SHARDS_IMPORTED, command.at_ms, by=command.by, count=len(txn.shards))
+    return outcome
+
+
+def creation_for(command: BeginRestore) -> CreateNamespace:
+    """The command that creates the namespace, even if `max_shards` was lowered below its size."""
+    limit = max(command.policy.max_shards, command.shard_count)
+    return CreateNamespace(
+        namespace=command.namespace,
+        kind=command.kind,
+        shard_count=command.shard_count,
+        policy=replace(command.policy, max_shards=limit),
+        at_ms=command.at_ms,
+    )
+
+
+def begin_restore(txn: Transaction, command: BeginRestore) -> None:
+    """Set the policy and pause, and keep a namespace that is not in service from starting shards.
+
+    A namespace in service is not held, so that an interrupted restore cannot block its failover.
+    """
+    name, by, at_ms = command.namespace, command.by, command.at_ms
+    txn.emit(EventKind.RESTORE_STARTED, at_ms, by=by)
+    admin.set_policy(txn, SetPolicy(namespace=name, policy=command.policy, by=by, at_ms=at_ms))
+    info = txn.info or txn.base.info
+    if info.pause is None and command.pause and _is_current(txn, command.pause.until_ms):
+        info = replace(info, pause=command.pause)
+    if info.window is not None or not (txn.base.has_owners or txn.base.reservations):
+        window = info.window or ClaimWindow(lease_s=0.0, epoch_floor=txn.next_epoch)
+        window = replace(window, lease_s=max(window.lease_s, info.lease_bound_s))
+        info = replace(info, window=window, is_restoring=True)
+    txn.info = info
+
+
+def restore_records(txn: Transaction, command: RestoreRecords) -> Outcome:
+    """Add saved records. `max_shards` does not apply, because the shards existed before."""
+    txn.drains.update(_missing(txn, command.drains, txn.base.drains))
+    txn.cordons.update(_missing(txn, command.cordons, txn.base.cordons))
+    most = max(len(txn.drains) + len(txn.base.drains), len(txn.cordons) + len(txn.base.cordons))
+    if most > admin.TARGETS_MAX:
+        detail = f"a namespace has at most {admin.TARGETS_MAX} drains and as many cordons"
+        return Refused(Reason.QUOTA_EXCEEDED, detail)
+    return _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
+
+
+def end_restore(txn: Transaction, command: EndRestore) -> Outcome:
+    """Let the leader close the claim window."""
+    txn.info = replace(txn.base.info, is_restoring=False)
+    txn.emit(EventKind.RESTORE_ENDED, command.at_ms, by=command.by)
+    return Applied(resource=command.namespace)
+
+
+def takes_preference(shard: Shard) -> bool:
+    """Whether a shard is unassigned, and neither reserved nor being retried after a failure."""
+    is_failing = shard.cause is Cause.FAILED or bool(shard.strikes)
+    return shard.state is ShardState.VACANT and shard.reserved is None and not is_failing
+
+
+def _merge_shards(txn: Transaction, rows: Sequence[ImportedShard], by: str, limit: int) -> Outcome:
+    command = DeclareShards(namespace=txn.base.info.name, keys=tuple(row.key for row in rows))
+    outcome = shards.declare_within(txn, command, limit)
+    for row in rows:
+        shard = txn.shard(row.key)
+        if shard is not None and shard.fate is not Fate.RETIRED:
+            _merge_shard(txn, shard, row, by)
+    return outcome
+
+
+def _merge_shard(txn: Transaction, shard: Shard, row: ImportedShard, by: str) -> None:
+    name, key, at_ms = txn.base.info.name, row.key, txn.at_ms
+    if row.executor and row.executor != shard.imported_owner and takes_preference(shard):
+        shard = shard.replace(cause=Cause.IMPORTED, previous=row.executor)
+        txn.put(shard)
+    if row.pin == "":
+        shards.unpin(txn, UnpinShard(namespace=name, key=key, by=by, at_ms=at_ms))
+    elif row.pin is not None and _is_current(txn, row.pin_until_ms):
+        pin = PinShard(
+            namespace=name,
+            key=key,
+            executor=row.pin,
+            note=row.pin_note,
+            until_ms=row.pin_until_ms,
+            by=by,
+            at_ms=at_ms,
+        )
+        shards.set_pin(txn, shard, pin)
+    if row.park_note is not None:
+        park = ParkShard(
+            namespace=name,
+            key=key,
+            note=row.park_note,
+            by=by,
+            at_ms=at_ms,
+            replaces_auto_park=row.park_note != shard.note,
+        )
+        shards.park(txn, park)
+
+
+def _missing(
+    txn: Transaction, saved: Iterable[_Action], existing: Mapping[Target, _Action]
+) -> dict[Target, _Action]:
+    return {
+        (action.kind, action.target): action
+        for action in saved
+        if (action.kind, action.target) not in existing and _is_current(txn, action.until_ms)
+    }
+
+
+def _is_current(txn: Transaction, until_ms: int | None) -> bool:
+    return until_ms is None or until_ms > txn.at_ms
