@@ -110,6 +110,7 @@ def dev_settings(port: int, level: LogLevel = LogLevel.WARNING) -> Settings:
 
 def enable(node: Node) -> None:
     """Make a started node create namespaces on first use, and print its address."""
+    node.leader.restart.trust()  # assign at once after a restart
     app = node.app[APP_CONTEXT]
     app.before_handler = OnDemandNamespaces(app).prepare
     sys.stderr.write(

@@ -29,6 +29,7 @@ from coordinator.consensus import (
 from coordinator.force_new_cluster import recover_from_journal
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
+from coordinator.leader.standby import Standby
 from coordinator.runtime.clock import Clock, SystemClock
 from coordinator.store.codec import FORMATS, Formats
 from coordinator.store.stats import NodeStats
@@ -93,6 +94,7 @@ class Node:
         stats = NodeStats(clock.monotonic)
         self.store = ReplicatedStore(machine, self.consensus, Watches(), stats)
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
+        self._standby = Standby(self.leader, self.store, clock)
         service = LeaderService(self.leader, self.store, clock)
         access = AccessControl(settings, clock, self._credentials.tokens)
         self._credentials.on_tokens = access.set_tokens

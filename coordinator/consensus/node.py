@@ -108,6 +108,9 @@ class ConsensusNode:
         )
         self._monotonic = monotonic
         self._cluster_id = self._raft.engine.log.notes.get("cluster_id")
+        self._started_empty = self._cluster_id is None
+        self.is_restarting: Callable[[], bool] = bool
+        """The value of `Hello.is_restarting`."""
         self._format_in_force = 0
         self._moved: dict[str, tuple[int, str]] = {}
         self._links: LinkPool | None = None
@@ -141,6 +144,7 @@ class ConsensusNode:
             on_moved=self._raft.members_moved,
         )
         links.cluster_id = self._cluster_id
+        links.is_restarting = self.is_restarting
         links.set_format(self._format_in_force)
         links.learn_moves(self._moved)
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
@@ -419,6 +423,20 @@ class ConsensusNode:
                 return max(self._format_in_force, self.config.formats[0])
             ranges.append(hello.formats)
         return max(self._format_in_force, min(newest for _, newest in ranges))
+
+    @property
+    def applied_term(self) -> int | None:
+        """The current term, once it has a leader and this node has applied one of its entries."""
+        engine = self._raft.engine
+        is_current = engine.leader and engine.entry_term(engine.applied_index) == engine.term
+        return engine.term if is_current else None
+
+    @property
+    def have_all_restarted(self) -> bool:
+        """Whether the state comes only from journals, and from no peer that kept running."""
+        hellos = () if self._links is None else map(self._links.hello_of, self._raft.peers)
+        peers = [hello.is_restarting for hello in hellos if hello and hello.cluster_id]
+        return all(peers) if peers else not self._started_empty
 
     def refresh_certificates(self) -> None:
         """Reload the certificate files for new links."""

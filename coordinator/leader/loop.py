@@ -27,6 +27,8 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
+from coordinator.core.tracking.restart import RestartGuard
+from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
 from coordinator.runtime.clock import Clock
 from coordinator.store import added_fields
@@ -83,6 +85,10 @@ class LeaderLoop:
         self._state_changed = asyncio.Event()
         self._ticked_at = clock.monotonic()
         self.term = 0
+        # A `Standby` maintains these.
+        self.timers = ClusterTimers()
+        self.restart = RestartGuard(has_journal=False)
+        self.before_term: Callable[[], None] = lambda: None
         store.on_change(self._state_changed.set)
         store.consensus.on_leadership = self._leadership_changed
 
@@ -99,8 +105,11 @@ class LeaderLoop:
         self.term = term
         if is_leader:
             self._store.stats.leaderships += 1
+            self.before_term()
             now = self._clock.monotonic()
-            self._controller = Controller(self._store.state, now)
+            self._controller = Controller(
+                self._store.state, now, self.timers, self.restart.hold_ends
+            )
             self._ticked_at = now
             # A new context keeps the ID of a request that caused the election out of the term's
             # logs.

@@ -46,6 +46,8 @@ class Hello:
     """The newest message set that the sender reads."""
     members: MemberList | None = None
     """The sender's member list. None if membership has never changed."""
+    is_restarting: bool = False
+    """Whether the sender cannot yet rule out that its state is from an old copy of a journal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,7 @@ def encode_hello(hello: Hello) -> bytes:
             "formats": hello.formats,
             "messages": hello.messages,
             "members": hello.members,
+            "restarting": hello.is_restarting,
         }
     )
 
@@ -108,7 +111,18 @@ def decode_hello(data: bytes | memoryview) -> Hello | Rejection:
         raise Malformed("messages must be an integer")
     members = None if body.get("members") is None else decode_members(body["members"])
     formats = _decode_formats(body)
-    return Hello(name, to, cluster_id, api_url, address, moved, formats, messages, members)
+    return Hello(
+        name,
+        to,
+        cluster_id,
+        api_url,
+        address,
+        moved,
+        formats,
+        messages,
+        members,
+        is_restarting=body.get("restarting") is True,
+    )
 
 
 def _decode_formats(body: Mapping[str, Any]) -> tuple[int, int]:

@@ -62,6 +62,7 @@ class LinkPool:
         self.policy = policy
         self.loop = asyncio.get_running_loop()
         self.cluster_id: str | None = None
+        self.is_restarting: Callable[[], bool] = bool
         self.api_urls: dict[str, str] = {}
         self.up: dict[str, Link] = {}
         self.streams: dict[str, Multiplexer] = {}
@@ -238,6 +239,7 @@ class LinkPool:
             address=config.peers[config.name],
             moved=self.addresses.moved,
             formats=config.formats,
+            is_restarting=self.is_restarting(),
             members=self.members if self.members.revision else None,
         )
 

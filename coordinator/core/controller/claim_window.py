@@ -1,15 +1,15 @@
 """Ends the claim window: the period in which executors report the shards they already run.
 
-The window lasts one lease from the start of the term or the creation of the namespace, whichever
-is later. Until then, an unclaimed shard may still be running under an earlier lease.
+The window lasts one lease from when this node saw it open. Until then, an unclaimed shard may
+still be running under an earlier lease.
 """
 
 from math import inf
 
-from coordinator.core.commands import AdoptClaims, CloseWindow, Command
+from coordinator.core.commands import AdoptClaims, CloseWindow, Command, RaiseEpochFloor
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
-from coordinator.core.state.claims import epoch_ceiling
+from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims
 from coordinator.core.tracking.soft_state import SoftState
@@ -23,9 +23,15 @@ def plan_window(
     These are separate steps, so that the window closes only after the claims are applied.
     """
     ends_at = window_ends_at(namespace, soft, now)
-    if ends_at is None or now < ends_at:
-        return []
     info = namespace.info
+    if info.window is None or ends_at is None or now < ends_at:
+        return []
+    highest = soft.claims.highest
+    if highest >= info.window.epoch_floor and not soft.claims.has_raised_floor:
+        # The clock went back, so unclaimed shards may also have had epochs above the counter.
+        soft.claims.has_raised_floor = True
+        above = min(highest + EPOCH_MARGIN, epoch_ceiling(at_ms))
+        return [RaiseEpochFloor(above=above, at_ms=at_ms, reason="claims are ahead of the clock")]
     claims = [
         AdoptClaims(
             namespace=info.name,
@@ -75,7 +81,7 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
     if window is None:
         soft.claims.close()
         return None
-    soft.claims.open(now)
+    soft.claims.open(window, now)
     if namespace.info.is_restoring:  # Parks may still be missing.
         return inf
     return soft.leases.lease_end(soft.claims.open_since(now), window.lease_s)

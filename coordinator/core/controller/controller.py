@@ -4,7 +4,7 @@ The controller does no I/O and takes time as an argument. The leader loop propos
 commands and reports their outcomes before the next step, so no step builds on a pending proposal.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from coordinator.core.commands import (
@@ -14,6 +14,7 @@ from coordinator.core.commands import (
     CloseWindow,
     Command,
     InheritShards,
+    MarkSilent,
     Outcome,
     RecordLoads,
     StartHandoffs,
@@ -27,6 +28,11 @@ from coordinator.core.controller.deadlines import (
     plan_action_expiry,
     plan_deadlines,
     plan_lease_bound,
+)
+from coordinator.core.controller.elections import (
+    plan_silence_marks,
+    record_silence_marks,
+    resume_timers,
 )
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.health import record_start_results
@@ -45,6 +51,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import unowned_count
+from coordinator.core.tracking.timers import ClusterTimers
 
 IDLE_S = 1.0
 """The longest time between steps, and so the most that a missed wake-up can cost."""
@@ -61,11 +68,23 @@ class Step:
 class Controller:
     """Plans the commands of all namespaces for one leader term."""
 
-    def __init__(self, state: ClusterState, now: float) -> None:
+    def __init__(
+        self,
+        state: ClusterState,
+        now: float,
+        timers: ClusterTimers | None = None,
+        paused_until: Mapping[str, float] | None = None,
+    ) -> None:
+        """Start a term. Nothing is planned for a namespace before its time in `paused_until`."""
+        self._paused_until = paused_until or {}
         self._soft_states: dict[str, SoftState] = {}
         self._followed: dict[str, Namespace] = {}
         """The namespace record that each soft state was last updated from."""
         self._sync_namespaces(state, now)
+        if timers is not None:
+            for name, namespace in state.namespaces.items():
+                soft = self._soft_states[name]
+                resume_timers(namespace, soft, timers.of(state, namespace), timers.previous_term_s)
 
     def soft_state(self, namespace: NamespaceState, now: float) -> SoftState:
         """Return a namespace's soft state, creating it on first use."""
@@ -89,9 +108,12 @@ class Controller:
             soft = self._soft_states[name]
             soft.stats.record_unowned(unowned_count(namespace), now)
             if soft.checkpoint.reading is not None:
-                # Restore loads first: placement needs them, and no lease expires this early.
+                # Restore loads first: placement needs them.
                 soft.restore_loads(namespace, now, at_ms)
                 wake_at = now
+                continue
+            if namespace.info.window is None and now < self._paused_until.get(name, now):
+                wake_at = min(wake_at, self._paused_until[name])
                 continue
             take_sample(namespace, soft, now, at_ms)
             if not soft.has_running_work or not soft.is_idle(namespace, now):
@@ -118,6 +140,7 @@ class Controller:
             or plan_expiries(namespace, soft, now, at_ms)
             or plan_returns(namespace, soft, now, at_ms)
             or plan_lease_bound(namespace, soft, now)
+            or plan_silence_marks(namespace, soft, now)
         )
         if namespace.info.window is not None:
             # Work that started before the window opened is based on outdated ownership.
@@ -137,7 +160,7 @@ class Controller:
 
     def _next_wake(self, namespace: NamespaceState, soft: SoftState, now: float) -> float:
         times = [soft.leases.next_deadline(after=now), old_leases_end_at(namespace, soft, now)]
-        times.append(next_return(namespace, soft, now))
+        times += [next_return(namespace, soft, now), soft.mark_silent_at]
         ends_at = window_ends_at(namespace, soft, now)
         if ends_at is not None:
             return min(at for at in (*times, ends_at) if at is not None)
@@ -169,12 +192,13 @@ class Controller:
                     soft.forget_executor(command.executor, command.incarnation)
                 elif outcome is not None:
                     soft.leases.reopen(command.executor, command.incarnation)
-            case InheritShards():
-                if is_applied:
-                    soft.forget_executor(command.executor, command.predecessor)
+            case InheritShards() if is_applied:
+                soft.forget_executor(command.executor, command.predecessor)
             case AdoptClaims() | CloseWindow():
                 if isinstance(outcome, Applied):
                     soft.record_claims(namespace, command, outcome, now)
+            case MarkSilent():
+                record_silence_marks(namespace, soft, outcome, now)
             case RecordLoads():
                 soft.checkpoint.record_outcome(command, now, is_applied=is_applied)
             case StartHandoffs():

@@ -35,7 +35,12 @@ def plan_failover(
         soft.mass_failure.hold = None
         return []
     if soft.mass_failure.hold is None:
-        soft.mass_failure.hold = FailoverHold(since=now - max(0.0, (at_ms - alarm.since_ms) / 1000))
+        soft.mass_failure.hold = FailoverHold(
+            since=now - max(0.0, (at_ms - alarm.since_ms) / 1000),
+            seen_live=soft.mass_failure.known_live,
+            returned_at=soft.mass_failure.known_live_since,
+        )
+        soft.mass_failure.known_live = set()
     hold, fleet = soft.mass_failure.hold, build_fleet(namespace, soft, now)
     # A new leader treats every executor as open for half a lease, even without a heartbeat.
     live = {name for name, _ in soft.reports.sequences if name in fleet.open_executors}

@@ -19,6 +19,10 @@ EPOCH_SLACK_S: Final = 86_400
 """How far in the future a claimed epoch may lie. A day allows for a clock set to the wrong time
 zone. Without a limit, one claim could exhaust the epoch counter."""
 
+EPOCH_MARGIN: Final = 1 << 26
+"""Epochs to skip after the highest known one, for those that were issued later and lost. It covers
+67 million assignments, and puts the counter 64 s ahead."""
+
 
 class ClaimResult(StrEnum):
     """The effect of a claim."""

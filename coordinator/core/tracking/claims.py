@@ -3,7 +3,7 @@
 A claim is an executor's report that it already runs a shard. The claim window is the period in
 which a cluster that lost state rebuilds ownership from those reports.
 
-This state is safe to lose: a new leader restarts the window, and executors repeat their claims.
+This state is safe to lose: a new leader waits for executors to repeat their claims.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,7 +11,7 @@ from typing import Final
 
 from coordinator.core.commands import AdoptClaims, Reason, Refused
 from coordinator.core.model.policy import SHARDS_MAX
-from coordinator.core.model.types import Claim
+from coordinator.core.model.types import Claim, ClaimWindow
 from coordinator.core.state.claims import ClaimResult, epoch_ceiling, resolve_claim
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -31,21 +31,31 @@ _REJECTED: Final = (ClaimResult.LOST, ClaimResult.REFUSED)
 class ClaimTracker:
     """One namespace's pending and rejected claims."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, window: ClaimWindow | None, now: float) -> None:
         self.last_held: dict[str, tuple[int, str]] = {}
         """The highest epoch, and its claimant, of each shard stopped after a lost lease."""
         self.totals: dict[ClaimResult, int] = dict.fromkeys(ClaimResult, 0)
         """The number of committed claims by result."""
         self._since: float | None = now
+        self._epoch_floor = None if window is None else window.epoch_floor
+        self.highest = 0
+        """The highest claimed epoch."""
+        self.has_raised_floor = False
         self._reported: dict[tuple[str, str, int], None] = {}
 
     def open_since(self, now: float) -> float:
         """When this leader first saw the window open."""
         return now if self._since is None else self._since
 
-    def open(self, now: float) -> None:
-        """Start the window's timer, unless it is running."""
-        self._since = self.open_since(now)
+    def open(self, window: ClaimWindow, now: float) -> None:
+        """Start the timer, unless it is running for this window."""
+        if self._since is None or window.epoch_floor != self._epoch_floor:
+            self._since, self._epoch_floor = now, window.epoch_floor
+            self.has_raised_floor = False
+
+    def backdate(self, since: float) -> None:
+        """Count the window from before this term."""
+        self._since = since
 
     def close(self) -> None:
         """Drop the state of a closed window."""
@@ -61,7 +71,10 @@ class ClaimTracker:
 
     def record_last_held(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Keep the heartbeat's valid `last_held` claims until the window closes."""
-        ceiling = epoch_ceiling(heartbeat.at_ms) if heartbeat.last_held else 0
+        ceiling = epoch_ceiling(heartbeat.at_ms)
+        running = (shard.epoch for shard in (heartbeat.shards or {}).values())
+        epochs = (self.highest, *running, *heartbeat.last_held.values())
+        self.highest = max((epoch for epoch in epochs if epoch <= ceiling), default=0)
         for claim, resolution in _resolve_all(
             namespace, heartbeat.executor, heartbeat.last_held, is_held=False
         ):

@@ -91,6 +91,12 @@ class LeaseTracker:
         self._shortest_s = min(self._shortest_s, length_s)
         return True
 
+    def backdate(self, executor: str, incarnation: str, ttl_s: float, renewed_by: float) -> None:
+        """Shorten a lease from `begin_term` that was provably not renewed after `renewed_by`."""
+        if self.lease_end(renewed_by, ttl_s) < self._leases[executor, incarnation].deadline:
+            self.forget(executor, incarnation)
+            self.renew(executor, incarnation, ttl_s, renewed_by)
+
     def lease_end(self, received_at: float, ttl_s: float) -> float:
         """When a lease granted at `received_at` has expired even on the slowest clock."""
         return received_at + ttl_s * self._stretch

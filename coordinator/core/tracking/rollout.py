@@ -42,10 +42,7 @@ class RolloutTracker:
                 self.arrivals[name] = now if may_be_new and not namespace.owned(name[0]) else None
 
     def record_reservations(self, namespace: NamespaceState, now: float) -> None:
-        """Start timers for new reservations and drop those that ended.
-
-        Each leader starts its own timers, so an election can only lengthen a return window.
-        """
+        """Start timers for new reservations and drop those that ended."""
         known = {
             (name, reservation.incarnation) for name, reservation in namespace.reservations.items()
         }

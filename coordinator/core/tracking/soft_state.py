@@ -11,7 +11,7 @@ from coordinator.core.commands import AdoptClaims, Applied, CloseWindow, Reason,
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, Shard
-from coordinator.core.model.types import CloseCause
+from coordinator.core.model.types import CloseCause, Incarnation
 from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
@@ -65,7 +65,10 @@ class SoftState:
         self.leases = LeaseTracker()
         self.lease_shortened: tuple[int, float] | None = None
         """The policy version that shortened the lease, and when this leader first saw it."""
-        self.claims = ClaimTracker(now)
+        self.mark_silent_at = inf
+        self.marking: tuple[Incarnation, ...] = ()
+        """The incarnations in a `MarkSilent` whose outcome is not known yet."""
+        self.claims = ClaimTracker(namespace.info.window, now)
         self.strays = StrayTracker()
         self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
@@ -195,7 +198,7 @@ class SoftState:
             return Refused(
                 Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
             )
-        if record.profile != heartbeat.profile:
+        if record.profile != heartbeat.profile or record.silence is not None:
             return RequiredAction.UPDATE
         has_claims = has_longer_lease(namespace, heartbeat) or self.claims.uncommitted(
             namespace, heartbeat

@@ -45,6 +45,9 @@ class MassFailureTracker:
     """When enough executors were responsive again."""
     given_up: dict[tuple[str, str], int | None] = field(default_factory=dict)
     """The heartbeat sequence of each incarnation when it was exempted from the hold."""
+    known_live: set[str] = field(default_factory=set)
+    """The executors that responded to earlier leaders, if those marked the others as silent."""
+    known_live_since: float = -inf
 
     def record_given_up(self, namespace: NamespaceState) -> None:
         """Note the last heartbeat of each executor cleared for failover, to detect its return."""

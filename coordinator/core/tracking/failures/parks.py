@@ -33,7 +33,7 @@ class _Park:
 
 
 class ParkRetries:
-    """The retry schedule of one namespace. A new leader starts again from the first delay."""
+    """The retry schedule of one namespace. A new leader uses the first delay again."""
 
     def __init__(self) -> None:
         self._parks: dict[str, _Park] = {}
@@ -48,16 +48,19 @@ class ParkRetries:
         for key in parked:
             shard, park = namespace.shards[key], self._parks.get(key)
             if park is None or park.epoch != shard.epoch:
-                kind = shard.strikes[-1].kind
                 factor = 1 if park is None else min(2 * park.factor, DELAY_FACTOR_MAX)
-                self._parks[key] = _Park(
-                    kind, shard.epoch, factor, now + factor * FIRST_DELAY_S[kind]
-                )
+                self.schedule(shard, factor, now)
             elif now >= park.retry_at:
                 park.retried_at = now
                 self.postpone(key, now)  # in case the command is lost
                 due.append(key)
         return due
+
+    def schedule(self, shard: Shard, factor: int, parked_at: float) -> None:
+        """Retry a parked shard after `factor` times the first delay."""
+        kind = shard.strikes[-1].kind
+        retry_at = parked_at + factor * FIRST_DELAY_S[kind]
+        self._parks[shard.key] = _Park(kind, shard.epoch, factor, retry_at)
 
     def postpone(self, key: str, now: float) -> None:
         """Propose no retry while another command for this shard may be in the log."""

@@ -1,0 +1,140 @@
+"""Protects a cluster whose nodes all restarted from journals, which may be old copies.
+
+No assignments are delivered for one lease, and requests are checked for signs of a later history.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.state.claims import epoch_ceiling
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.leases import LeaseTracker
+
+CHECK_S: Final = 600.0
+"""How long after the hold a request can still start a recovery. Clients reconnect in seconds."""
+
+IGNORED_HEARTBEATS: Final = 10
+"""Heartbeats after which an assignment that has not started counts as ignored."""
+
+
+@dataclass(slots=True)
+class _Unstarted:
+    """The assignments from before the restart that an incarnation has not reported since."""
+
+    epochs: dict[str, int]
+    heartbeats: int = 0
+
+
+class RestartGuard:
+    """One node's doubt about its state. All times are its monotonic seconds."""
+
+    def __init__(self, *, has_journal: bool) -> None:
+        self.is_undecided = has_journal
+        """Whether the node has yet to learn if its peers restarted too."""
+        self.hold_ends: Mapping[str, float] = {}
+        """By namespace, when every lease from before the restart has expired."""
+        self._last_end = -inf
+        self._cluster_id: str | None = None
+        self._first_epoch = 0
+        self._evidence = ""
+        self._unstarted: dict[tuple[str, str], _Unstarted] = {}
+
+    def trust(self) -> None:
+        """Accept the state as current."""
+        self.is_undecided, self.hold_ends, self._last_end = False, {}, -inf
+
+    def begin(self, state: ClusterState, now: float) -> None:
+        """Start the hold. The state must include an entry from after the restart."""
+        self.is_undecided = False
+        self.hold_ends = {
+            name: LeaseTracker().lease_end(now, namespace.info.lease_bound_s)
+            for name, namespace in state.namespaces.items()
+        }
+        self._last_end = max(self.hold_ends.values(), default=-inf)
+        self._cluster_id, self._first_epoch = state.cluster_id, state.next_epoch
+
+    def holds(self, namespace: str, now: float) -> bool:
+        """Whether this node must withhold the namespace's assignments."""
+        return self.is_undecided or now < self.hold_ends.get(namespace, -inf)
+
+    def holds_any(self, now: float) -> bool:
+        """Whether `holds` is true for some namespace."""
+        return self.is_undecided or now < self._last_end
+
+    def is_checking(self, state: ClusterState, now: float) -> bool:
+        """Whether requests count as evidence. A recovery changes the id, so there is only one."""
+        return now < self._last_end + CHECK_S and state.cluster_id == self._cluster_id
+
+    def evidence(self, state: ClusterState) -> str:
+        """Why the state needs a recovery; empty if it does not."""
+        return self._evidence if state.cluster_id == self._cluster_id else ""
+
+    def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
+        """Check a client's revision against the state of a confirmed leader."""
+        if revision > namespace.revision:
+            self._evidence = f"a client has read revision {revision} of {namespace.info.name}"
+
+    def check_heartbeat(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+        """Look for evidence, and return whether the heartbeat may be acknowledged."""
+        name = (namespace.info.name, heartbeat.executor)
+        is_held = self.holds(name[0], heartbeat.received_at)
+        is_first = name not in self._unstarted
+        if heartbeat.shards is None and not heartbeat.joining:
+            return not (is_held and is_first)  # it could be running anything
+        found = _newer_epoch(namespace, heartbeat) if is_first else ""
+        if is_held and namespace.info.window is None:
+            found = found or _unknown_lease(namespace, heartbeat)
+        found = found or self._ignored_assignment(namespace, heartbeat, is_held=is_held)
+        if found:
+            self._evidence = f"executor {heartbeat.executor} of {name[0]} {found}"
+        return not (is_held and found)
+
+    def _ignored_assignment(
+        self, namespace: NamespaceState, heartbeat: Heartbeat, *, is_held: bool
+    ) -> str:
+        """Find an epoch that the executor released in lost entries, and so never starts again."""
+        if heartbeat.executor not in namespace.executors:
+            return ""
+        name, owned = (namespace.info.name, heartbeat.executor), namespace.owned(heartbeat.executor)
+        if name not in self._unstarted:
+            old = {key: epoch for key, epoch in owned.items() if epoch < self._first_epoch}
+            self._unstarted[name] = _Unstarted(old)
+        unstarted, running = self._unstarted[name], heartbeat.shards or {}
+        unstarted.epochs = {
+            key: epoch
+            for key, epoch in unstarted.epochs.items()
+            if key not in running and owned.get(key) == epoch
+        }
+        is_active = heartbeat.profile.status is ExecutorStatus.ACTIVE
+        unstarted.heartbeats += is_active and not is_held and namespace.info.window is None
+        if unstarted.epochs and unstarted.heartbeats >= IGNORED_HEARTBEATS:
+            return f"does not start shard {min(unstarted.epochs)!r}"
+        return ""
+
+
+def _newer_epoch(namespace: NamespaceState, heartbeat: Heartbeat) -> str:
+    ceiling = epoch_ceiling(heartbeat.at_ms)
+    running = {key: held.epoch for key, held in (heartbeat.shards or {}).items()}
+    for key, epoch in {**heartbeat.last_held, **running}.items():
+        shard = namespace.shards.get(key)
+        if (0 if shard is None else shard.epoch) < epoch <= ceiling:
+            return f"reports epoch {epoch} of shard {key!r}"
+    return ""
+
+
+def _unknown_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> str:
+    """Describe a lease that the executor has, but that this state does not account for."""
+    if heartbeat.joining or (heartbeat.executor, heartbeat.incarnation) in namespace.closed:
+        return ""
+    record = namespace.executors.get(heartbeat.executor)
+    if record is None or record.incarnation != heartbeat.incarnation:
+        return "has an unknown incarnation"
+    if heartbeat.lease_s > namespace.info.lease_bound_s:
+        return f"has a lease of {heartbeat.lease_s:g} s"
+    unowned = (heartbeat.shards or {}).keys() - namespace.owned(record.id).keys()
+    return f"runs shard {min(unowned)!r} without owning it" if unowned else ""
