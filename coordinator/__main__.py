@@ -6,6 +6,7 @@ settings.
 
 import argparse
 import importlib.util
+import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -17,13 +18,20 @@ from msgspec.structs import replace
 from coordinator import __version__, dev, init_command, token_command
 from coordinator.api import TlsFileError, TokenFileError
 from coordinator.api.auth.credentials import Credentials
+from coordinator.config.environment import misspelled_variables
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
 from coordinator.healthcheck import is_alive
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
+from shard_coordinator._support.values import (
+    normalize_choice,
+)
 
-_DESCRIPTION: Final = """Run a Shard Coordinator node, or one of these commands:
+log = logging.getLogger("coordinator.process")
 
+_DESCRIPTION: Final = """Run a Shard Coordinator node.
+
+commands:
   dev        run one local node, without a settings file
   demo       run a cluster through balancing, a drain and crashes
   init       write the settings, certificates and tokens of a new cluster
@@ -81,6 +89,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--log-level",
+        type=normalize_choice,
         choices=[level.value for level in LogLevel],
         help="override log.level, including after a reload (SIGHUP)",
     )
@@ -107,14 +116,16 @@ def main() -> None:
     try:
         settings = load()
     except SettingsError as error:
+        _warn_about_variables()
         for message in error.errors:
             sys.stderr.write(f"{arguments.config}: {message}\n")
         sys.exit(2)
+    set_up_logs(settings.log.level, settings.log.format)
+    _warn_about_variables()
     if arguments.check:
         sys.exit(_check_credentials(settings))
     if arguments.ping:
         sys.exit(0 if is_alive(settings) else 1)
-    set_up_logs(settings.log.level, settings.log.format)
     options = StartOptions(
         settings=settings,
         load=load,
@@ -122,6 +133,11 @@ def main() -> None:
         former_id=arguments.force_new_cluster,
     )
     sys.exit(uvloop.run(run(options)))
+
+
+def _warn_about_variables() -> None:
+    for name, correct in misspelled_variables(os.environ).items():
+        log.warning("variable_ignored name=%s rename_to=%s", name, correct)
 
 
 def _check_credentials(settings: Settings) -> int:

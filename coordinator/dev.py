@@ -22,6 +22,7 @@ from coordinator.api.http.problems import refused
 from coordinator.config.settings import (
     DEFAULT_API_PORT,
     ApiSettings,
+    LimitSettings,
     LogLevel,
     LogSettings,
     NodeSettings,
@@ -34,6 +35,9 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.node import Node
 from coordinator.process import StartOptions, run
+from shard_coordinator._support.values import (
+    normalize_choice,
+)
 
 POLICY: Final = Policy(initial_hold_s=0.0)
 _HEARTBEAT: Final = "executors.heartbeat"
@@ -104,6 +108,7 @@ def dev_settings(port: int, level: LogLevel = LogLevel.WARNING) -> Settings:
         node=NodeSettings(name="dev", peers={"dev": f"127.0.0.1:{port + 1}"}),
         api=ApiSettings(bind=f"127.0.0.1:{port}"),
         storage=StorageSettings(dir=str(state_home / "shard-coordinator" / f"dev-{port}")),
+        limits=LimitSettings(connections=2_000, watch_waiters=1_000),  # fits common file limits
         log=LogSettings(level=level),
     )
 
@@ -119,8 +124,7 @@ def enable(node: Node) -> None:
     )
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the node until it is stopped, and return the exit status."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="shard-coordinator dev",
         description="Run one node on 127.0.0.1 that creates namespaces on first use.",
@@ -130,13 +134,23 @@ def main(argv: Sequence[str]) -> int:
         "--port",
         type=int,
         default=DEFAULT_API_PORT,
-        help="API port (default: %(default)s); the next port is used too",
+        help=f"API port (default: {DEFAULT_API_PORT}); the next port is used too",
     )
     parser.add_argument(
-        "--log-level", type=LogLevel, choices=list(LogLevel), default=LogLevel.WARNING
+        "--log-level",
+        type=normalize_choice,
+        choices=[level.value for level in LogLevel],
+        default="warning",
+        help="default: warning",
     )
+    return parser
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the node until it is stopped, and return the exit status."""
+    parser = _parser()
     arguments = parser.parse_args(argv)
     if not 0 < arguments.port < 65_535:
         parser.error("--port must be between 1 and 65534")
-    settings = dev_settings(arguments.port, arguments.log_level)
+    settings = dev_settings(arguments.port, LogLevel(arguments.log_level))
     return uvloop.run(run(StartOptions(settings=settings, load=lambda: settings, on_start=enable)))

@@ -133,7 +133,7 @@ def _write_certificates(folder: Path, hosts: Mapping[str, Host]) -> None:
     config = folder / "openssl.cnf"
     config.write_text(_OPENSSL_CONFIG)
     request = ("req", "-sha256", *_NEW_KEY, "-config", config.name)
-    for ca, subject in (("ca", "shard-coordinator peers"), ("api-ca", "coordinator api")):
+    for ca, subject in (("ca", "coordinator peers"), ("api-ca", "coordinator api")):
         _openssl(
             folder,
             *(*request, "-x509", "-extensions", "ca", "-days", "3650", "-subj", f"/CN={subject}"),
@@ -189,8 +189,7 @@ The certificates expire in {CERTIFICATE_DAYS} days. Keep {out / "ca"} to renew t
 """
 
 
-def main(argv: Sequence[str]) -> int:
-    """Write all files or none, and return the exit status."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="shard-coordinator init",
         description="Write the settings, certificates and tokens of a new cluster. Needs openssl.",
@@ -209,6 +208,12 @@ def main(argv: Sequence[str]) -> int:
         parser.add_argument(
             flag, type=Path, default=default, metavar="DIR", help=f"{text} (default: {default})"
         )
+    return parser
+
+
+def main(argv: Sequence[str]) -> int:
+    """Write all files or none, and return the exit status."""
+    parser = _parser()
     arguments = parser.parse_args(argv)
     try:
         hosts = parse_hosts(arguments.hosts)

@@ -14,6 +14,10 @@ from typing import Any
 
 from coordinator.api.auth.permissions import Role
 from coordinator.api.auth.tokens import TokenFileError, generate_token, hash_token, parse_tokens
+from shard_coordinator._support.values import (
+    expand_home,
+    normalize_choice,
+)
 
 
 def main(argv: Sequence[str], now: datetime | None = None) -> int:
@@ -53,7 +57,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     new.add_argument("--label", required=True, help="name of the token in events and logs")
     new.add_argument(
-        "--role", required=True, choices=[role.value for role in Role], help="what the token may do"
+        "--role",
+        type=normalize_choice,
+        required=True,
+        choices=[role.value for role in Role],
+        help="what the token may do",
     )
     repeatable: dict[str, Any] = {"action": "append", "default": [], "metavar": "NAME"}
     new.add_argument("--namespace", **repeatable, help="allow only this namespace")
@@ -72,7 +80,10 @@ def _parser() -> argparse.ArgumentParser:
         "--days", type=float, metavar="N", help="days until it expires (default: never)"
     )
     new.add_argument(
-        "--out", metavar="FILE", help="write the token to this new file instead of printing it"
+        "--out",
+        type=expand_home,
+        metavar="FILE",
+        help="write the token to this new file instead of printing it",
     )
     return parser
 

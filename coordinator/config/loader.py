@@ -7,7 +7,7 @@ import difflib
 import re
 import tomllib
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import UnionType
@@ -16,7 +16,19 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec import Struct, inspect
 
+from shard_coordinator._support.values import (
+    is_duration_field,
+    normalize_choice,
+    parse_boolean,
+    parse_duration,
+)
+
 ENVIRONMENT_PREFIX: Final = "SHARD_COORDINATOR__"
+_BARE_VALUE: Final = re.compile(
+    r"^([\w. \t-]+=[ \t]*)(True|False|TRUE|FALSE|[0-9][0-9.dhms]{0,30}[dhms])(?=[ \t]*(?:#|$))",
+    re.MULTILINE,
+)
+"""A boolean or duration that TOML allows only in quotes."""
 
 
 class ErrorCollector:
@@ -25,6 +37,8 @@ class ErrorCollector:
     def __init__(self) -> None:
         self.messages: list[str] = []
         self.variables: dict[str, str] = {}
+        self.texts: dict[str, str] = {}
+        """The unparsed value of each path that a variable set."""
         self._paths: set[str] = set()
 
     def add(self, path: str, message: str) -> None:
@@ -40,6 +54,9 @@ def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML with any line endings and an optional byte order mark. Raises ValueError."""
     text = re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff"))
     try:
+        with suppress(tomllib.TOMLDecodeError):
+            return tomllib.loads(text)
+        text = _BARE_VALUE.sub(r'\1"\2"', text)
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # includes huge numbers and deep nesting
         raise ValueError(f"is not TOML: {_describe_syntax_error(text, str(error))}") from None
@@ -55,6 +72,8 @@ def _describe_syntax_error(text: str, message: str) -> str:
         if not rest[:1].isascii():
             name = unicodedata.name(rest[0], "non-ASCII character").lower()
             return f"{message}; unexpected {name}"
+        if rest[:1].isalpha() or rest.startswith(("~", "/")):
+            return f"{message}; put text in double quotes"
     return message
 
 
@@ -77,6 +96,7 @@ def override(tree: dict[str, Any], environ: Mapping[str, str], errors: ErrorColl
             name = _match_key(table, last)
             table[name] = _parse_value(environ[variable])
             errors.variables[f"{path}{name}"] = variable
+            errors.texts[f"{path}{name}"] = environ[variable]
 
 
 def _match_key(table: Mapping[str, Any], name: str) -> str:
@@ -114,19 +134,38 @@ def build(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
 
 
 def _convert(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
-    """Convert a single value. Choices are case-insensitive, and numbers may be quoted."""
+    """Convert a single value, trying its other readings if it is invalid as written."""
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         message = _format_message(str(error))
-    if isinstance(value, str):
-        number = _parse_value(value)
+    if isinstance(value, str) and is_duration_field(path):
+        if (seconds := parse_duration(value)) is not None:
+            return _convert(kind, seconds, path, errors)
+        if message.startswith("expected"):
+            message = f"must be seconds or a duration such as 20s or 1h30m, not {value!r}"
+    for reading in _readings(kind, value, path, errors.texts.get(path)):
         with suppress(msgspec.ValidationError):
-            return msgspec.convert(number if type(number) in (int, float) else value.lower(), kind)
+            return msgspec.convert(reading, kind)
     if message.startswith("invalid enum value"):
         message = f"must be {describe_choices(kind)}, not {value!r}"
     errors.add(path, message)
     return INVALID
+
+
+def _readings(kind: Any, value: object, path: str, text: str | None) -> Iterator[object]:
+    """Yield what a value may mean. `text` is its original spelling, if that is known."""
+    if kind is str:
+        if path.endswith(".name") and (text or type(value) is int):
+            yield text or str(value)
+        return
+    if isinstance(value, str):
+        if type(number := _parse_value(value)) in (int, float):
+            yield number
+        yield normalize_choice(value)
+        yield [value]
+    if (flag := parse_boolean(str(value))) is not None:
+        yield from (flag, "on" if flag else "off")
 
 
 @lru_cache(maxsize=64)

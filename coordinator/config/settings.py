@@ -8,16 +8,22 @@ import re
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
 from msgspec import Meta, Struct, field
+from msgspec.structs import asdict, replace
 
 from coordinator.config.loader import ErrorCollector, build, override, parse_toml
 from coordinator.config.policy import PolicyFields, ShardCount, contradictions, merged
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.runtime.addresses import is_loopback, split_address
+from shard_coordinator._support.values import (
+    expand_home,
+)
+
+_Section = TypeVar("_Section", bound=Struct)
 
 DEFAULT_API_PORT: Final = 7070
 NODE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -175,7 +181,7 @@ class SettingsError(Exception):
 
 def load_settings(path: str | Path, environ: Mapping[str, str]) -> Settings:
     """Read a settings file and apply environment overrides. Raises SettingsError."""
-    return parse_settings(_read_text(Path(path)), environ)
+    return parse_settings(_read_text(Path(expand_home(path))), environ)
 
 
 def parse_settings(text: str, environ: Mapping[str, str]) -> Settings:
@@ -191,7 +197,15 @@ def parse_settings(text: str, environ: Mapping[str, str]) -> Settings:
         check(settings, errors)
     if errors.messages:
         raise SettingsError(tuple(errors.messages))
-    return settings
+    return replace(
+        settings, storage=_expand_paths(settings.storage), security=_expand_paths(settings.security)
+    )
+
+
+def _expand_paths(section: _Section) -> _Section:
+    """Expand `~` in a section whose strings are all paths."""
+    paths = {key: expand_home(path) for key, path in asdict(section).items() if type(path) is str}
+    return replace(section, **paths)
 
 
 def url_error(url: str) -> str | None:

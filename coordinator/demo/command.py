@@ -123,8 +123,7 @@ def _publish(result: Summary, *, as_json: bool) -> None:
         print(msgspec.json.encode(result).decode(), flush=True)
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the demo and print its summary."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="shard-coordinator demo", description=__doc__)
     parser.add_argument(
         "--seconds",
@@ -136,6 +135,12 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print the summary as one JSON line")
     parser.add_argument("--stay", action="store_true", help="keep the nodes until Ctrl-C")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep settings, logs and records")
+    return parser
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the demo and print its summary."""
+    parser = _parser()
     args = parser.parse_args(argv)
     if args.keep is not None:
         args.keep = Path(expand_home(args.keep))

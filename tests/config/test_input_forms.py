@@ -1,11 +1,16 @@
 """Settings and token files as editors, templates and copy-and-paste produce them."""
 
+from operator import attrgetter
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from coordinator.api.auth.tokens import TokenFileError, parse_tokens
+from coordinator.config.environment import misspelled_variables
+from coordinator.config.policy import PolicyFields
 from coordinator.config.settings import SettingsError, load_settings, parse_settings
+from shard_coordinator.cli.commands.namespaces import parse_policy
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 NODE = '[node]\nname = "n"\npeers = { n = "127.0.0.1:7071" }\n'
@@ -34,10 +39,14 @@ def test_choices_ignore_case_and_numbers_may_be_quoted():
     [
         ('[log]\nformat = "xml"', "log.format: must be 'text' or 'json', not 'xml'"),
         (POLICY + 'mass_failure_hold_s = "never"', "a number or 'forever', not 'never'"),
-        (POLICY + 'lease_ttl_s = "12,5"', "lease_ttl_s: expected float"),
+        (POLICY + 'lease_ttl_s = "12,5"', "lease_ttl_s: must be seconds or a duration"),
+        (POLICY + 'lease_ttl_s = "1m30"', "must be seconds or a duration"),
+        (POLICY + 'lease_ttl_s = "2h"', "<= 3600"),
+        ('[limits]\nsuspects_per_s = "1m"', "expected float"),
+        ("[log]\nlevel = INFO", "put text in double quotes"),
         ('[limits]\nconnections = "0"', "limits.connections: expected int"),
         ('[limits]\nconnections = "1.000"', "limits.connections: expected int"),
-        ('[security]\ninsecure = "1"', "security.insecure: expected bool"),
+        ('[security]\ninsecure = "2"', "security.insecure: expected bool"),
         ('raft_bind =\u00a0"a:1"', "(at line 4, column 12); unexpected no-break space"),
         ("raft_bind = \u201ca:1\u201d", "unexpected left double quotation mark"),
         ("```\n", "remove the Markdown code fence"),
@@ -58,3 +67,57 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
     with pytest.raises(TokenFileError, match=r"is not TOML.*line") as raised:
         parse_tokens(text + "\n")
     assert "shc_x" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("path", "written", "value"),
+    [
+        ("lease_ttl_s", '"20s"', 20),
+        ("lease_ttl_s", "1m30s", 90),
+        ("heartbeat_interval_s", '"500 ms"', 0.5),
+        ("balancer.cooldown_s", '"1h30m"', 5400),
+        ("mass_failure_hold_s", '"2 minutes"', 120),
+        ("mass_failure_hold_s", '"Forever"', "forever"),
+        ("balancer.mode", '"Dry-Run"', "dry_run"),
+        ("balancer.mode", "false", "off"),
+        ("handoff.warmup", "True", True),
+        ("handoff.warmup", "1", True),
+        ("handoff.warmup", '"no"', False),
+    ],
+)
+def test_toml_environment_and_flags_read_a_value_alike(path, written, value):
+    text = written.strip('"')
+    variable = f"SHARD_COORDINATOR__NAMESPACES__A__POLICY__{path.replace('.', '__').upper()}"
+    for policy in (
+        parse_settings(f"{NODE}{POLICY}{path} = {written}", {}).namespaces["a"].policy,
+        parse_settings(NODE + POLICY, {variable: text}).namespaces["a"].policy,
+        msgspec.convert(parse_policy((f"{path}={text}",)), PolicyFields),
+    ):
+        assert attrgetter(path)(policy) == value
+
+
+def test_a_node_name_may_look_like_a_number():
+    text = 'node = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}\nlog.level = "WARN"'
+    settings = parse_settings(text, {})
+    assert (settings.node.name, settings.log.level) == ("1", "warning")
+    assert parse_settings(text, {"SHARD_COORDINATOR__NODE__NAME": "1.10"}).node.name == "1.10"
+
+
+def test_a_tilde_is_the_home_folder_unless_a_journal_is_already_there(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/me")
+    monkeypatch.chdir(tmp_path)
+    text = NODE + '[storage]\ndir = "~/sc"\n[security]\ntokens_file = "~/t"'
+    settings = parse_settings(text, {})
+    assert (settings.storage.dir, settings.security.tokens_file) == ("/home/me/sc", "/home/me/t")
+    Path("~/sc").mkdir(parents=True)
+    assert parse_settings(text, {}).storage.dir == "~/sc"
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["LOG__LEVEL", "NODE__RAFT_BIND", "NODE__PEERS__N1", "NAMESPACES__A_B__POLICY__BALANCER__MODE"],
+)
+def test_a_variable_with_single_underscores_is_matched_to_its_setting(path):
+    right = f"SHARD_COORDINATOR__{path}"
+    wrong = right.replace("__", "_")
+    assert misspelled_variables([wrong, right, "SHARD_COORDINATOR_PORT"]) == {wrong: right}

@@ -138,7 +138,7 @@ def test_all_errors_are_reported_at_once_with_their_paths():
         """
         nod = 1
         [node]
-        name = 3
+        name = [3]
         peers = { n1 = "x", n2 = 5 }
         [api]
         bind = "0.0.0.0:70"

@@ -8,7 +8,7 @@ import click
 from shard_coordinator.cli.commands.root import shardctl
 from tests.client.cli_run import commands
 from tests.docs.pages import ROOT
-from tests.docs.test_commands import node_parser, token_parser
+from tests.docs.test_commands import SUBCOMMANDS, node_parser
 
 PAGE = ROOT / "docs" / "cli.md"
 INTRODUCTION = """# Command-line reference
@@ -17,8 +17,8 @@ Generated from the help texts by `make rewrite`. See [operations](operations.md)
 
 ## shardctl
 
-Global options go before the command. `-n`, `-o` and `--no-header` may also follow any command that
-contacts the cluster. Environment variables are in brackets."""
+Global options go before or after the command. Choices ignore case. A duration is a number of
+seconds, or has units: `20s`, `1h30m`. Environment variables are in brackets."""
 GLOBAL = {flag for option in shardctl.params for flag in option.opts}
 SHARED = {"--dry-run", "--reason", "--timeout", "--wait", "--watch", "--yes"}
 
@@ -78,7 +78,9 @@ def render_shardctl():
 def render_argparse(parser):
     records, subcommands = [], []
     for action in parser._actions:
-        if not action.option_strings:
+        if not action.option_strings and not action.choices:
+            records.append((f"{action.metavar}...", action.help))
+        elif not action.option_strings:
             subcommands += action.choices.values()
         elif action.dest != "help":
             value = f"[{'|'.join(action.choices)}]" if action.choices else action.metavar
@@ -87,7 +89,7 @@ def render_argparse(parser):
                 flags += f" {value or action.dest.upper()}"
             records.append((flags, f"{action.help or ''}{' [required]' * action.required}"))
     yield f"## {parser.prog}"
-    yield wrap(parser.description or "")
+    yield wrap((parser.description or "").partition("\n\ncommands:")[0])
     if records:
         yield option_list(records)
         yield wrap(parser.epilog or "")
@@ -100,7 +102,7 @@ def test_cli_reference_is_current():
         INTRODUCTION,
         *render_shardctl(),
         *render_argparse(node_parser()),
-        *render_argparse(token_parser()),
+        *(block for parser in SUBCOMMANDS for block in render_argparse(parser)),
     ]
     expected = "\n\n".join(filter(None, blocks)) + "\n"
     if os.environ.get("REWRITE"):

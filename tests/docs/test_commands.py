@@ -10,7 +10,9 @@ import re
 import click
 import pytest
 
+from coordinator import dev, init_command
 from coordinator.__main__ import _parser as node_parser
+from coordinator.demo import command as demo
 from coordinator.token_command import _parser as token_parser
 from shard_coordinator.cli.commands.root import shardctl
 from tests.docs.pages import PAGES, SOURCES, find_files, markdown_nodes, relative
@@ -25,19 +27,29 @@ COMMAND = re.compile(
 )
 
 
+def _option(action):
+    return click.Option(action.option_strings, is_flag=action.nargs == 0)
+
+
 def to_click(parser):
     """Mirror an argparse parser's options and subcommands."""
     group = click.Group(invoke_without_command=True)
     for action in parser._actions:
         if action.option_strings:
-            group.params.append(click.Option(action.option_strings, is_flag=action.nargs == 0))
+            group.params.append(_option(action))
+        elif not action.choices:
+            return click.Command(
+                None, params=[_option(one) for one in parser._actions if one.option_strings]
+            )
         else:
             group.commands |= {name: to_click(sub) for name, sub in action.choices.items()}
     return group
 
 
 PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(node_parser())}
-PROGRAMS["shard-coordinator"].add_command(to_click(token_parser()), "token")
+SUBCOMMANDS = [dev._parser(), demo._parser(), init_command._parser(), token_parser()]
+for subcommand in SUBCOMMANDS:
+    PROGRAMS["shard-coordinator"].add_command(to_click(subcommand), subcommand.prog.split()[1])
 
 
 def python_strings(node):

@@ -36,7 +36,14 @@ This reports every invalid or unknown key, and exits with status 2 if there is o
 To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 `SHARD_COORDINATOR__API__BIND=127.0.0.1:8070`. Values are parsed as TOML where possible.
 
-Durations are in seconds. Changes need a restart unless the section says otherwise.
+| Kind | Accepted forms |
+|---|---|
+| Duration (`*_s`) | Seconds, or text with `ms`, `s`, `m`, `h` and `d`: `"20s"`, `"1h30m"` |
+| Boolean | `true`, `"yes"`, `"on"`, `1` and their opposites, in any case |
+| Choice | Any case, with `-` or `_`. `warn` means `warning`. |
+| Path | A leading `~` is the home folder, unless the path exists as written. |
+
+Changes need a restart unless the section says otherwise.
 """
 
 

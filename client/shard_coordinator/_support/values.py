@@ -35,6 +35,11 @@ def parse_duration(text: str) -> float | None:
     return seconds if math.isfinite(seconds) else None
 
 
+def is_duration_field(name: str) -> bool:
+    """Whether a setting is in seconds, as opposed to a rate per second."""
+    return name.endswith("_s") and not name.endswith("_per_s")
+
+
 def parse_boolean(text: str) -> bool | None:
     """Return the value of `True`, `yes`, `on`, `1` or their opposites, and otherwise None."""
     return _BOOLEANS.get(text.strip().lower())
@@ -47,5 +52,9 @@ def normalize_choice(text: str) -> str:
 
 
 def expand_home(path: str | os.PathLike[str]) -> str:
-    """Expand a leading `~`. Unlike `Path.expanduser`, this keeps "" and never raises."""
-    return os.path.expanduser(path)  # noqa: PTH111
+    """Expand a leading `~`, unless the path exists as written.
+
+    Release 0.1.0 created journals and locks in a folder named `~`, and they must stay in use.
+    """
+    # Unlike `Path.expanduser`, this keeps an empty path and never raises.
+    return os.fspath(path) if os.path.lexists(path) else os.path.expanduser(path)  # noqa: PTH111

@@ -14,6 +14,9 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from shard_coordinator._support.values import (
+    expand_home,
+)
 from shard_coordinator.cli.output import align_columns
 from shard_coordinator.cli.session import print_data, print_status
 
@@ -31,7 +34,7 @@ def config_directory() -> Path:
     """Return the directory that holds `config.toml` and the name of the selected profile."""
     override = os.environ.get("SHARDCTL_CONFIG_DIR")
     if override:
-        return Path(override)
+        return Path(expand_home(override))
     base = os.environ.get("XDG_CONFIG_HOME")
     return (Path(base) if base else Path.home() / ".config") / "shardctl"
 
@@ -83,11 +86,14 @@ def load(context: click.Context, parameter: click.Parameter, name: str | None) -
             " with `shardctl --profile NAME profile use NAME`"
         )
     options = {
-        option.name or "": option for option in context.command.params if option is not parameter
+        option.name or "": option
+        for option in context.command.params
+        if option is not parameter and option.expose_value
     }
     location = f"profile {name!r} in {config_directory() / 'config.toml'}"
     context.default_map = {}
-    for key, value in table.items():
+    for written, value in table.items():
+        key = written.lower().replace("-", "_")  # as the flag is spelled
         if key not in options:
             raise click.UsageError(
                 f"{location}: unknown key {key!r}; valid keys: {', '.join(sorted(options))}"
@@ -95,9 +101,7 @@ def load(context: click.Context, parameter: click.Parameter, name: str | None) -
         if isinstance(value, dict):
             raise click.UsageError(f"{location}: {key} must not be a table")
         text = _option_text(value)
-        if key in _PATH_KEYS and text.startswith("~/"):
-            text = str(Path(text).expanduser())
-        context.default_map[key] = text
+        context.default_map[key] = expand_home(text) if key in _PATH_KEYS else text
     return name
 
 

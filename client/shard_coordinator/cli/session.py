@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from shard_coordinator import calls, errors
+from shard_coordinator._support.environment import load_tls
 from shard_coordinator._support.token_file import TokenFile, TokenFileError
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
@@ -24,7 +25,6 @@ from shard_coordinator.views import DryRunAnswer
 
 T = TypeVar("T")
 
-DEFAULT_ENDPOINTS: Final = "http://127.0.0.1:7070"  # a node's default address
 DEFAULT_TIMEOUT_S: Final = 10.0  # request timeout, longer than an election
 WATCH_WAIT_S: Final = 5.0  # maximum refresh interval; load changes produce no event
 WATCH_EVERY_S: Final = 0.5  # minimum refresh interval; there may be hundreds of events a second
@@ -260,7 +260,12 @@ def with_watch(body: Handler) -> Handler:
 def _common_options(*, is_change: bool, can_watch: bool) -> list[Callable[..., Any]]:
     options = [
         click.option("-n", "--namespace", metavar="NS", help="Namespace to operate on."),
-        click.option("-o", "--output", type=click.Choice(FORMATS), help="Output format."),
+        click.option(
+            "-o",
+            "--output",
+            type=click.Choice(FORMATS, case_sensitive=False),
+            help="Output format.",
+        ),
         click.option("--no-header", is_flag=True, help="Omit column headers."),
     ]
     if is_change:
@@ -289,10 +294,36 @@ async def _run(
         return await body(Session(settings, operator, is_dry_run), **arguments)
 
 
-def _describe_usage_error(group: click.Group, error: click.ClickException) -> str:
-    global_options = {name for option in group.params for name in option.opts}
-    if isinstance(error, click.NoSuchOption) and error.option_name in global_options:
-        return f"{error.option_name} must come before the command — see `shardctl --help`"
+def global_options_first(root: click.Group, arguments: list[str]) -> list[str]:
+    """Move global options before the command, which is where click expects them."""
+
+    def options_of(command: click.Command) -> dict[str, click.Option]:
+        options = (option for option in command.params if isinstance(option, click.Option))
+        return {flag: option for option in options for flag in option.opts}
+
+    first: list[str] = []
+    rest: list[str] = []
+    current: click.Command = root
+    global_options, words = options_of(root), iter(arguments)
+    local_options: dict[str, click.Option] = {}
+    for word in words:
+        if word == "--":
+            return [*first, *rest, word, *words]
+        flag = word.partition("=")[0] if word.startswith("--") else word[:2]
+        option = local_options.get(flag) or global_options.get(flag)
+        target = rest if option is None or flag in local_options else first
+        target.append(word)
+        if option is not None and not option.is_flag and word == flag:
+            if (value := next(words, None)) is None:
+                raise click.UsageError(f"Option {flag!r} requires an argument")
+            target.append(value)
+        elif isinstance(current, click.Group) and word in current.commands:
+            current = current.commands[word]
+            local_options = options_of(current)
+    return first + rest
+
+
+def _describe_usage_error(error: click.ClickException) -> str:
     context = getattr(error, "ctx", None)
     path = "shardctl" if context is None else context.command_path
     return f"{error.format_message().removesuffix('.')} — see `{path} --help`"
@@ -301,6 +332,7 @@ def _describe_usage_error(group: click.Group, error: click.ClickException) -> st
 def run_group(group: click.Group, arguments: list[str]) -> int:
     """Run a command line and return its exit code. Errors print one line, without a traceback."""
     try:
+        arguments = global_options_first(group, arguments)
         status = group.main(arguments, prog_name="shardctl", standalone_mode=False)
     except click.exceptions.Exit as error:
         return error.exit_code
@@ -308,7 +340,7 @@ def run_group(group: click.Group, arguments: list[str]) -> int:
         error.show()
         return cli_errors.USAGE
     except click.ClickException as error:
-        print_status(f"shardctl: {_describe_usage_error(group, error)}")
+        print_status(f"shardctl: {_describe_usage_error(error)}")
         return cli_errors.USAGE
     except (click.Abort, KeyboardInterrupt):
         print_status("shardctl: interrupted")
@@ -329,7 +361,7 @@ def credentials(
     """Return the token and TLS arguments for `Operator`. A token file overrides SHARDCTL_TOKEN."""
     options: dict[str, Any] = {"tls": _tls_context(ca_file, certificate, key)}
     if token_file is None:
-        return options | {"token": os.environ.get(TOKEN_VARIABLE) or None}
+        return options | {"token": os.environ.get(TOKEN_VARIABLE, "").strip() or None}
     try:
         TokenFile(token_file)
     except TokenFileError as error:
@@ -342,13 +374,7 @@ def _tls_context(
 ) -> ssl.SSLContext | None:
     if key is not None and certificate is None:
         raise click.UsageError("--key requires --certificate")
-    if ca_file is None and certificate is None:
-        return None
     try:
-        context = ssl.create_default_context(cafile=ca_file)
-        if certificate is not None:
-            context.load_cert_chain(certificate, key)
-    except (OSError, ssl.SSLError) as error:
-        files = ", ".join(path for path in (ca_file, certificate, key) if path is not None)
-        raise click.UsageError(f"cannot load the TLS files ({files}): {error}") from None
-    return context
+        return load_tls(ca_file, certificate, key)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None

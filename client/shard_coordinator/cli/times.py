@@ -6,13 +6,15 @@ from typing import Any, Final
 
 import click
 
-_UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "": 1.0}
-_DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d|)")
+from shard_coordinator._support.values import (
+    parse_duration,
+)
+
 _CLOCK: Final = re.compile(r"([01]?[0-9]|2[0-3]):([0-5][0-9])(?::([0-5][0-9]))?")
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic before click 8.4
-    """A duration such as `90`, `90s`, `5m`, `2h` or `1d`."""
+    """A duration such as `90`, `90s`, `5m`, `1h30m` or `1d`."""
 
     name = "duration"
 
@@ -20,9 +22,8 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic before
         """Return a positive number of seconds."""
         if isinstance(value, int | float):
             return float(value)
-        parsed = _DURATION.fullmatch(str(value).strip())
-        seconds = 0.0 if parsed is None else float(parsed[1]) * _UNITS_S[parsed[2]]
-        if seconds <= 0.0:
+        seconds = parse_duration(str(value))
+        if seconds is None or seconds <= 0.0:
             self.fail(f"{value!r} is not a positive duration such as 90s, 5m or 2h", param, ctx)
         return seconds
 
@@ -47,11 +48,11 @@ def parse_time(text: str, now: datetime) -> str | None:
 
     A naive `now` selects the system time zone, including its daylight saving rules.
     """
-    ago = _DURATION.fullmatch(text)
+    ago = parse_duration(text)
     clock = _CLOCK.fullmatch(text)
     try:
-        if ago is not None and ago[2]:
-            at = now.astimezone(UTC) - timedelta(seconds=float(ago[1]) * _UNITS_S[ago[2]])
+        if ago is not None and text[-1].isalpha():
+            at = now.astimezone(UTC) - timedelta(seconds=ago)
         elif clock is not None:
             hour, minute, second = (int(part or 0) for part in clock.groups())
             at = now.replace(hour=hour, minute=minute, second=second, microsecond=0)

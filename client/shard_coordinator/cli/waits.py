@@ -17,6 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from shard_coordinator import errors, views
 from shard_coordinator.cli import errors as cli_errors
+from shard_coordinator.cli import hosts
 from shard_coordinator.cli.session import Session, print_status
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.operator import WAIT_TIMEOUT_S
@@ -91,6 +92,9 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
         reasons = sorted({shard.reason for shard in view.blocked})
         detail = f" ({', '.join(reasons)})" if reasons else ""
         total = view.shards_moved + view.shards_left
+        kind, _, name = view.target.partition("/")
+        if kind == "host" and not total:
+            await _require_host(session, name, "the drain stays in effect for any that join")
         show(view.state + detail, view.shards_moved, total)
         return view.state == "drained"
 
@@ -105,6 +109,8 @@ async def wait_undrained(session: Session, target: str, *, is_host: bool, timeou
     async def poll(show: ProgressCallback) -> bool:
         nonlocal total
         executors = await _executors(session, target, is_host=is_host)
+        if is_host and not executors:
+            await _require_host(session, target, "there is nothing to wait for")
         releasing = sum(executor.releasing for executor in executors)
         total = max(total, releasing)
         inactive = [
@@ -118,6 +124,14 @@ async def wait_undrained(session: Session, target: str, *, is_host: bool, timeou
 
     hint = _progress_hint(session, "executor", "list", *(("--host", target) if is_host else ()))
     return await _poll_until_done(f"undrain of {target}", poll, timeout_s, hint)
+
+
+async def _require_host(session: Session, host: str, consequence: str) -> None:
+    if not await hosts.was_seen(session, host):
+        raise errors.NotFound(
+            f"no executor is known to have run on host {host!r}; {consequence}",
+            reason="executor_not_found",
+        )
 
 
 async def _executors(session: Session, target: str, *, is_host: bool) -> list[views.ExecutorView]:

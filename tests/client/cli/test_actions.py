@@ -287,7 +287,7 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namesp
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
         mistyped = await shardctl(*command, "typo")
         correct = await shardctl(*command, "host-e1")
-    assert (mistyped.status, correct.status) == (0, 0)
+    assert (mistyped.status, correct.status) == (3 if "--wait" in action else 0, 0)
     assert "has no executor on host 'typo'" in mistyped.err
     assert "warning" not in correct.err
 

@@ -31,7 +31,7 @@ def test_policies_are_nested_by_dots_and_typed_by_json():
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("--endpoints", "nonsense", "namespace", "list"),
+        ("--endpoints", "ftp://127.0.0.1", "namespace", "list"),
         ("--endpoints", ",", "namespace", "list"),
         ("--token-file", "/nowhere", "namespace", "list"),
         ("executor", "list"),
@@ -50,10 +50,11 @@ def test_wrong_usage_is_one_line_and_status_2(arguments):
     assert wrong.out == ""
 
 
-def test_a_misplaced_global_option_says_where_it_goes():
-    wrong = run("cluster", "status", "--profile", "prod")
-    assert wrong.status == cli_errors.USAGE
-    assert "--profile must come before the command" in wrong.err
+def test_a_global_option_may_follow_the_command():
+    shown = run("profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a").json
+    assert (shown["request_timeout"]["value"], shown["endpoints"]["value"]) == (90, "a")
+    assert "'--profile' requires an argument" in run("cluster", "status", "--profile").err
+    assert run("--version").out == f"shardctl {run('version').out}"
     assert "No such option" in run("cluster", "status", "--unknown").err
 
 

@@ -256,7 +256,15 @@ def test_raw_json_test_covers_every_read_command():
         if any(option.name == "dry_run" for option in command.params)
     }
     asks_no_node = {path for path in commands() if path.split()[0] in {"profile", "completion"}}
-    others = {"cluster check", "drain wait", "events watch", "watch", "version"}
+    others = {
+        "shard lookup",
+        "status",
+        "cluster check",
+        "drain wait",
+        "events watch",
+        "watch",
+        "version",
+    }
     assert set(commands()) == read | changes | asks_no_node | others
 
 

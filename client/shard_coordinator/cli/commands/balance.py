@@ -135,7 +135,7 @@ async def now(session: Session, *, wait: bool, timeout_s: float) -> int:
 @command(balance, "plan")
 @click.option(
     "--level",
-    type=click.Choice(["default", "level", "tight"]),
+    type=click.Choice(["default", "level", "tight"], case_sensitive=False),
     default="default",
     show_default=True,
     help="Target balance: the policy's gaps (default), stop gap 0.05 (level) or 0.006 (tight).",

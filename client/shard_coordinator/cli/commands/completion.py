@@ -7,7 +7,7 @@ from shard_coordinator.cli.session import print_data
 
 
 @click.command("completion")
-@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"], case_sensitive=False))
 @click.pass_context
 def completion(context: click.Context, /, *, shell: str) -> None:
     """Print a shell completion script.

@@ -5,9 +5,10 @@ from typing import Any, TypeVar
 
 import click
 
-from shard_coordinator import calls, errors
+from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import output, prompts, waits
+from shard_coordinator.cli.hosts import warn_if_no_executors
 from shard_coordinator.cli.session import Session, command, print_status
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_undrained
@@ -111,7 +112,7 @@ async def drain(
     call = build(session.namespace, target, reason, force=force, expires_in_s=expires_in_s)
     result = await session.change(call, "id", lambda view: f"{target} is being drained: {view.id}")
     if is_host:
-        await _warn_if_no_executors(session, target)
+        await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
     return await wait_drained(session, result.id, timeout_s)
@@ -137,6 +138,8 @@ async def undrain(
     result = await session.change(
         call, _name_field(is_host=is_host), f"{target} is no longer drained"
     )
+    if is_host:
+        await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
     return await wait_undrained(session, target, is_host=is_host, timeout_s=timeout_s)
@@ -162,7 +165,7 @@ async def cordon(
     )
     await session.change(call, _name_field(is_host=is_host), f"{target} is cordoned")
     if is_host:
-        await _warn_if_no_executors(session, target)
+        await warn_if_no_executors(session, target)
 
 
 @command(executor, "uncordon", is_change=True)
@@ -180,21 +183,8 @@ async def uncordon(
     target, is_host = _resolve_target(name, name_option, hostname)
     call = _build_call(session, target, "uncordon", reason, is_host=is_host)
     await session.change(call, _name_field(is_host=is_host), f"{target} is no longer cordoned")
-
-
-async def _warn_if_no_executors(session: Session, host: str) -> None:
-    """Warn about a possible typo. Any host name is valid, because executors may start later."""
-    try:
-        executors = await session.operator.executors(session.namespace, host=host)
-    except errors.ShardCoordinatorError as error:
-        # The change itself succeeded, so this must not affect the exit code.
-        print_status(f"warning: could not list the executors on host {host!r}: {error}")
-        return
-    if not executors:
-        print_status(
-            f"warning: namespace {session.namespace!r} has no executor on host {host!r};"
-            " check the HOST column of `shardctl executor list`"
-        )
+    if is_host:
+        await warn_if_no_executors(session, target)
 
 
 def _build_call(

@@ -6,6 +6,12 @@ import click
 import msgspec
 
 from shard_coordinator import calls, views
+from shard_coordinator._support.values import (
+    is_duration_field,
+    normalize_choice,
+    parse_boolean,
+    parse_duration,
+)
 from shard_coordinator.cli import output
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
@@ -29,11 +35,30 @@ def parse_policy(settings: tuple[str, ...]) -> dict[str, Any]:
             section = section.setdefault(parent, {})
             if not isinstance(section, dict):
                 raise click.UsageError(f"--set {setting}: {parent} is already set to a value")
-        try:
-            section[field] = msgspec.json.decode(text)
-        except msgspec.DecodeError:
-            section[field] = text
+        section[field] = _parse_value(path, text)
     return policy
+
+
+def _parse_value(path: str, text: str) -> object:
+    """Read a value as its field's type. The node validates the result."""
+    try:
+        value = msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        value = text
+    default: object = views.Policy()
+    for name in path.split("."):
+        default = getattr(default, name, None)
+    flag = parse_boolean(str(value))
+    if flag is not None and isinstance(default, bool):
+        return flag
+    if flag is not None and default in ("on", "off"):
+        return "on" if flag else "off"
+    if isinstance(value, str) and is_duration_field(path):
+        seconds = parse_duration(value)
+        return normalize_choice(value) if seconds is None else seconds
+    if isinstance(value, str) and isinstance(default, str) and default:
+        return normalize_choice(value)
+    return value
 
 
 _SET = click.option(
@@ -63,7 +88,7 @@ async def show(session: Session, name: str) -> None:
 @_NAME
 @click.option(
     "--kind",
-    type=click.Choice(["open", "fixed"]),
+    type=click.Choice(["open", "fixed"], case_sensitive=False),
     help="Defaults to fixed with --shard-count, otherwise open.",
 )
 @click.option(

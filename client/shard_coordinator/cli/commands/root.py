@@ -5,7 +5,8 @@ from typing import cast
 
 import click
 
-from shard_coordinator._support.endpoints import normalize_url
+from shard_coordinator._support.endpoints import parse_endpoints
+from shard_coordinator._support.environment import DEFAULT_ENDPOINT
 from shard_coordinator.cli import profiles
 from shard_coordinator.cli.commands import (
     balance,
@@ -17,15 +18,17 @@ from shard_coordinator.cli.commands import (
     mass_failure,
     namespaces,
     shards,
+    status,
 )
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.session import (
-    DEFAULT_ENDPOINTS,
     DEFAULT_TIMEOUT_S,
     Settings,
+    command,
     print_data,
     run_group,
 )
+from shard_coordinator.cli.times import DURATION
 
 DISTRIBUTION = "shard-coordinator"
 
@@ -47,7 +50,7 @@ DISTRIBUTION = "shard-coordinator"
 @click.option(
     "--endpoints",
     envvar="SHARDCTL_ENDPOINTS",
-    default=DEFAULT_ENDPOINTS,
+    default=DEFAULT_ENDPOINT,
     metavar="URL,URL",
     show_default=True,
     help="API URLs of the coordinator nodes. [SHARDCTL_ENDPOINTS]",
@@ -62,7 +65,7 @@ DISTRIBUTION = "shard-coordinator"
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(FORMATS),
+    type=click.Choice(FORMATS, case_sensitive=False),
     default="table",
     show_default=True,
     help="Output format.",
@@ -95,12 +98,12 @@ DISTRIBUTION = "shard-coordinator"
 )
 @click.option(
     "--request-timeout",
-    type=click.FloatRange(min=0, min_open=True),
+    type=DURATION,
     default=DEFAULT_TIMEOUT_S,
     show_default=True,
-    metavar="SECONDS",
     help="Timeout of each request, including retries.",
 )
+@click.version_option(package_name=DISTRIBUTION, message="%(prog)s %(version)s")
 @click.pass_context
 def shardctl(
     context: click.Context,
@@ -120,14 +123,10 @@ def shardctl(
     """Inspect and manage a Shard Coordinator cluster."""
     del profile  # already applied as option defaults
     context.default_map = None  # a key such as "namespace" must not apply to that subcommand
-    urls = tuple(url.strip() for url in endpoints.split(",") if url.strip())
     try:
-        for url in urls:
-            normalize_url(url)
+        urls = parse_endpoints(endpoints, has_tls=bool(ca_file or certificate))
     except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    if not urls:
-        raise click.UsageError("no endpoints: pass --endpoints or set SHARDCTL_ENDPOINTS")
+        raise click.UsageError(f"{error}: check --endpoints or SHARDCTL_ENDPOINTS") from None
     context.obj = Settings(
         endpoints=urls,
         namespace=namespace,
@@ -147,6 +146,7 @@ def version() -> None:
     print_data(metadata.version(DISTRIBUTION))
 
 
+command(shardctl, "status")(status.status)
 for subcommand in (
     namespaces.namespace,
     executors.executor,

@@ -1,5 +1,7 @@
 """`shardctl shard`: inspect, move, pin, park and declare shards."""
 
+import re
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, TypeVar
 
@@ -8,9 +10,11 @@ import msgspec
 
 from shard_coordinator import calls
 from shard_coordinator.cli import output
+from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command, print_data, print_status
 from shard_coordinator.cli.times import DURATION, TIMESTAMP
 from shard_coordinator.cli.waits import wait_moved, wait_options, wait_parked
+from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
 
 HISTORY: Final = output.TableLayout(
@@ -27,6 +31,11 @@ HISTORY: Final = output.TableLayout(
         output.field_column("detail"),
     ),
 )
+
+LOOKUPS: Final = output.TableLayout(
+    "keys", "shard", tuple(map(output.field_column, ("key", "shard", "state", "executor")))
+)
+STDIN_CHARACTERS_MAX: Final = 1 << 20  # the node's limit for a list of keys
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -52,6 +61,8 @@ def _key_options(function: F) -> F:
 
 
 def _resolve_key(key: str | None, key_option: str | None) -> str:
+    if "" in (key, key_option) and not (key or key_option):
+        raise click.UsageError("the shard key is empty")
     given = [value for value in (key, key_option) if value]
     if len(given) != 1:
         raise click.UsageError("specify exactly one shard, as the argument or with --shard-key")
@@ -61,7 +72,11 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
 @command(shard, "list", can_watch=True)
 @click.option("--executor", help="Only shards owned by this executor.")
 @click.option("--state", help="Only this state, such as owned, vacant or parked.")
-@click.option("--sort", type=click.Choice(["key", "load"]), help="Sort by key, or heaviest first.")
+@click.option(
+    "--sort",
+    type=click.Choice(["key", "load"], case_sensitive=False),
+    help="Sort by key, or heaviest first.",
+)
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of shards.")
 @click.option("--page", help="Continue from the `next_page` value of an earlier -o json response.")
 async def list_(
@@ -90,7 +105,14 @@ async def list_(
         rows += result["shards"][:size]
         if page is None or not result["shards"]:
             break
+    if sort != "load":
+        rows.sort(key=lambda row: _natural_order(row["key"]))
     session.print_list(msgspec.json.encode({"shards": rows}), output.SHARDS)
+
+
+def _natural_order(key: str) -> list[int | str]:
+    """Sort `room-2` before `room-10`."""
+    return [int(part) if at % 2 else part for at, part in enumerate(re.split("([0-9]+)", key))]
 
 
 @command(shard, "show", aliases=("inspect",), can_watch=True)
@@ -228,6 +250,54 @@ _register_action("undrain", "is no longer parked", "Let a parked shard run again
 @command(shard, "declare", is_change=True)
 @click.argument("keys", nargs=-1, required=True)
 async def declare(session: Session, keys: tuple[str, ...]) -> None:
-    """Create shards in an open namespace before their first use."""
+    """Create shards in an open namespace before their first use.
+
+    With `-`, read one key per line from standard input.
+    """
+    keys = _with_stdin(keys)
     call = calls.declare_shards(session.namespace, keys)
     await session.change(call, "created", f"shards declared: {len(keys)}")
+
+
+def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace `-` with the lines of standard input, and drop duplicates."""
+    if "-" not in keys:
+        return keys
+    try:
+        text = sys.stdin.read(STDIN_CHARACTERS_MAX + 1)
+        text.encode()  # some locales read invalid bytes as surrogates
+    except UnicodeError:
+        raise click.UsageError("standard input is not UTF-8") from None
+    if len(text) > STDIN_CHARACTERS_MAX:
+        raise click.UsageError("standard input exceeds 1 MiB; split the keys into several commands")
+    lines = [key for line in text.removeprefix("\ufeff").splitlines() if (key := line.strip())]
+    if not lines:
+        raise click.UsageError("standard input has no keys")
+    return tuple(dict.fromkeys([*(key for key in keys if key != "-"), *lines]))
+
+
+@command(shard, "delete", is_change=True)
+@_key_options
+@yes_option
+async def delete(session: Session, key: str | None, key_option: str | None, *, yes: bool) -> None:
+    """Stop a shard and remove it from an open namespace. A router's lookup creates it again."""
+    target = _resolve_key(key, key_option)
+    call = calls.retire_shard(session.namespace, target)
+    confirm(f"This stops and deletes {target}.", target, skip=yes or session.is_dry_run)
+    await session.change(call, "key", f"{target} is deleted once its owner has stopped it")
+
+
+@command(shard, "lookup")
+@click.argument("keys", nargs=-1, required=True)
+async def lookup(session: Session, keys: tuple[str, ...]) -> None:
+    """Show the shard and executor of each key, without creating a shard.
+
+    In a fixed namespace, keys are hashed as by `shard_for`. With `-`, read standard input.
+    """
+    count = (await session.operator.namespace(session.namespace)).shard_count
+    rows = []
+    for key in _with_stdin(keys):
+        name = shard_for(key, count) if count else key
+        view = await session.operator.shard(session.namespace, name)
+        rows.append({"key": key, "shard": name, "state": view.state, "executor": view.executor})
+    session.print_list(msgspec.json.encode({"keys": rows}), LOOKUPS)

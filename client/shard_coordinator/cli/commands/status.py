@@ -1,0 +1,74 @@
+"""`shardctl status`: the cluster, its namespaces and its problems on one screen."""
+
+from typing import Any, Final
+
+import msgspec
+
+from shard_coordinator import errors, views
+from shard_coordinator.cli import errors as cli_errors
+from shard_coordinator.cli import output
+from shard_coordinator.cli.session import Session, print_data, print_status
+
+ROWS_MAX: Final = 8
+_LAYOUT: Final = output.TableLayout(
+    "namespaces",
+    "namespace",
+    (
+        *output.NAMESPACES.columns,
+        output.field_column("max_over_mean", "HOTTEST/MEAN"),
+        output.field_column("draining"),
+    ),
+)
+
+
+async def status(session: Session) -> int:
+    """Summarize the nodes, the namespaces, and anything that delays assignment or balancing."""
+    cluster = await session.operator.cluster()
+    if session.is_table:
+        print_data(cli_errors.printable(_describe_cluster(cluster)))
+    if not cluster.has_quorum:
+        print_status("shardctl: no quorum — see `shardctl cluster status`")
+        return cli_errors.UNREACHABLE
+    if session.settings.namespace:
+        namespaces = [await session.operator.namespace(session.namespace)]
+    else:
+        namespaces = await session.operator.namespaces()
+    holds = await _holds(session, {view.namespace for view in namespaces})
+    limit = ROWS_MAX if session.settings.output == "table" else None
+    rows = [await _row(session, view) for view in namespaces[:limit]]
+    body = msgspec.json.encode({"cluster": cluster, "namespaces": rows, "holds": holds})
+    session.print_list(body, _LAYOUT, before="\n" if session.is_table else "")
+    if session.is_table:
+        notes = [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
+        notes += [f"{hold.namespace}: {hold.message} {hold.remedy}" for hold in holds]
+        for note in notes[:limit]:
+            print_data(cli_errors.printable(note))
+        if hidden := len(namespaces) - len(rows) + len(notes) - len(notes[:limit]):
+            print_status(f"{hidden} more rows: pass -o wide")
+        if not namespaces:
+            print_status("no namespaces")
+    return cli_errors.DONE
+
+
+def _describe_cluster(cluster: views.ClusterView) -> str:
+    missing = [node.node for node in cluster.nodes if not node.is_reachable]
+    total = len(cluster.nodes)
+    text = f"{total - len(missing)} of {total} nodes reachable, leader {cluster.leader or 'none'}"
+    return f"{text}; not reachable: {', '.join(missing)}" if missing else text
+
+
+async def _holds(session: Session, namespaces: set[str]) -> list[views.HoldView]:
+    try:
+        holds = [hold for hold in await session.operator.holds() if hold.namespace in namespaces]
+    except errors.NotFound:  # a 0.1.0 node does not have the route
+        return []
+    return sorted(holds, key=lambda hold: not hold.needs_attention)
+
+
+async def _row(session: Session, view: views.NamespaceView) -> dict[str, Any]:
+    balance = await session.operator.balance(view.namespace)
+    drains = await session.operator.drains(view.namespace)
+    return msgspec.structs.asdict(view) | {
+        "max_over_mean": balance.max_over_mean if balance.mean else None,
+        "draining": sum(drain.state != "drained" for drain in drains),
+    }

@@ -1,0 +1,44 @@
+"""What people type and pipe into `shardctl`."""
+
+import io
+
+import pytest
+
+from shard_coordinator.cli.hosts import closest_host
+from shard_coordinator.hashing import shard_for
+from tests.client.fleet import CallbackLog
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_waiting_succeeds_only_for_a_host_that_was_seen(shardctl, cluster, namespace):
+    drain = ("executor", "drain", "--reason", "--profile", "-o", "JSON", "--host")
+    async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
+        mistyped = await shardctl(*drain, "HOST-E1", "--wait")
+    assert (mistyped.status, mistyped.json["reason"]) == (3, "--profile")
+    assert "did you mean 'host-e1'?" in mistyped.err
+    assert "0 of 0" not in mistyped.err
+    assert (await shardctl("drain", "wait", mistyped.json["id"])).status == 3
+    assert (await shardctl(*drain, "host-e1", "--wait")).status == 0
+    assert (await shardctl(*drain, "future")).status == 0
+    assert closest_host("VM", ["vm2", "vm.example.com"]) == "vm.example.com"
+
+
+async def test_piped_keys_are_declared_listed_by_number_and_deleted(shardctl, monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.StringIO("\ufeffroom 10\r\n\r\nroom 2 \r\nroom 2\nz"))
+    assert (await shardctl("shard", "declare", "a", "-")).status == 0
+    assert "has no keys" in (await shardctl("shard", "declare", "-")).err
+    assert (await shardctl("shard", "delete", "a")).status == 2
+    assert (await shardctl("shard", "delete", "z", "--yes")).status == 0
+    assert (await shardctl("shard", "list", "-o", "name")).lines == ["a", "room 2", "room 10"]
+
+
+async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
+    await shardctl("namespace", "create", "dozen", "--kind", "Fixed", "--shard-count", "12")
+    found = await shardctl("shard", "lookup", "acme", "42", "-n", "dozen", "-o", "name")
+    assert found.lines == [shard_for("acme", 12), shard_for("42", 12)]
+    status = await shardctl("status", "-n", "dozen")
+    assert status.lines[0].startswith("1 of 1 nodes reachable, leader ")
+    assert status.lines[3].split() == ["dozen", "fixed", "12", "0", "on", "-", "0"]
+    assert status.lines[4].startswith("dozen: ")
+    assert (await shardctl("status", "-n", "dozen", "-o", "json")).json["cluster"]["has_quorum"]
