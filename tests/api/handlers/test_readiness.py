@@ -1,0 +1,92 @@
+"""Readiness during a rolling update in which nodes change address and DNS lags."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from coordinator.config.settings import parse_settings
+from tests.api.nodes import calling, ready, running
+from tests.dns import StubDns
+from tests.ports import free_ports
+from tests.waiting import until
+
+pytestmark = pytest.mark.long
+
+
+class Pods:
+    def __init__(self, folder, dns):
+        self.folder, self.dns = folder, dns
+        self.ports = free_ports(6)
+        self.stacks = [contextlib.AsyncExitStack() for _ in range(3)]
+        self.nodes, self.callers = {}, {}
+
+    async def replace(self, number, ip):
+        stack = self.stacks[number]
+        await stack.aclose()
+        peers = ", ".join(f'n{n} = "n{n}.test:{self.ports[n]}"' for n in range(3))
+        settings = parse_settings(
+            f"""
+            node.name = "n{number}"
+            node.peers = {{ {peers} }}
+            node.raft_bind = "{ip}:{self.ports[number]}"
+            api.bind = "{ip}:{self.ports[3 + number]}"
+            storage.dir = "{self.folder}/n{number}"
+            security.insecure = true
+            """,
+            {},
+        )
+        (self.nodes[number],) = await stack.enter_async_context(running(settings))
+        self.callers[number] = await stack.enter_async_context(calling(self.nodes[number]))
+        return self.callers[number]
+
+
+@pytest.fixture
+async def pods(tmp_path, monkeypatch):
+    made = Pods(tmp_path, StubDns(monkeypatch))
+    try:
+        for number in range(3):
+            made.dns.records[f"n{number}.test"] = "127.0.0.1"
+            await made.replace(number, "127.0.0.1")
+        for caller in made.callers.values():
+            await ready(caller)
+        yield made
+    finally:
+        for stack in made.stacks:
+            await stack.aclose()
+
+
+async def failing_checks(caller):
+    lines = (await caller.get("/readyz?verbose")).raw.decode().splitlines()
+    return [line[4:] for line in lines if line.startswith("[-]")]
+
+
+async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
+    await ready(await pods.replace(2, "127.0.0.2"))
+    second = await pods.replace(1, "127.0.0.2")
+    await until(lambda: pods.nodes[1].consensus.status().has_quorum)
+    for _ in range(5):  # n1 and n2 cannot resolve each other, so n0 must not stop yet
+        await asyncio.sleep(0.2)
+        assert "peers connected" in await failing_checks(second)
+    pods.dns.records["n2.test"] = "127.0.0.2"
+    await ready(second)
+
+    await pods.stacks[0].aclose()
+    await ready(second)
+    await second.namespace()
+    last = await pods.replace(0, "127.0.0.2")
+    pods.dns.records["n1.test"] = "127.0.0.2"
+    await ready(last)
+
+
+async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
+    await pods.stacks[2].aclose()
+    await ready(await pods.replace(1, "127.0.0.1"))
+
+
+async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
+    first, second = (number for number, node in pods.nodes.items() if not node.leader.is_leading)
+    pods.dns.records.update(dict.fromkeys(pods.dns.records, "127.0.0.2"))
+    pods.nodes[first].consensus._links.up[f"n{second}"].abort()
+    await ready(pods.callers[first])
+    assert pods.nodes[first].consensus.status().missing_links == (f"n{second}",)

@@ -1,0 +1,92 @@
+"""Linearizable reads on followers, with messages held back between real nodes."""
+
+import asyncio
+
+import pytest
+
+from coordinator.consensus.raft import read_index
+from tests.consensus.cluster import cluster
+from tests.waiting import until
+
+
+@pytest.fixture
+async def nodes(monkeypatch):
+    monkeypatch.setattr(read_index, "TIMEOUT_S", 30.0)
+    async with cluster() as made:
+        leader = await made.elected()
+        for follower in made.followers():
+            await until(follower.confirm_current)
+        yield leader, made.followers()[0]
+
+
+class Held(list):
+    """Holds back the messages of one type that a node receives."""
+
+    def __init__(self, node, kind):
+        self._node, self._kind = node, kind
+        self._handler = node._links.handlers.get(kind, node._links._on_message)
+        node._links.handlers[kind] = lambda *message: self.append(message)
+
+    def deliver(self):
+        while self:
+            self._handler(*self.pop(0))
+        self._node._step()
+
+    def release(self):
+        self._node._links.handlers[self._kind] = self._handler
+        self.deliver()
+
+
+async def test_a_read_waits_for_a_write_that_the_follower_has_not_received(nodes):
+    leader, follower = nodes
+    appends, responses = Held(follower, "append_entries"), Held(follower, "read_index_ack")
+    await leader.propose(b"x")
+    seen = []
+    follower.when_current(lambda ok: seen.append((ok, follower.status().applied_index)))
+    await until(lambda: responses)
+    responses.release()
+    await asyncio.sleep(0.01)
+    appends.release()
+    assert await until(lambda: seen) == [(True, leader.status().applied_index)]
+
+
+async def test_reads_share_the_next_round_and_never_the_one_in_flight(nodes):
+    _, follower = nodes
+    responses, early, late = Held(follower, "read_index_ack"), [], []
+    follower.when_current(early.append)
+    await until(lambda: responses)
+    reads = [follower.when_current(late.append) for _ in range(201)]
+    reads[0].forget()
+    responses.deliver()
+    await until(lambda: early and responses)
+    assert (early, late, len(responses)) == ([True], [], 1)
+    responses.deliver()
+    await until(lambda: late == [True] * 200)
+
+
+async def test_a_leader_that_no_quorum_confirms_gives_no_index(nodes, monkeypatch):
+    leader, follower = nodes
+    monkeypatch.setattr(read_index, "TIMEOUT_S", 0.2)
+    Held(leader, "probe_ack")
+    assert await follower.confirm_current() is False
+
+
+async def test_a_late_response_does_not_complete_a_later_round(nodes, monkeypatch):
+    _, follower = nodes
+    monkeypatch.setattr(read_index, "TIMEOUT_S", 0.2)
+    responses, results = Held(follower, "read_index_ack"), []
+    assert await follower.confirm_current() is False
+    follower.when_current(results.append)
+    await until(lambda: len(responses) == 2)
+    responses.pop()
+    responses.deliver()
+    assert await until(lambda: results) == [False]
+
+
+async def test_a_read_fails_when_the_leader_is_lost(nodes):
+    leader, follower = nodes
+    requests, results = Held(leader, "read_index"), []
+    follower.when_current(results.append)
+    await until(lambda: requests)
+    await leader.stop()
+    assert await until(lambda: results) == [False]
