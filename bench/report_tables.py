@@ -66,6 +66,7 @@ TABLES: Final = {
             "Local owner lookup": "lookups_local_1_node",
             "Linearizable lookup, three nodes": "lookups_linearizable_3_nodes",
             "Heartbeat with 100 loads, via a follower": "heartbeats_100_json_forwarded_3_nodes",
+            "Linearizable lookup, via a follower": "lookups_linearizable_forwarded_3_nodes",
         },
     ),
     "failover": _grid(

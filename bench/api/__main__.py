@@ -5,7 +5,7 @@ of three, directly and through a follower. The drivers (raw asyncio sockets, kee
 baseline are separate processes, and the servers alternate within one run. The result is the median
 over rounds of responses per server CPU second, which is least sensitive to other load on the
 machine. Exits with 0 only if the single node reaches its target fraction of the baseline, 6,000
-heartbeats and 12,000 lookups per CPU second.
+heartbeats and 12,000 lookups per CPU second, and a follower reaches half the leader's rate.
 """
 
 import argparse
@@ -34,8 +34,14 @@ DIRECT: Final = "direct to the leader"
 SHARE: Final = 0.6
 """Target fraction of the bare handler's rate. The rest pays for leases, quorum, routing and
 limits."""
-BARS: Final = tuple(Bar(f"{name}_1_node", SHARE) for name in kinds.JUDGED)
-"""Only the single node has targets, because three nodes share their cores with the driver."""
+FOLLOWER_SHARE: Final = 0.5
+"""Target fraction of the direct rate, counting the CPU time of both follower and leader."""
+BARS: Final = (
+    *(Bar(f"{name}_1_node", SHARE) for name in kinds.JUDGED),
+    Bar("heartbeats_100_json_forwarded_3_nodes", FOLLOWER_SHARE),
+    Bar("lookups_linearizable_forwarded_3_nodes", FOLLOWER_SHARE),
+)
+"""Three nodes have no target against the bare handler, because they share cores with the driver."""
 FLOORS: Final = {"heartbeats_100_json_1_node": 6_000, "lookups_local_1_node": 12_000}
 """Minimum responses per CPU second. Unlike the ratio, these depend on the machine."""
 SIZES: Final = (1, 3)

@@ -20,7 +20,7 @@ class Kind:
     name: str
     connections: list[list[Request]]
     is_forwarded: bool = False
-    """Sent to a follower, which forwards it. The baseline is a direct request to the leader."""
+    """Sent to a follower. The baseline is a direct request to the leader."""
 
 
 def of_one_node(held: dict[Fleet, Held], rng: random.Random) -> list[Kind]:

@@ -108,8 +108,7 @@ spec:
   replicas: 3
   # Start the pods together, because one node cannot become ready alone.
   podManagementPolicy: Parallel
-  # Gives each updated node time to catch up. A version that crashes early stops the rollout at the
-  # first node.
+  # A version that crashes early stops the rollout at the first node.
   minReadySeconds: 15
   updateStrategy: { type: RollingUpdate }
   selector:
@@ -174,7 +173,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means that the node knows the leader and has caught up.
+          # Ready means that the node knows the leader and has caught up. A new pod also needs a
+          # link to every running member, so a rollout waits until stale DNS records expire.
           readinessProbe:
             httpGet: { path: /readyz, port: api, scheme: HTTPS }
             periodSeconds: 2

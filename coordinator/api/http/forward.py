@@ -51,6 +51,7 @@ _RESPONSE_HEADERS: Final = (
     "WWW-Authenticate",
     "Retry-After",
     "X-Revision",
+    "X-Lease-Seconds",
     "X-Leader-Contact-Seconds",
 )
 _NOT_SENT: Final = (
@@ -175,6 +176,10 @@ async def _relay(
         name: response.headers[name] for name in _RESPONSE_HEADERS if name in response.headers
     }
     length = response.length
+    if request.method == "HEAD" and length is not None:
+        return web.Response(
+            status=response.status, headers=headers | {"Content-Length": str(length)}
+        )
     if response.status in {204, 304} or (length is not None and length <= _BUFFERED_BYTES_MAX):
         async with asyncio.timeout_at(deadline_s):
             body = b"".join([chunk async for chunk in response.chunks])

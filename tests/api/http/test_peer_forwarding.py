@@ -5,12 +5,15 @@ import json
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from coordinator.api import APP_CONTEXT
 from coordinator.api.auth.tokens import TokenStore
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
+from tests.api.auth.test_tls import secured, settled, tls_client
 from tests.api.keys import Keys
 from tests.api.nodes import calling, ready, running, settings_of
+from tests.consensus.certs import make_certs
 from tests.waiting import until
 
 
@@ -151,3 +154,24 @@ async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(cut):
 async def test_a_tls_request_is_not_sent_over_a_plaintext_link(cut):
     assert Forwarder("n", cut.follower.consensus).streams is not None
     assert Forwarder("n", cut.follower.consensus, is_secured=True).streams is None
+
+
+@pytest.mark.long
+async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
+    make_certs(tmp_path, "localhost", "n1", "n2", "n3")
+    keys = Keys(tmp_path, boss={"role": "operator"})
+
+    def with_peer_tls(settings):
+        stem = tmp_path / settings.node.name
+        files = {"peer_certificate": f"{stem}.pem", "peer_key": f"{stem}.key"}
+        security = replace(settings.security, peer_ca=f"{tmp_path}/ca.pem", **files)
+        return replace(settings, security=security)
+
+    settings = map(with_peer_tls, secured(tmp_path, 3))
+    async with running(*settings) as nodes, tls_client(tmp_path) as session:
+        await settled(*nodes)
+        follower, _, leader = sorted(nodes, key=lambda node: node.leader.is_leading)
+        leader._listener._acceptor.close()
+        url = f"{follower.settings.api_url}/v1/namespaces/jobs/hosts/h/drain"
+        async with session.post(url, json={}, headers=keys.bearer("boss")) as response:
+            assert (await response.json())["by"] == "boss"
