@@ -1,6 +1,6 @@
-"""`--force-new-cluster`: recovers from one node's journal after all other nodes were lost.
+"""Builds the commands that continue from one node's state after the other nodes lost theirs.
 
-This module builds the command; `consensus/forced_recovery.py` writes it to the journal.
+For `--force-new-cluster`, `consensus/forced_recovery.py` writes the command to the journal.
 """
 
 import random
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.consensus import ConsensusConfig, ConsensusError, force_new_cluster
-from coordinator.core.commands import Applied, ForceNewCluster, Refused
+from coordinator.core.commands import Applied, ForceNewCluster, RecoverCluster, Refused
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.runtime.clock import Clock
 from coordinator.store.codec import Formats
@@ -16,6 +16,16 @@ from coordinator.store.store import StateMachine
 
 ID_BITS: Final = 128
 """Length of the new cluster ID, the same as for a bootstrapped cluster."""
+
+
+def recovery_payload(formats: Formats, clock: Clock, rng: random.Random) -> bytes:
+    """Return the first entry of the winner of a recovery election."""
+    command = RecoverCluster(
+        cluster_id=f"{rng.getrandbits(64):016x}",
+        epoch_base=clock.wall_ms() // 1000 << EPOCH_SHIFT_BITS,
+        at_ms=clock.wall_ms(),
+    )
+    return formats.encode(command, formats.newest)
 
 
 def recover_from_journal(
@@ -27,9 +37,9 @@ def recover_from_journal(
     """
     if config.storage_dir is None:
         raise ConsensusError(
-            "--force-new-cluster needs a journal, but storage.dir is not set. To recover an "
-            "in-memory cluster, start all nodes empty (with --bootstrap if one is missing); "
-            "the executors then report which shards they own"
+            "--force-new-cluster needs a journal, but storage.dir is not set. An in-memory "
+            "cluster recovers once all nodes are running. If one cannot be started, start the "
+            "others empty with --bootstrap; the executors then report which shards they own"
         )
     if not Path(config.storage_dir).is_dir():
         raise ConsensusError(f"--force-new-cluster: there is no journal in {config.storage_dir}")

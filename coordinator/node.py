@@ -26,7 +26,7 @@ from coordinator.consensus import (
     ConsensusNode,
     PeerCertificates,
 )
-from coordinator.force_new_cluster import recover_from_journal
+from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
 from coordinator.leader.standby import Standby
@@ -91,6 +91,7 @@ class Node:
             )
         except ConsensusError as error:
             raise StartError(f"cannot start: {error}") from error
+        self.consensus.enable_recovery(lambda: recovery_payload(formats, clock, rng))
         stats = NodeStats(clock.monotonic)
         self.store = ReplicatedStore(machine, self.consensus, Watches(), stats)
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
@@ -147,7 +148,7 @@ class Node:
 
     async def transfer_leadership(self) -> None:
         """If this node is the leader, try to make another node the leader."""
-        if self.leader.is_leading and len(self.settings.node.peers) > 1:
+        if self.leader.is_leading and len(self.consensus.membership.voters) > 1:
             with contextlib.suppress(ConsensusError):
                 successor = await self.consensus.transfer_leadership()
                 log.info("leadership_transferred to=%s", successor)

@@ -3,6 +3,7 @@
 from coordinator.consensus.base.interface import (
     ENTRY_BYTES_MAX,
     ApplyFailed,
+    ChangeRefused,
     ConsensusConfig,
     ConsensusError,
     NotLeader,
@@ -25,6 +26,7 @@ from coordinator.consensus.transport.streams import Multiplexer, Stream
 __all__ = [
     "ENTRY_BYTES_MAX",
     "ApplyFailed",
+    "ChangeRefused",
     "Confirmation",
     "ConsensusConfig",
     "ConsensusError",

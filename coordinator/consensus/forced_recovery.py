@@ -20,9 +20,11 @@ from coordinator.consensus.base.interface import (
     SlicedMachine,
     StateMachine,
 )
+from coordinator.consensus.base.membership import Membership, decode_membership
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.base import RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
+from coordinator.consensus.patches.membership import MembershipChanges
 from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.storage.disk import Disk
 from coordinator.consensus.storage.sqlite import open_journal
@@ -62,7 +64,9 @@ def force_new_cluster(
     single_member = replace(config, peers={config.name: config.peers[config.name]}, bootstrap=False)
     disk = open_disk()
     patches: list[RaftPatch] = [
-        patch(disk) if patch is DurableLog else patch() for patch in PATCHES
+        patch(disk) if patch is DurableLog else patch()
+        for patch in PATCHES
+        if patch is not MembershipChanges
     ]
     clock = _VirtualClock()
     raft = RaftMember(single_member, machine, patches, rng=rng, clock=clock)
@@ -72,6 +76,8 @@ def force_new_cluster(
         # Written last and in one transaction, so the procedure can be repeated after a crash.
         for name, value in (
             ("cluster_id", cluster_id),
+            ("members", _new_members(config, raft).to_json()),
+            ("peers", "[]"),
             ("forced", former_id),
             ("sole", "1"),
             ("adopted", "{}"),
@@ -84,6 +90,14 @@ def force_new_cluster(
         "cluster_forced node=%s former=%s cluster_id=%s", config.name, former_id, cluster_id
     )
     return cluster_id
+
+
+def _new_members(config: ConsensusConfig, raft: RaftMember) -> Membership:
+    """Return the members in the settings, with a version above any in the journal."""
+    stored = raft.engine.log.notes.get("members")
+    version = 0 if stored is None else decode_membership(stored).version
+    # The log may have held one list beyond the stored one.
+    return Membership(version + 2 if version else 0, dict(config.peers))
 
 
 def _needs_conversion(disk: Disk, former_id: str) -> bool:

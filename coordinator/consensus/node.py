@@ -23,6 +23,7 @@ from coordinator.consensus.base.interface import (
     check_config,
     round_timeout,
 )
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.patches.election import PreVote, StepDown
@@ -32,8 +33,8 @@ from coordinator.consensus.patches.limits import (
     NoForwarding,
     NonEmptyLog,
     ResourceLimits,
-    StaticMembership,
 )
+from coordinator.consensus.patches.membership import MembershipChanges
 from coordinator.consensus.patches.network import LinkKeepalive, PeerAuthentication
 from coordinator.consensus.patches.quarantine import Quarantine
 from coordinator.consensus.patches.replication import AckTerm, MismatchReply, PrefixMatch
@@ -55,6 +56,7 @@ from coordinator.consensus.transport.streams import Multiplexer
 # next ones whether the sender's message counts, and the last ones its content.
 PATCHES: Final[tuple[type[RaftPatch], ...]] = (
     DurableLog,
+    MembershipChanges,
     Quarantine,
     AckTerm,
     StepDown,
@@ -66,7 +68,6 @@ PATCHES: Final[tuple[type[RaftPatch], ...]] = (
     ResourceLimits,
     CatchApplyErrors,
     NonEmptyLog,
-    StaticMembership,
     LinkKeepalive,
     PeerAuthentication,
 )
@@ -111,6 +112,7 @@ class ConsensusNode:
         self._started_empty = self._cluster_id is None
         self.is_restarting: Callable[[], bool] = bool
         """The value of `Hello.is_restarting`."""
+        self._linked: tuple[Membership, Membership] | None = None
         self._format_in_force = 0
         self._moved: dict[str, tuple[int, str]] = {}
         self._links: LinkPool | None = None
@@ -143,10 +145,11 @@ class ConsensusNode:
             after_read=self._step,
             on_moved=self._raft.members_moved,
         )
-        links.cluster_id = self._cluster_id
         links.is_restarting = self.is_restarting
+        links.cluster_id = self._cluster_id and _origin(self._cluster_id)
         links.set_format(self._format_in_force)
-        links.learn_moves(self._moved)
+        self._link_members(links)
+        self._raft.is_upgraded = lambda peer: links.supports(peer, 2)
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
         links.on_foreign_majority = self._on_foreign_majority
@@ -216,6 +219,7 @@ class ConsensusNode:
             return
         self._is_suspended = False
         self._links.send(raft.take_outbox())
+        self._link_members(self._links)  # after sending, so that a removed member is informed
         results, self._results = self._results, []
         for future, result, error in results:
             self._resolve(future, result, error)
@@ -224,6 +228,17 @@ class ConsensusNode:
         self._reads.after_step()
         if raft.has_unsent_entries or raft.engine.log.is_behind or raft.engine.is_behind:
             self._schedule_step()  # work remains, and nothing else may trigger a step soon
+
+    def _link_members(self, links: LinkPool) -> None:
+        """Keep links to the members of the committed and the latest list."""
+        committed, latest = lists = self._raft.quorum.committed, self._raft.quorum.latest
+        if lists == self._linked:
+            return
+        self._linked = lists
+        stored = {**committed.addresses, **latest.addresses}
+        addresses = {name: self.config.peers.get(name, stored[name]) for name in stored}
+        links.set_members(addresses, committed.version + latest.version)
+        links.learn_moves(self._moved)
 
     def _suspend(self, reason: str) -> None:
         """Drop all output, fail pending callers and close the links so that peers move on."""
@@ -311,6 +326,39 @@ class ConsensusNode:
             raise NotLeader(None)
         future = self._loop.create_future()
         self._raft.propose(payload, partial(self._queue_result, future), self._in_flight)
+        return await self._result_of(future, timeout_s)
+
+    @property
+    def membership(self) -> Membership:
+        """The latest member list, which may not be committed yet."""
+        return self._raft.quorum.latest
+
+    def plan_add(self, name: str, address: str) -> Membership:
+        """Return the member list with a new learner. Raises NotLeader or ChangeRefused."""
+        return self._raft.changes.plan_add(name, address)
+
+    def plan_remove(self, name: str) -> Membership:
+        """Return the member list without `name`. Raises NotLeader or ChangeRefused."""
+        return self._raft.changes.plan_remove(name)
+
+    async def change_members(
+        self, planned: Membership, payload: bytes = b"", *, timeout_s: float = 5.0
+    ) -> object:
+        """Commit a planned member list and `payload` in one entry, and return the latter's result.
+
+        Raises ChangeRefused, or the errors of `propose`.
+        """
+        if self._is_stopped or self._links is None:
+            raise NotLeader(None)
+        future = self._loop.create_future()
+        self._raft.changes.append(planned, payload, partial(self._queue_result, future))
+        return await self._result_of(future, timeout_s)
+
+    def enable_recovery(self, build_payload: Callable[[], bytes]) -> None:
+        """Continue after a majority has lost its memory. The payload is committed first."""
+        self._raft.recovery_payload = build_payload
+
+    async def _result_of(self, future: asyncio.Future[Any], timeout_s: float) -> object:
         self._in_flight += 1
         # Proposals with equal timeouts expire in order, so each timeout value gets a FIFO queue.
         # Rounding keeps the number of queues small.
@@ -399,7 +447,7 @@ class ConsensusNode:
         self._cluster_id = cluster_id
         self._raft.engine.log.note("cluster_id", cluster_id)
         if self._links is not None:
-            self._links.set_cluster_id(cluster_id)
+            self._links.set_cluster_id(_origin(cluster_id))
 
     def set_address(self, member: str, address: str, revision: int) -> None:
         """Record a member's new address. A process at its old address is no longer accepted."""
@@ -461,18 +509,24 @@ class ConsensusNode:
 ROLES = ("follower", "candidate", "leader")
 
 
+def _origin(cluster_id: str) -> str:
+    """Return the part of the id that links compare. A recovery changes only the rest."""
+    return cluster_id.partition(".")[0]
+
+
 def _build_status(
     raft: RaftMember, links: LinkPool | None, cluster_id: str | None, format_in_force: int
 ) -> Status:
     raft.update_clock()
     engine, snapshots = raft.engine, raft.snapshots
     created_at_s = snapshots.created_at_s
+    role = "learner" if raft.name == raft.quorum.latest.learner else ROLES[engine.role]
     return Status(
         name=raft.name,
-        role="quarantined" if raft.is_quarantined else ROLES[engine.role],
+        role="quarantined" if raft.is_quarantined else role,
         term=engine.term,
         leader=raft.leader,
-        has_quorum=raft.is_majority(len(raft.links) + 1),
+        has_quorum=raft.quorum.is_majority(raft.available()),
         cluster_id=cluster_id,
         commit_index=engine.commit_index,
         applied_index=engine.applied_index,
@@ -497,9 +551,13 @@ def _build_peer_status(raft: RaftMember, links: LinkPool | None, peer: str) -> P
     engine = raft.engine
     match_index = engine.match_index.get(raft.members[peer]) if engine.is_leader else None
     hello = None if links is None else links.hello_of(peer)
+    address = raft.config.peers.get(peer, raft.quorum.latest.addresses[peer])
+    if links is not None and peer in links.members.addresses:
+        address = links.addresses.lookup(peer)
     return PeerStatus(
         name=peer,
-        address=raft.config.peers[peer] if links is None else links.addresses.lookup(peer),
+        address=address,
+        is_learner=peer == raft.quorum.latest.learner,
         connected=peer in raft.links,
         api_url=None if links is None else links.api_urls.get(peer),
         match_index=match_index,

@@ -12,6 +12,7 @@ from coordinator.core.commands import (
     Applied,
     BeginRestore,
     Bootstrap,
+    ChangeMembers,
     Command,
     CreateNamespace,
     DeleteNamespace,
@@ -23,6 +24,7 @@ from coordinator.core.commands import (
     Outcome,
     RaiseEpochFloor,
     Reason,
+    RecoverCluster,
     Refused,
 )
 from coordinator.core.model.policy import SHARDS_MAX
@@ -43,6 +45,10 @@ NAMESPACES_MAX: Final = 1_000
 """Namespaces per cluster. This bounds the leader's work, since each namespace needs its own
 balancing passes."""
 
+
+RECOVERY_GAP: Final = 1 << 20
+"""Epochs and revisions that a recovery skips, because the lost entries may have used them. For
+epochs this matters only if the clock went back."""
 
 MEMBERS_MAX: Final = 32
 """Limit on members with a changed address. A cluster normally has three to seven members."""
@@ -127,15 +133,15 @@ class ClusterState:
         match entry:
             case Bootstrap():
                 return self._check_bootstrap(entry)
-            case ForceNewCluster():
-                return self._check_force(entry)
+            case ForceNewCluster() | RecoverCluster():
+                return self._check_force(self._as_forced(entry))
             case CreateNamespace():
                 return self._check_create(entry)
             case BeginRestore():
                 return self._check_create(creation_for(entry))
             case DeleteNamespace():
                 return self._check_delete(entry)
-            case MoveMember():
+            case MoveMember() | ChangeMembers():
                 return self._check_move(entry)
             case RaiseEpochFloor():
                 return check_floor(entry, self.next_epoch)
@@ -157,7 +163,7 @@ class ClusterState:
             f"idempotency key {once.key!r} was already used for a different request; use a new key",
         )
 
-    def _apply(self, command: Command) -> Outcome:  # noqa: C901 - one case per command
+    def _apply(self, command: Command) -> Outcome:
         match command:
             case Bootstrap():
                 outcome = self._check_bootstrap(command)
@@ -165,7 +171,7 @@ class ClusterState:
                     self.cluster_id = command.cluster_id
                     self.next_epoch = max(self.next_epoch, command.epoch_base)
                 return outcome
-            case ForceNewCluster():
+            case ForceNewCluster() | RecoverCluster():
                 return self._force(command)
             case CreateNamespace():
                 outcome = self._check_create(command)
@@ -179,11 +185,8 @@ class ClusterState:
                 if isinstance(outcome, Applied):
                     self._delete(command.namespace)
                 return outcome
-            case MoveMember(node=node, raft=raft, api=api):
-                outcome = self._check_move(command)
-                if isinstance(outcome, Applied) and outcome.created:
-                    self.moved[node] = MovedMember(node, raft, api, self._take_revision())
-                return outcome
+            case MoveMember() | ChangeMembers():
+                return self._move(command)
             case RaiseEpochFloor():
                 return self._raise_floor(command)
             case _:
@@ -236,10 +239,24 @@ class ClusterState:
             return Refused(Reason.INVALID, f"the epoch base must be 1 to {EPOCH_MAX}")
         return Applied(resource=command.cluster_id, created=True)
 
-    def _force(self, command: ForceNewCluster) -> Outcome:
+    def _as_forced(self, command: ForceNewCluster | RecoverCluster) -> ForceNewCluster:
+        if isinstance(command, ForceNewCluster):
+            return command
+        current = self.cluster_id or ""
+        return ForceNewCluster(
+            cluster_id=f"{current.partition('.')[0]}.{command.cluster_id}",
+            former_id=current,
+            epoch_base=max(command.epoch_base, min(self.next_epoch + RECOVERY_GAP, EPOCH_MAX)),
+            at_ms=command.at_ms,
+        )
+
+    def _force(self, request: ForceNewCluster | RecoverCluster) -> Outcome:
+        command = self._as_forced(request)
         outcome = self._check_force(command)
         if isinstance(outcome, Refused) or not outcome.created:
             return outcome
+        if isinstance(request, RecoverCluster):
+            self.next_revision += RECOVERY_GAP  # running nodes order member moves by revision
         self.former_id, self.cluster_id = command.former_id, command.cluster_id
         self.next_epoch = max(self.next_epoch, command.epoch_base)
         for namespace in self.namespaces.values():
@@ -327,7 +344,17 @@ class ClusterState:
             while len(self.former) > NAMESPACES_MAX:
                 del self.former[next(iter(self.former))]
 
-    def _check_move(self, command: MoveMember) -> Outcome:
+    def _move(self, command: MoveMember | ChangeMembers) -> Outcome:
+        node, outcome = command.node, self._check_move(command)
+        if isinstance(command, ChangeMembers):
+            self.moved.pop(node, None)
+        elif isinstance(outcome, Applied) and outcome.created:
+            self.moved[node] = MovedMember(node, command.raft, command.api, self._take_revision())
+        return outcome
+
+    def _check_move(self, command: MoveMember | ChangeMembers) -> Outcome:
+        if isinstance(command, ChangeMembers):
+            return Applied(resource=command.node)
         node, raft, api = command.node, command.raft, command.api
         if not (node and 0 < len(raft) <= ADDRESS_CHARS_MAX and 0 < len(api) <= URL_CHARS_MAX):
             return Refused(Reason.INVALID, "a member needs a name, an address and a URL")

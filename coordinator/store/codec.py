@@ -36,6 +36,8 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "CreateNamespace": commands.CreateNamespace,
     "DeleteNamespace": commands.DeleteNamespace,
     "MoveMember": commands.MoveMember,
+    "ChangeMembers": commands.ChangeMembers,
+    "RecoverCluster": commands.RecoverCluster,
     "JoinExecutor": commands.JoinExecutor,
     "UpdateExecutor": commands.UpdateExecutor,
     "InheritShards": commands.InheritShards,
@@ -87,6 +89,8 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
 _FORMAT_2: Final[tuple[type[Command], ...]] = (
+    commands.ChangeMembers,
+    commands.RecoverCluster,
     commands.RaiseEpochFloor,
     commands.ImportShards,
     commands.BeginRestore,

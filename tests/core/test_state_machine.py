@@ -329,3 +329,23 @@ def test_invariants_detect_stale_counters() -> None:
     assert len(wrong) == 2
     assert all("was never handed out" in one for one in wrong)
     assert state_module.ClusterState().check_invariants() == []
+
+
+def test_a_membership_change_forgets_the_members_move() -> None:
+    state = ClusterState()
+    state.apply(moved("n1"))
+    assert state.apply(c.ChangeMembers(node="n1")) == c.Applied(resource="n1")
+    assert state.apply(moved("n2")) == c.Applied(resource="n2", created=True)
+
+
+def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back() -> None:
+    state = ClusterState()
+    assert isinstance(
+        state.apply(c.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1)), c.Refused
+    )
+    state.apply(c.Bootstrap(cluster_id="first", epoch_base=1 << 30))
+    state.apply(c.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1))
+    assert (state.cluster_id, state.next_epoch) == ("first.a", (1 << 30) + (1 << 20))
+    assert state.next_revision > 1 << 20
+    state.apply(c.RecoverCluster(cluster_id="b", epoch_base=1 << 40, at_ms=1))
+    assert (state.cluster_id, state.next_epoch) == ("first.b", 1 << 40)

@@ -129,7 +129,11 @@ class Clients:
 
     def _look_up(self, client: str, register: str, read: Callable[[Books], Any]) -> Call:
         def ask(node: SimNode, call: Call, attempt: int) -> None:
-            node.look_up(read, partial(self._told, call, attempt, node.name))
+            if (
+                self.cluster.ledger.lost_from is None
+                or SPACE in node.machine.registry.state.namespaces
+            ):
+                node.look_up(read, partial(self._told, call, attempt, node.name))
 
         return Call(client, register, "read", None, self.world.now, ask, may_repeat=True)
 
@@ -277,18 +281,15 @@ class Clients:
         """Start no more operations. Pending ones may still complete."""
         self._is_closed = True
 
-    def judge(self, last: Books | None) -> None:
+    def judge(self, last: Books) -> None:
         """Check that each register's history, including its final state, is linearizable."""
         for call in list(self._calls):
             self._give_up(call)
         for register, operations in sorted(self.history.items()):
             kind, key = register.split(":")
-            history = operations
-            if last is not None:
-                now = self.world.now
-                read = {"pin": _read_pin, "drain": _read_drain, "own": _read_owner}[kind]
-                final = Operation("end", "read", None, now, read(key, last), now)
-                history = [*operations, final]
+            now = self.world.now
+            read = {"pin": _read_pin, "drain": _read_drain, "own": _read_owner}[kind]
+            history = [*operations, Operation("end", "read", None, now, read(key, last), now)]
             try:
                 found = self._explain(kind, history)
             except Undecided as undecided:

@@ -6,10 +6,13 @@ Defines which state survives a node restart. Independent of the injected faults.
 from collections.abc import Callable, Mapping, Sequence
 
 from coordinator.consensus import ConsensusConfig
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
+from coordinator.consensus.patches.membership import REMOVED
+from coordinator.consensus.storage.disk import JournalRefused
 from tests.sim.disk import SimDisk
-from tests.sim.ledger import Ledger
+from tests.sim.ledger import Ledger, Violation
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -47,12 +50,17 @@ class SimCluster:
         has_disks: bool = False,
         skew: float = 0.0,
         stray_ratio: float = 0.0,
+        founders: int | None = None,
     ) -> None:
         self.seed = seed
         self.world = World(seed)
         self.network = Network(self.world, delay_s, stray_ratio)
         self.ledger = Ledger()
         self.names = [f"n{number + 1}" for number in range(size)]
+        self.peers = dict.fromkeys(self.names[:founders], self.names[:founders])
+        """The members in each node's settings. A machine without settings does not start."""
+        self.ledger.members = Membership(0, {name: f"{name}:1" for name in self.peers})
+        self.bootstrap = False
         self.nodes: dict[str, SimNode] = {}
         self.disks = {name: SimDisk(name) for name in self.names} if has_disks else {}
         rng = self.world.rng
@@ -70,7 +78,8 @@ class SimCluster:
         """Return a node's configuration. Its addresses are unused."""
         return ConsensusConfig(
             name=name,
-            peers={peer: f"{peer}:1" for peer in self.names},
+            peers={peer: f"{peer}:1" for peer in self.peers[name]},
+            bootstrap=self.bootstrap,
             api_url=f"http://{name}",
             compaction_min_entries=self._compaction_entries,
         )
@@ -89,13 +98,39 @@ class SimCluster:
 
     def boot(self, name: str) -> None:
         """Start a new process, with the node's disk if it has one."""
-        if name not in self.nodes:
+        if name not in self.nodes and name in self.peers:
             self._broken.discard(name)
             if name in self.disks:
                 self.disks[name].fault = None
             self._lives[name] += 1
-            node = SimNode(self, name, self._lives[name])
+            try:
+                node = SimNode(self, name, self._lives[name])
+            except JournalRefused as refusal:
+                if REMOVED not in str(refusal):
+                    raise
+                self.retire(name)
+                return
             self.nodes[name] = self.network.stations[name] = node
+
+    @property
+    def members(self) -> list[str]:
+        """The committed members."""
+        return sorted(self.ledger.members.addresses) or self.names
+
+    def provision(self, name: str) -> None:
+        """Give a stopped machine an empty disk, and settings that list the current members."""
+        self.peers[name] = sorted({name, *self.members})
+        if name in self.disks:
+            self.disks[name].wipe()
+
+    def retire(self, name: str) -> None:
+        """Restart a node empty after it exited as a removed member, so that it can join again."""
+        if name in self.ledger.members.voters and name not in self.ledger.members.removed:
+            raise Violation(f"{name} exits although it was never removed")
+        if name in self.nodes:
+            self.kill(name)
+        self.provision(name)
+        self.world.after(POWER_BACK_S, self.boot, name)
 
     def kill(self, name: str) -> None:
         """Kill the process and discard its in-memory state."""
@@ -130,9 +165,11 @@ class SimCluster:
             node.kick()
 
     def is_settled(self) -> bool:
-        """Whether all nodes are admitted, follow one leader and have applied the same entries."""
-        nodes = list(self.nodes.values())
-        if len(nodes) < len(self.names) or not all(node.is_admitted for node in nodes):
+        """Whether all members vote, follow one leader and have applied the same entries."""
+        nodes = [self.nodes[name] for name in self.members if name in self.nodes]
+        if any(node.raft.quorum.latest.voters != set(self.members) for node in nodes):
+            return False
+        if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False
         engines = [node.raft.engine for node in nodes]
         return (

@@ -6,7 +6,7 @@ history must be linearizable.
 
 import random
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.base import RaftPatch
@@ -37,6 +37,9 @@ class Outcome:
     """How often a node lost all its state, including its disk."""
     operations: int
     """The length of the clients' history."""
+    recoveries: int
+    changes: int
+    """Committed member lists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +56,14 @@ class Mix:
     """The maximum number of commands that a client sends at once."""
     has_crashes: bool
     is_reckless: bool
-    """Nodes may lose their state at any time. Only safety is checked then, not liveness."""
+    """Without disks, all nodes but one may lose their state. Only what none holds may be lost."""
     has_disks: bool
     skew: float
     """The maximum error of a node's clock rate."""
     stray_ratio: float
     """The fraction of messages duplicated or delivered on a later connection, unlike in TCP."""
+    founders: int | None = None
+    """If the members change, how many of the machines form the cluster at first."""
 
 
 def draw_mix(seed: int) -> Mix:
@@ -67,20 +72,23 @@ def draw_mix(seed: int) -> Mix:
     # With five nodes a false majority does not need all the other nodes, so stray messages expose
     # more bugs.
     strays = {3: (0.0, 0.0, 0.02), 5: (0.0, 0.15, 0.15)}
-    return Mix(
+    mix = Mix(
         delay_s=rng.choice([(0.0002, 0.002), (0.001, 0.02), (0.001, 0.02), (0.001, 0.15)]),
         batch_bytes=rng.choice([800, 800, 1600, 65_536]),  # above the largest entry: `bounded`
         chunk_bytes=rng.choice([64, 256, 2048]),
         compaction_entries=rng.choice([10, 40, 40, 150, 100_000]),
-        size=(size := rng.choice([3] * 9 + [5])),
+        size=(size := rng.choice([3] * 7 + [5] * 3)),
         fault_every_s=rng.choice([(0.1, 0.6), (0.3, 1.5), (0.3, 1.5)]),
         burst=rng.choice([3, 20, 40]),
         has_crashes=rng.random() < 0.7,
-        is_reckless=rng.random() < 0.1,
-        has_disks=rng.random() < 0.4,
+        is_reckless=rng.random() < 0.4,
+        has_disks=rng.random() < 0.5,
         skew=rng.choice([0.0, 0.01, 0.01, 0.1]),
         stray_ratio=rng.choice(strays[size]),
     )
+    if mix.has_disks and rng.random() < 0.6:
+        return replace(mix, size=5, founders=rng.choice([1, 3, 3, 5]), fault_every_s=(0.1, 0.6))
+    return mix
 
 
 class Scenario:
@@ -102,6 +110,7 @@ class Scenario:
             has_disks=mix.has_disks,
             skew=mix.skew,
             stray_ratio=mix.stray_ratio,
+            founders=mix.founders,
         )
         self.world, self.network = self.cluster.world, self.cluster.network
         self.injector = Injector(
@@ -119,6 +128,7 @@ class Scenario:
             has_disks=self.mix.has_disks,
             every_s=self.mix.fault_every_s,
             end_s=BOOT_S + FAULTS_S,
+            changes_members=self.mix.founders is not None,
         )
 
     def run(self) -> Outcome:
@@ -139,6 +149,8 @@ class Scenario:
             confirmed=ledger.confirmed_terms,
             losses=self.injector.losses,
             operations=self.clients.operations,
+            recoveries=len(ledger.recoveries),
+            changes=ledger.members.version,
         )
 
     def _run(self) -> None:
@@ -155,23 +167,24 @@ class Scenario:
         self.injector.end()
         world.run_until(world.now + REST_S)  # lets a partitioned leader step down
         self.clients.close()
-        world.run_until(world.now + CALM_S, cluster.is_settled)
-        if cluster.is_settled():
-            self._last_command()
-        elif not self.mix.is_reckless:
-            raise Violation(f"not caught up after {CALM_S} s of calm: {self._positions()}")
+        self._settle()
+        self._last_command()
+        self._settle()
         self._judge()
 
-    def _judge(self) -> None:
+    def _settle(self) -> None:
+        self.world.run_until(self.world.now + CALM_S, self.cluster.is_settled)
         if not self.cluster.is_settled():
-            self.clients.judge(None)
-            return
-        nodes = list(self.cluster.nodes.values())
+            raise Violation(f"not caught up after {CALM_S} s of calm: {self._positions()}")
+
+    def _judge(self) -> None:
+        nodes = [self.cluster.nodes[name] for name in self.cluster.members]
         for node in nodes:
             self.cluster.ledger.settles(node.life, set(node.machine.commands))
         if len({node.machine.registry.digest() for node in nodes}) != 1:
             raise Violation(f"the states differ at one index: {self._positions()}")
-        self.clients.judge(nodes[0].machine)
+        if self.cluster.ledger.lost_from is None:
+            self.clients.judge(nodes[0].machine)
 
     def _positions(self) -> str:
         return ", ".join(node.position() for node in self.cluster.nodes.values())
@@ -184,7 +197,6 @@ class Scenario:
         self.world.run_until(self.world.now + 1.0, lambda: self.command in acknowledged)
         if self.command not in acknowledged:
             raise Violation("a command in calm is not applied within a second")
-        self.world.run_until(self.world.now + 1.0, self.cluster.is_settled)
 
     def _bursts(self) -> None:
         """Send bursts of numbered commands to nodes that consider themselves leader."""

@@ -4,9 +4,10 @@ A script depends only on its seed, not on the run, so removing a line leaves the
 """
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from coordinator.consensus import ChangeRefused, NotLeader
 from tests.sim.cluster import SimCluster
 from tests.sim.disk import Fault
 
@@ -25,7 +26,8 @@ COMMON: Final = {
     "hand_over": 2,
     "compact": 2,
 }
-MEMORY: Final = {"crash": 6}
+MEMORY: Final = {"crash": 6, "lose_two": 2}
+MEMBERSHIP: Final = {"change_member": 30}
 DISKS: Final = {
     "crash": 3,
     "crash_all": 2,
@@ -33,6 +35,7 @@ DISKS: Final = {
     "disk_breaks": 1,
     "disk_full": 1,
     "replace": 2,
+    "lose_two": 1,
 }
 
 
@@ -55,17 +58,23 @@ class Event:
 
 
 def draw(
-    seed: int, names: list[str], *, has_disks: bool, every_s: tuple[float, float], end_s: float
+    seed: int,
+    names: list[str],
+    *,
+    has_disks: bool,
+    every_s: tuple[float, float],
+    end_s: float,
+    changes_members: bool = False,
 ) -> tuple[Event, ...]:
     """Generate the fault script of a seed."""
     rng = random.Random(f"faults {seed}")
-    weights = COMMON | (DISKS if has_disks else MEMORY)
+    weights = COMMON | (DISKS if has_disks else MEMORY) | (MEMBERSHIP if changes_members else {})
     events: list[Event] = []
     at_s = rng.uniform(0.0, 1.0)
     while at_s < end_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         one, other = rng.sample(names, 2)
-        pair = kind in ("sever", "block_pair", "block_one_way", "lose_one_way")
+        pair = kind in ("sever", "block_pair", "block_one_way", "lose_one_way", "lose_two")
         spans = SEVERE_S if kind == "pause_long" else SPANS_S
         events.append(
             Event(
@@ -84,8 +93,8 @@ def draw(
 class Injector:
     """Injects a script's faults, skipping those outside the supported fault model.
 
-    It never pauses two nodes at once, or wipes a second node before the first has caught up. With
-    `is_reckless`, only one node has to keep its state.
+    It never pauses two nodes at once, and half of the voters always keep their state. In memory
+    with `is_reckless`, only one node has to.
     """
 
     def __init__(self, cluster: SimCluster, *, is_reckless: bool, has_crashes: bool) -> None:
@@ -153,11 +162,8 @@ class Injector:
 
     def _pause(self, event: Event) -> None:
         nodes = self.cluster.nodes
-        running = [
-            name for name in self.cluster.names if name in nodes and nodes[name].is_listening
-        ]
-        if len(running) == len(self.cluster.names):
-            (name,) = event.names
+        (name,) = event.names
+        if name in nodes and all(node.is_listening for node in nodes.values()):
             self.cluster.pause(name)
             self.cluster.world.after(event.span_s, self.cluster.resume, name)
 
@@ -173,22 +179,42 @@ class Injector:
         if node is not None and node.is_listening:
             node.compact()
 
-    def _may_forget(self, name: str) -> bool:
-        """Whether the node may lose its state. A node counts as failed until it has caught up.
+    def _change_member(self, event: Event) -> None:
+        """Ask every node that believes that it leads. Some new members start only at the end."""
+        cluster, (name,) = self.cluster, event.names
+        for node in list(cluster.nodes.values()):
+            if not node.is_listening:
+                continue
+            try:
+                node.change_member(name)
+            except (NotLeader, ChangeRefused):
+                continue
+            if name not in cluster.peers:
+                cluster.provision(name)
+                if event.share < 0.9:
+                    cluster.world.after(event.span_s / 4, cluster.boot, name)
 
-        Only one node may fail at a time. In reckless mode one node must keep its state, or there
-        would be nothing to check. The first failure may occur at any time, even during bootstrap.
-        """
-        nodes = self.cluster.nodes
-        if not self.has_crashes or name not in nodes or len(nodes) < len(self.cluster.names):
-            return False
-        if self.losses == 0 and self.crashes == 0 and not self.cluster.ledger.acknowledged:
-            return True
-        others = [node for node in nodes.values() if node.name != name]
-        needed = any if self.is_reckless else all
-        return needed(other.remembers for other in others) and (
-            self.is_reckless or nodes[name].is_admitted
+    def _half_remembers(self, without: str) -> bool:
+        """Whether half of the voters of each list in use are running with their state."""
+        nodes, committed = self.cluster.nodes, self.cluster.ledger.members
+        keepers = {name for name, node in nodes.items() if node.remembers} - {without}
+        lists = [committed, *(nodes[name].raft.quorum.latest for name in nodes)]
+        return all(
+            len(members.voters & keepers) * 2 >= len(members.voters)
+            for members in lists
+            if members is committed or members.version > committed.version
         )
+
+    def _may_forget(self, name: str) -> bool:
+        """Whether the node may lose its state. The first loss may occur during bootstrap."""
+        cluster, nodes = self.cluster, self.cluster.nodes
+        if not self.has_crashes or name not in nodes:
+            return False
+        if self.losses == 0 and self.crashes == 0 and not cluster.ledger.leaders:
+            return True
+        if self.is_reckless and not cluster.disks:
+            return any(node.remembers for node in nodes.values() if node.name != name)
+        return self._half_remembers(name)
 
     def _crash(self, event: Event) -> None:
         (name,) = event.names
@@ -206,9 +232,25 @@ class Injector:
         (name,) = event.names
         if self._may_forget(name):
             self.losses += 1
-            if name in self.cluster.disks:
-                self.cluster.disks[name].wipe()
             self._down(name, event.span_s / 2)
+            self.cluster.provision(name)
+            if self.cluster.ledger.leaders and not self._half_remembers(name):
+                self._record_majority_loss()
+
+    def _record_majority_loss(self) -> None:
+        ledger = self.cluster.ledger
+        engines = [node.raft.engine for node in self.cluster.nodes.values()]
+        held = [
+            entry[1]
+            for engine in engines
+            for entry in engine.log[:]
+            if ledger.entries.get(entry[1]) == entry
+        ]
+        ledger.loses_majority(max(held, default=1), max(engine.term for engine in engines))
+
+    def _lose_two(self, event: Event) -> None:
+        for name in event.names:
+            self._forget(replace(event, names=(name,)))
 
     _replace = _forget
 

@@ -6,6 +6,8 @@ consensus implementation and of the simulation driver.
 
 from typing import Any
 
+from coordinator.consensus.base.membership import Membership, decode_entry
+
 
 class Violation(AssertionError):  # noqa: N818 - what a checker raises
     """An invariant was violated. The message says which one and where."""
@@ -23,6 +25,23 @@ class Ledger:
         self.refused: set[int] = set()
         self.highest_acknowledged = 0
         self.confirmed_terms: int = 0
+        self.members = Membership(0, {})
+        self.recoveries: set[int] = set()
+        """Indexes of the applied entries that report a possible loss."""
+        self.lost_from: int | None = None
+        """The first index of the latest loss of committed entries."""
+
+    def loses_majority(self, index: int, term: int) -> None:
+        """Forget what no surviving node knows: entries above `index` and terms above `term`."""
+        if max(self.entries) > index:
+            self.lost_from = index + 1
+        self.entries = {i: entry for i, entry in self.entries.items() if i <= index}
+        self.hashes = {i: digest for i, digest in self.hashes.items() if i <= index}
+        self.recoveries = {i for i in self.recoveries if i <= index}
+        self.acknowledged = {c: i for c, i in self.acknowledged.items() if i <= index}
+        self.highest_acknowledged = min(self.highest_acknowledged, index)
+        self.leaders = {t: life for t, life in self.leaders.items() if t <= term}
+        self.ready_s = {t: at for t, at in self.ready_s.items() if t <= term}
 
     def leads(self, life: str, term: int) -> None:
         """Check that only one process ever leads a term."""
@@ -41,6 +60,16 @@ class Ledger:
             raise Violation(
                 f"{life} replaces the committed entry {index}: {former!r:.60} by {entry!r:.60}"
             )
+        members, _ = decode_entry(entry[0])
+        if members is not None and members.version > self.members.version:
+            if len(members.voters ^ self.members.voters) > 1:
+                raise Violation(f"entry {index} changes more than one voter")
+            self.members = members
+
+    def reports_loss(self, life: str) -> None:
+        """Check that a loss of committed entries was reported before any request is served."""
+        if self.lost_from is not None and max(self.recoveries, default=0) < self.lost_from:
+            raise Violation(f"{life} serves without reporting the loss of entry {self.lost_from}")
 
     def holds(self, life: str, index: int, digest: bytes) -> None:
         """Check that nodes at the same applied index have the same state."""

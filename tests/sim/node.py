@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.consensus import ConsensusError, NotLeader, Overloaded
 from coordinator.consensus.base.adapter import DISCARDED, MISSING_LEADER, NOT_LEADER, SUCCESS
 from coordinator.consensus.base.codec import decode_message
+from coordinator.consensus.patches.membership import REMOVED
 from coordinator.consensus.raft.member import RaftMember
 from tests.sim.disk import PowerCut
 from tests.sim.ledger import Violation
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
 
 TICK_S: Final = 0.03
+RECOVERY: Final = numbered(0)
 DEFINITE: Final = (NOT_LEADER, MISSING_LEADER, DISCARDED)
 
 Told = Callable[[str, Any], None]
@@ -48,6 +50,7 @@ class SimNode:
             clock=clock,
         )
         self.raft.send_early = self._send
+        self.raft.recovery_payload = lambda: RECOVERY
         self._seen_applied = self.raft.engine.applied_index
         cluster.world.after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
 
@@ -118,6 +121,9 @@ class SimNode:
         except PowerCut:
             self._cluster.lose_power(self.name)
             return
+        if self.raft.fatal == REMOVED:
+            self._cluster.retire(self.name)
+            return
         if self.raft.fatal is not None and self._cluster.has_broken_disk(self.name):
             self._cluster.lose_power(self.name)
             return
@@ -140,7 +146,7 @@ class SimNode:
         self._answers = []
         if not self._is_suspended:
             self._is_suspended = True
-            for peer in self.raft.peers:
+            for peer in sorted(self.raft.links):
                 self._cluster.network.sever(self.name, peer)
 
     def _check(self) -> None:
@@ -160,6 +166,8 @@ class SimNode:
         first = engine.first_index
         for index in range(max(first, self._seen_applied + 1), applied + 1):
             ledger.applied(self.life, index, engine.log[index - first])
+            if engine.log[index - first][0][1:] == RECOVERY:
+                ledger.recoveries.add(index)
         self._seen_applied = applied
         ledger.holds(self.life, applied, self.machine.digest)
 
@@ -189,6 +197,8 @@ class SimNode:
 
         def told(kind: str, result: Any) -> None:
             if kind == "done":
+                if result >= (ledger.lost_from or 0):
+                    ledger.reports_loss(self.life)
                 ledger.acknowledges(command, result)
             elif kind == "refused":
                 ledger.refuses(command)
@@ -200,6 +210,16 @@ class SimNode:
         if target in self.raft.peers:
             self.raft.offer_leadership(target)
             self.kick()
+
+    def change_member(self, name: str) -> None:
+        """Remove `name` if it is a member, and add it otherwise. Raises if that is refused."""
+        changes = self.raft.changes
+        if name in self.raft.quorum.latest.addresses:
+            planned = changes.plan_remove(name)
+        else:
+            planned = changes.plan_add(name, f"{name}:1")
+        changes.append(planned, b"", lambda _result, _error: None)
+        self.kick()
 
     def compact(self) -> None:
         """Take a snapshot now, regardless of work in progress."""
@@ -217,7 +237,7 @@ class SimNode:
                 self.life,
                 term,
                 asked_s=asked_s,
-                must_hold=must_hold,
+                must_hold=min(must_hold, ledger.highest_acknowledged),
                 applied=self.raft.engine.applied_index,
             )
             told("done", read(self.machine))

@@ -56,7 +56,7 @@ CONSENSUS: Final = Scope(
     run_seed=consensus.run_seed,
     script=lambda seed, without, only: consensus.Scenario(seed, _composed(without), only).script,
     outcome=consensus.Outcome,
-    counted=("committed", "terms", "confirmed", "losses", "operations"),
+    counted=("committed", "terms", "confirmed", "losses", "operations", "recoveries", "changes"),
     sources=(
         "coordinator/consensus",
         "coordinator/core",

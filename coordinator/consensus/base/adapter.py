@@ -112,10 +112,18 @@ class CallbackTransport(Transport):  # type: ignore[misc]  # PySyncObj is untype
         return self._send(node.id, message)
 
     def addNode(self, node: Node) -> None:
-        """Do nothing: membership is static."""
+        """Do nothing: PySyncObj's own membership changes are disabled."""
 
     def dropNode(self, node: Node) -> None:
-        """Do nothing: membership is static."""
+        """Do nothing: PySyncObj's own membership changes are disabled."""
+
+    def setOnReadonlyNodeConnectedCallback(self, callback: Callable[[Node], None]) -> None:
+        """Keep the function that adds a connected peer whose replies PySyncObj does not count."""
+        self.start_replicating = callback
+
+    def setOnReadonlyNodeDisconnectedCallback(self, callback: Callable[[Node], None]) -> None:
+        """Keep the function that removes such a peer."""
+        self.stop_replicating = callback
 
     def destroy(self) -> None:
         """Do nothing: there are no resources to release."""

@@ -59,6 +59,7 @@ REQUIRED_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
         "views": _MAP,
     },
     "proceed": {"nonces": _MAP},
+    "members": {"members": _STR},
     "admitted": {},
     "outdated": {},
     "probe": {"id": _INT, "term": _INT},
@@ -76,16 +77,24 @@ OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
         "serialized": (tuple, _NONE),
         "transmission": _STR,
         "data": _BYTES,
+        "members": _STR,
     },
     "apply_command": {"request_id": _INT},
     "apply_command_response": {"error": _INT, "log_idx": _INT, "log_term": _INT},
-    "rejoin_ack": {"adopts": _BOOL},
-    "request_vote": {"transfer": _BOOL},
+    "rejoin_ack": {"adopts": _BOOL, "members": _STR, "latest": _STR},
+    "request_vote": {"transfer": _BOOL, "recovery": _MAP},
+    "pre_vote": {"recovery": _MAP},
     "admitted": {"nonce": _STR},
     "ping": {"moved": _MAP, "members": (tuple,), "links": (tuple,)},
     "read_index_ack": {"term": _INT, "index": _INT},
 }
-NONCE_FIELDS: Final = {"rejoin": "views", "rejoin_ack": "views", "proceed": "nonces"}
+NONCE_FIELDS: Final = {
+    "rejoin": "views",
+    "rejoin_ack": "views",
+    "proceed": "nonces",
+    "pre_vote": "recovery",
+    "request_vote": "recovery",
+}
 """By message type, the field that maps member names to nonces."""
 _STAMP: Final = {"type": _STR, "stamp": _INT}
 
@@ -133,7 +142,7 @@ def decode_message(data: bytes | memoryview) -> Message:
     if kind == "append_entries":
         _check_append(message)
     elif kind in NONCE_FIELDS:
-        _check_names(kind, message[NONCE_FIELDS[kind]])
+        _check_names(kind, message.get(NONCE_FIELDS[kind], {}))
     return message
 
 

@@ -152,6 +152,7 @@ class PeerStatus:
     quarantined: bool
     formats: tuple[int, int] | None = None
     """Oldest and newest entry format that the peer reads. None if it is disconnected."""
+    is_learner: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,11 +161,11 @@ class Status:
 
     name: str
     role: str
-    """leader, follower, candidate or quarantined."""
+    """leader, follower, candidate, learner or quarantined."""
     term: int
     leader: str | None
     has_quorum: bool
-    """A majority of members, this one included, is connected."""
+    """A majority of the voters is connected and not quarantined."""
     cluster_id: str | None
     commit_index: int
     applied_index: int
@@ -233,6 +234,10 @@ class UnknownEntry(ConsensusError):  # noqa: N818
 
     This is fatal: other nodes apply the data, so skipping it would make the states diverge.
     """
+
+
+class ChangeRefused(ConsensusError):  # noqa: N818
+    """The members cannot be changed in this way now. Nothing was appended."""
 
 
 class TransferFailed(ConsensusError):  # noqa: N818

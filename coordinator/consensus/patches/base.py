@@ -11,7 +11,9 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from coordinator.consensus.base.adapter import Member
 from coordinator.consensus.base.codec import Message
 from coordinator.consensus.base.interface import ConsensusConfig
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.engine import Engine
+from coordinator.consensus.patches.quorum import Quorum
 from coordinator.consensus.storage.memory_log import MemoryLog
 from coordinator.consensus.storage.snapshots import SnapshotStore
 from coordinator.consensus.transport.connection import LinkPolicy
@@ -42,10 +44,10 @@ class MemberContext(Protocol):
 
     config: ConsensusConfig
     name: str
-    peers: tuple[str, ...]
+    quorum: Quorum
     members: dict[str, Member]
     links: set[str]
-    """Connected peers."""
+    """Connected nodes. Around a membership change, some may not be members."""
     distrusted: set[str]
     """Peers whose messages are ignored because their journal is outdated."""
     engine: Engine
@@ -55,13 +57,26 @@ class MemberContext(Protocol):
     is_quarantined: bool
     has_unsent_entries: bool
     is_congested: Callable[[str], bool]
+    is_upgraded: Callable[[str], bool]
+    recovery_payload: Callable[[], bytes] | None
+
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """The other members, including a learner."""
+
+    @property
+    def leader(self) -> str | None:
+        """The presumed leader."""
 
     @property
     def is_ready_leader(self) -> bool:
         """Whether this node leads and has applied an entry of its own term."""
 
-    def is_majority(self, members: int) -> bool:
-        """Return whether this many members form a majority."""
+    def available(self) -> set[str]:
+        """Return the nodes, this one included, that are connected and not quarantined."""
+
+    def set_members(self, committed: Membership, latest: Membership) -> None:
+        """Store the committed member list, and count majorities in the latest."""
 
     def send(self, peer: str, message: Message) -> bool:
         """Queue a message. Return False if `peer` is not connected."""
@@ -107,6 +122,9 @@ class RaftPatch:
 
     def members_moved(self, moved: Iterable[str]) -> None:
         """Handle members that were replaced by new processes at new addresses."""
+
+    def members_changed(self, previous: Membership) -> None:
+        """Handle a change of the member lists. `previous` was the latest one."""
 
     def peer_is_quarantined(self, peer: str) -> bool:  # noqa: ARG002 - a hook
         """Return whether this patch knows that `peer` is quarantined."""

@@ -108,13 +108,14 @@ class PreVote(RaftPatch):
         """Return True once a majority has granted a pre-vote. Until then, request pre-votes."""
         raft = self.raft
         term = raft.engine.term + 1
-        if raft.engine.is_transfer_target:
+        is_recovery = raft.quorum.recovery is not None
+        if raft.engine.is_transfer_target and not is_recovery:
             self._transfer_term = term
             return True
-        if not raft.peers:
+        if raft.quorum.elects((), is_recovery=is_recovery):
             return True
         if self._round_term == term and raft.now < self._round_ends_s:
-            if raft.is_majority(len(self._granted) + 1):
+            if raft.quorum.elects(self._granted, is_recovery=is_recovery):
                 self._round_term = 0
                 self._granted.clear()
                 return True
@@ -131,18 +132,16 @@ class PreVote(RaftPatch):
 
     def _request_pre_votes(self, term: int) -> None:
         engine = self.raft.engine
-        for peer in self.raft.peers:
-            if peer not in self._granted:
-                self.raft.send(
-                    peer,
-                    {
-                        "type": "pre_vote",
-                        "term": term,
-                        "round": self._round,
-                        "last_log_index": engine.last_index,
-                        "last_log_term": engine.last_term,
-                    },
-                )
+        quorum = self.raft.quorum
+        request = {
+            "type": "pre_vote",
+            "term": term,
+            "round": self._round,
+            "last_log_index": engine.last_index,
+            "last_log_term": engine.last_term,
+        }
+        for peer in sorted(quorum.candidates - self._granted):
+            self.raft.send(peer, quorum.vote_request(request))
 
     def _on_pre_vote(self, peer: str, message: Message) -> None:
         engine = self.raft.engine

@@ -21,6 +21,7 @@ from coordinator.consensus.base.adapter import (
     ResultCallback,
     read_clock,
 )
+from coordinator.consensus.base.membership import decode_entry
 from coordinator.consensus.storage.memory_log import MemoryLog
 
 APPLY_BUDGET_S: Final = 0.01
@@ -115,7 +116,8 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         # A regular entry is a zero byte followed by the payload. PySyncObj advances the applied
         # index after this call, hence the + 1.
         if command[0] != REGULAR:
-            return None
+            _, payload = decode_entry(command)
+            return self._apply(self.applied_index + 1, payload) if payload else None
         return self._apply(self.applied_index + 1, command[1:])
 
     def _SyncObj__applyLogEntries(self) -> bool:
@@ -179,10 +181,6 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         return entries
 
     # Accessors for PySyncObj's private state.
-
-    def is_connected_to_anyone(self) -> bool:
-        """Return PySyncObj's own precondition for starting an election."""
-        return bool(super()._SyncObj__connectedToAnyone())
 
     def replicate(self) -> None:
         """Send each connected peer its missing entries, or a heartbeat."""

@@ -168,17 +168,3 @@ class NoForwarding(RaftPatch):
 
 def _drop(_peer: str, _message: Message) -> None:
     return None
-
-
-class StaticMembership(RaftPatch):
-    """Keeps membership static and accepts each member only at its latest address.
-
-    PySyncObj's own guard on membership changes has no effect.
-    """
-
-    name = "membership-gate"
-
-    def prepare(self, options: MemberOptions) -> None:
-        """Disable membership changes and enable the address check."""
-        options.settings["dynamicMembershipChange"] = False
-        options.links.checks_addresses = True

@@ -1,7 +1,7 @@
 """The `quarantine` patch: keep a node that lost its state from contradicting its past votes.
 
 A node that starts empty may have voted or acknowledged entries before. It generates a nonce that
-identifies its new state, and is admitted in one of three ways.
+identifies its new state, and is admitted in one of four ways.
 
 Rejoin: every other member has replied to the nonce with its term, and this node has applied an
 entry from a leader whose term is at least the highest of those.
@@ -14,6 +14,9 @@ Adoption: after `force_new_cluster`, the survivor tells empty members not to wai
 They vote only for the survivor until they have caught up. The survivor adopts one nonce per member
 and persists it before replying, because an earlier instance may have been admitted and voted.
 
+Recovery: too few members are admitted to elect a leader. Quarantined members then vote and campaign
+too, but the winner needs every vote. Its first entry tells the state machine about the loss.
+
 A node with an intact journal resumes where it stopped, admitted or not.
 """
 
@@ -23,9 +26,16 @@ from typing import Final
 
 import orjson
 
-from coordinator.consensus.base.adapter import logger
+from coordinator.consensus.base.adapter import LEADER, REGULAR, logger
 from coordinator.consensus.base.codec import Message
-from coordinator.consensus.patches.base import MemberContext, MessageFilter, RaftPatch
+from coordinator.consensus.base.membership import Membership, decode_membership
+from coordinator.consensus.patches.base import (
+    MemberContext,
+    MemberOptions,
+    MessageFilter,
+    RaftPatch,
+)
+from coordinator.consensus.patches.membership import EDIT_ADVICE
 
 REQUEST_INTERVAL_S: Final = 0.1
 """Interval of `rejoin` requests. A restart costs at most this plus one round trip."""
@@ -36,6 +46,9 @@ BOOTSTRAP_JITTER_S: Final = (0.02, 0.15)
 admitted almost simultaneously, and would otherwise all campaign together."""
 REJOIN_AGE_MAX_S: Final = 0.5
 """How long a peer counts as quarantined after its last `rejoin`: five request intervals."""
+UNREACHABLE_AFTER_S: Final = 3.0
+"""How long `--bootstrap` waits for the missing members after the last link opened or closed. This
+allows for a slow DNS lookup and several connection attempts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +59,9 @@ class _RejoinReply:
     fresh: bool
     admitted: bool
     views: Mapping[str, str]
+    nonce: str
+    lists: tuple[Membership, ...]
+    """The committed and the latest member list of an admitted, upgraded peer."""
 
 
 class Quarantine(RaftPatch):
@@ -63,13 +79,21 @@ class Quarantine(RaftPatch):
         self._adopter: str | None = None
         self._nonces: dict[str, str] = {}
         self._replies: dict[str, _RejoinReply] = {}
-        self._terms: dict[str, int] = {}
+        self._may_follow = False
+        """This node's term is at least that of every vote that it may have forgotten."""
+        self._recovery_request: tuple[str, int] | None = None
+        """Candidate and term of the last recovery election that asked for this node's vote."""
+        self._links_changed_s = 0.0
         self._founders: dict[str, str] | None = None
         self._outdated_by: set[str] = set()
         self._last_rejoin_at: dict[str, float] = {}
         self._next_request_s = 0.0
         self._next_log_s: float | None = None
         self._leader_commit: tuple[str, int, int] | None = None
+
+    def prepare(self, options: MemberOptions) -> None:
+        """Ask to be called when this node becomes the leader."""
+        options.settings["onStateChanged"] = self._on_role_changed
 
     def attach(self, raft: MemberContext) -> None:
         """Restore the admission state from the journal, or start in quarantine."""
@@ -88,7 +112,7 @@ class Quarantine(RaftPatch):
             return
         raft.engine.log.note("nonce", self._nonce)
         raft.is_quarantined = True
-        if not raft.peers:
+        if not raft.peers and "members" not in notes:
             self._admit_as_founder()
 
     def incoming(self) -> Mapping[str, MessageFilter]:
@@ -98,7 +122,7 @@ class Quarantine(RaftPatch):
             "request_vote": self._filter_vote_request,
             "pre_vote": self._filter_vote_request,
             "timeout_now": self._drop_if_quarantined,
-            "higher_term": self._drop_until_all_replied,
+            "higher_term": self._filter_higher_term,
             "probe": self._drop_if_quarantined,
             "rejoin": self._on_rejoin,
             "rejoin_ack": self._on_rejoin_ack,
@@ -108,15 +132,26 @@ class Quarantine(RaftPatch):
         }
 
     def may_campaign(self) -> bool:
-        """Forbid elections while quarantined."""
-        return not self.raft.is_quarantined
+        """Choose the kind of election. A quarantined node may only start a recovery election."""
+        raft = self.raft
+        raft.quorum.recovery = self._plan_recovery()
+        return not raft.is_quarantined or raft.quorum.recovery is not None
+
+    def members_changed(self, previous: Membership) -> None:
+        """Forget the nonces that may change, or have changed, without this node being asked."""
+        raft, quorum = self.raft, self.raft.quorum
+        kept = {raft.name}
+        if raft.name in previous.voters:
+            kept.update(quorum.committed.addresses, quorum.latest.addresses)
+        self._nonces = {name: nonce for name, nonce in self._nonces.items() if name in kept}
+        raft.engine.log.note("nonces", orjson.dumps(self._nonces).decode())
 
     def members_moved(self, moved: Iterable[str]) -> None:
         """Discard replies from replaced processes, whose successors may have a higher term."""
         if self.raft.is_quarantined:
             for member in moved:
                 self._replies.pop(member, None)
-                self._terms.pop(member, None)
+                self._may_follow = False
 
     def peer_is_quarantined(self, peer: str) -> bool:
         """Return whether `peer` recently sent `rejoin`."""
@@ -129,24 +164,72 @@ class Quarantine(RaftPatch):
         return None if self.raft.is_quarantined else message
 
     def _filter_vote_request(self, peer: str, message: Message) -> Message | None:
+        if "recovery" in message:
+            return self._filter_recovery_request(peer, message)
         return message if peer == self._adopter else self._drop_if_quarantined(peer, message)
 
-    def _drop_until_all_replied(self, _peer: str, message: Message) -> Message | None:
-        if self.raft.is_quarantined and not self._all_replied():
-            return None
-        return message
+    def _filter_higher_term(self, _peer: str, message: Message) -> Message | None:
+        # A founder must stay fresh until it receives the list of founders.
+        is_waiting = self.raft.is_quarantined and not self._may_follow and self._is_fresh()
+        return None if is_waiting else message
 
     def _filter_append(self, peer: str, message: Message) -> Message | None:
         if not self.raft.is_quarantined:
             return message
-        if not self._all_replied():
+        if (peer, message["term"]) == self._recovery_request:
+            self._may_follow = True  # the peer won, so every member has reached this term
+        if not self._may_follow:
             return None  # an acknowledgement might contradict a forgotten vote
         if "prevLogIdx" in message:
             self._leader_commit = (peer, message["term"], message["commit_index"])
         return message
 
-    def _all_replied(self) -> bool:
-        return len(self._terms) == len(self.raft.peers)
+    # Recovery.
+
+    def _plan_recovery(self) -> dict[str, str] | None:
+        """Return the quarantined members' nonces if a recovery election is needed and allowed."""
+        raft, quorum = self.raft, self.raft.quorum
+        peers = quorum.candidates - {raft.name}
+        if raft.recovery_payload is None or self._is_fresh():
+            return None
+        if not all(peer in raft.links and raft.is_upgraded(peer) for peer in peers):
+            return None
+        able = raft.available()
+        if self._is_sole_survivor:
+            able.update(p for p, nonce in self._adopted.items() if self._nonces.get(p) == nonce)
+        lost = sorted(quorum.candidates - able)
+        if quorum.is_majority(able):
+            return None
+        # Missing journals may only be unmounted, so discarding their writes needs an operator.
+        if quorum.is_majority(lost) and (raft.engine.log.is_durable or quorum.latest.version):
+            return None
+        return {name: self._nonces.get(name, "") for name in lost}
+
+    def _filter_recovery_request(self, peer: str, message: Message) -> Message | None:
+        # Knowing each new nonce proves that no message of the lost processes can still arrive.
+        lost = message["recovery"]
+        if any(self._nonces.get(name) != nonce for name, nonce in lost.items()):
+            return None
+        if self.raft.is_quarantined and self.raft.name not in lost:
+            return None
+        if message["type"] == "request_vote" and message["term"] > self.raft.engine.term:
+            self._recovery_request = (peer, message["term"])
+        return message
+
+    def _on_role_changed(self, _previous: int, role: int) -> None:
+        raft, engine = self.raft, self.raft.engine
+        if role != LEADER or raft.quorum.recovery_term != engine.term or not raft.recovery_payload:
+            return
+        # This precedes the leader's no-op, so every log with an entry of this term contains it.
+        command = bytes([REGULAR]) + raft.recovery_payload()
+        engine.log.add(command, engine.last_index + 1, engine.term)
+        self._may_follow = True
+        logger.warning(
+            "cluster_recovered node=%s term=%d: too many members lost their state, so the cluster "
+            "continues from this node's log, which may lack the latest writes",
+            raft.name,
+            engine.term,
+        )
 
     # Rejoin.
 
@@ -156,13 +239,15 @@ class Quarantine(RaftPatch):
         if not raft.is_quarantined or raft.now < self._next_request_s:
             return
         self._next_request_s = raft.now + REQUEST_INTERVAL_S
-        for peer in raft.peers:
+        for peer in sorted(raft.links):
             raft.send(peer, {"type": "rejoin", "nonce": self._nonce, "views": self._nonces})
         self._log_waiting()
 
     def after_step(self) -> None:
         """Leave quarantine after applying a committed entry of the leader's own term."""
         raft = self.raft
+        if raft.is_quarantined and raft.is_ready_leader:
+            self._admit("recovered")
         if not raft.is_quarantined or self._leader_commit is None:
             return
         peer, term, commit = self._leader_commit
@@ -170,7 +255,7 @@ class Quarantine(RaftPatch):
         if (
             term == engine.term
             and engine.leader == peer
-            and term >= max(self._terms.values(), default=0)
+            and raft.name in raft.quorum.committed.addresses
             and engine.entry_term(commit) == term
             and engine.applied_index >= commit
         ):
@@ -182,11 +267,7 @@ class Quarantine(RaftPatch):
     def _on_rejoin(self, peer: str, message: Message) -> None:
         raft = self.raft
         nonce = message["nonce"]
-        if self._nonces.get(peer) != nonce:
-            self._record_nonce(peer, nonce)
-            if raft.engine.is_leader:
-                # The peer lost the entries that it had acknowledged.
-                raft.engine.match_index[self.raft.members[peer]] = 0
+        self._record_nonce(peer, nonce)
         self._last_rejoin_at[peer] = raft.now
         if self._founders is not None and self._founders.get(peer) == nonce:
             raft.send(peer, {"type": "proceed", "nonces": self._founders})
@@ -195,10 +276,13 @@ class Quarantine(RaftPatch):
             "nonce": nonce,
             "own": self._nonce,
             "term": raft.engine.term,
-            "fresh": self._is_fresh(),
+            "fresh": self._is_fresh() and not self._reaches_state(),
             "admitted": not raft.is_quarantined,
             "views": self._nonces,
         }
+        if not raft.is_quarantined and raft.is_upgraded(peer):
+            reply["members"] = raft.quorum.committed.to_json()
+            reply["latest"] = raft.quorum.latest.to_json()
         raft.send(peer, reply | {"adopts": True} if self._try_adopt(peer, nonce) else reply)
 
     def _try_adopt(self, peer: str, nonce: str) -> bool:
@@ -215,23 +299,68 @@ class Quarantine(RaftPatch):
         if message["nonce"] != self._nonce or not raft.is_quarantined:
             return
         reply = _RejoinReply(
-            message["term"], message["fresh"], message["admitted"], dict(message["views"])
+            message["term"],
+            message["fresh"],
+            message["admitted"],
+            dict(message["views"]),
+            message["own"],
+            tuple(
+                decode_membership(message[key]) for key in ("members", "latest") if key in message
+            ),
         )
         self._replies[peer] = reply
+        if reply.lists and reply.lists[-1].version and not raft.quorum.latest.version:
+            committed = reply.lists[0]  # once the members change, the settings no longer apply
+            if committed.addresses.keys() != raft.quorum.committed.addresses.keys():
+                raft.set_members(committed, committed)
         if message.get("adopts") and self._adopter is None:
             self._adopter = peer
-            for member in raft.peers:
-                self._terms.setdefault(member, reply.term)
+        if not self._may_follow and (peer == self._adopter or self._has_enough_replies()):
             self._adopt_term()
-        if reply.admitted and not self._all_replied():
-            self._terms[peer] = reply.term
-            if self._all_replied():
-                self._adopt_term()
         if reply.fresh and self._is_fresh():
             self._try_bootstrap()
 
+    def _possible_lists(self) -> list[Membership]:
+        """Return the newest committed member list, and each known list that may follow it."""
+        quorum = self.raft.quorum
+        reported = [reply.lists for reply in self._replies.values() if reply.lists]
+        known = [(quorum.committed, quorum.latest), *reported]
+        version = max(lists[0].version for lists in known)
+        return [members for lists in known if lists[0].version == version for members in lists]
+
+    def _unanswered(self) -> set[str]:
+        asked = {name for members in self._possible_lists() for name in members.candidates}
+        return asked - self._replies.keys() - {self.raft.name}
+
+    def _has_enough_replies(self) -> bool:
+        """Whether the replies include the term of every election that may count a lost vote."""
+        lists = self._possible_lists()
+        if self._unanswered() or self._contradicting_list() is not None:
+            return False
+        replies = {
+            peer: reply
+            for peer, reply in self._replies.items()
+            if any(peer in members.candidates for members in lists)
+        }
+        lost = {peer: reply.nonce for peer, reply in replies.items() if not reply.admitted}
+        # A member that knew the new nonces replied after its last vote for a lost process.
+        informed = {
+            peer
+            for peer, reply in replies.items()
+            if reply.admitted and lost.items() <= reply.views.items()
+        }
+        return all(len(members.voters & informed) * 2 >= len(members.voters) for members in lists)
+
+    def _contradicting_list(self) -> Membership | None:
+        """Return the list of a cluster that never changed, if the settings name other members."""
+        lists, listed = self._possible_lists(), self.raft.quorum.committed.addresses.keys()
+        if any(members.version for members in lists):
+            return None
+        return next((members for members in lists if members.addresses.keys() != listed), None)
+
     def _adopt_term(self) -> None:
-        highest = max(self._terms.values())
+        self._may_follow = True
+        highest = max(reply.term for reply in self._replies.values())
         if highest > self.raft.engine.term:
             self.raft.engine.enter_term(highest, None)
         logger.info("rejoin_answered node=%s term=%d", self.raft.name, highest)
@@ -240,24 +369,34 @@ class Quarantine(RaftPatch):
 
     def _is_fresh(self) -> bool:
         engine = self.raft.engine
-        return engine.term == 0 and engine.last_index == 1
+        return engine.term == 0 and engine.last_index == 1 and not self.raft.quorum.latest.version
+
+    def _reaches_state(self) -> bool:
+        """Whether a connected peer has reported that it took part in an election."""
+        return any(reply.term and peer in self.raft.links for peer, reply in self._replies.items())
 
     def _try_bootstrap(self) -> None:
         """Bootstrap the cluster if enough members are fresh and know each other's nonces."""
         raft = self.raft
         if any(not reply.fresh for reply in self._replies.values()):
             return
-        group = sorted([raft.name, *self._replies])
-        members = len(raft.peers) + 1
-        needed = members // 2 + 1 if self._allows_majority_bootstrap else members
-        nonces = {name: self._nonces[name] for name in group}
+        group = sorted([raft.name, *self._replies.keys() & raft.peers])
+        missing = set(raft.peers).difference(group)
+        if missing and not (
+            self._allows_majority_bootstrap
+            and raft.quorum.is_majority(group)
+            and missing.isdisjoint(raft.links)
+            and raft.now - self._links_changed_s >= UNREACHABLE_AFTER_S
+        ):
+            return
+        nonces = {name: self._nonces.get(name, "") for name in group}
         # Every sender must have known exactly these nonces when it replied. That proves that each
         # reply was sent after any vote that a member has forgotten.
         agree = all(
             {name: reply.views.get(name) for name in group} == nonces
             for reply in self._replies.values()
         )
-        if len(group) < needed or not agree:
+        if not agree:
             return
         self._record_founders(nonces)
         for peer in raft.peers:
@@ -281,16 +420,25 @@ class Quarantine(RaftPatch):
     # Detection of outdated journals.
 
     def _record_nonce(self, peer: str, nonce: str) -> None:
+        if self._nonces.get(peer) == nonce:
+            return
         self._nonces[peer] = nonce
+        if self.raft.engine.is_leader and peer in self.raft.peers:
+            # The peer lost the entries that it had acknowledged.
+            self.raft.engine.match_index[self.raft.members[peer]] = 0
         self.raft.engine.log.note("nonces", orjson.dumps(self._nonces).decode())
 
     def link_opened(self, peer: str) -> None:
-        """Announce this node's nonce as the first message on a link."""
+        """Announce this node's nonce on a new link."""
+        self._links_changed_s = self.raft.now
         if not self.raft.is_quarantined:
             self.raft.send(peer, {"type": "admitted", "nonce": self._nonce})
+        else:
+            self._next_request_s = 0.0
 
     def link_closed(self, peer: str) -> None:
         """Stop ignoring the peer, because it may reconnect with different state."""
+        self._links_changed_s = self.raft.now
         self.raft.distrusted.discard(peer)
 
     def _on_admitted(self, peer: str, message: Message) -> None:
@@ -301,10 +449,11 @@ class Quarantine(RaftPatch):
             self.raft.engine.log.note("sole", "")
         if nonce is None or self._nonces.get(peer) == nonce:
             return
-        if self.raft.is_quarantined or peer not in self._nonces:
+        are_voters = {self.raft.name, peer} <= self.raft.quorum.voters
+        if self.raft.is_quarantined or not are_voters or peer not in self._nonces:
             self._record_nonce(peer, nonce)
             return
-        # Every admitted member sees a new nonce before its admission, so an unexpected nonce is an
+        # Every admitted voter sees a new nonce before its admission, so an unexpected nonce is an
         # older one: the journal was restored, or reused after the node ran without it.
         logger.error("memory_outdated node=%s peer=%s", self.raft.name, peer)
         self.raft.send(peer, {"type": "outdated"})
@@ -314,7 +463,7 @@ class Quarantine(RaftPatch):
         # Require a majority, because a single peer may itself be the outdated one.
         self._outdated_by.add(peer)
         log = self.raft.engine.log
-        if log.is_durable and self.raft.is_majority(len(self._outdated_by)):
+        if log.is_durable and self.raft.quorum.is_majority(self._outdated_by):
             self.raft.fail(
                 f"{log.path} is outdated: this node has since run with other state; move the "
                 "directory aside and restart, and the node will catch up from the other members"
@@ -329,7 +478,8 @@ class Quarantine(RaftPatch):
     def _admit(self, how: str) -> None:
         self.raft.is_quarantined = False
         self.raft.engine.log.note("admitted", self._nonce)
-        for peer in self.raft.peers:
+        self.raft.engine.log.note("members", self.raft.quorum.committed.to_json())
+        for peer in sorted(self.raft.links):
             self.raft.send(peer, {"type": "admitted", "nonce": self._nonce})
         logger.info("quarantine_left node=%s how=%r", self.raft.name, how)
 
@@ -340,19 +490,28 @@ class Quarantine(RaftPatch):
         if raft.now < self._next_log_s:
             return
         self._next_log_s = raft.now + LOG_INTERVAL_S
+        other = self._contradicting_list()
+        if other is not None and raft.name in other.addresses:
+            raft.fail(
+                f"node.peers lists {', '.join(sorted(raft.config.peers))}, but the members are "
+                f"{', '.join(sorted(other.addresses))}: {EDIT_ADVICE}"
+            )
+            return
         unreachable = [peer for peer in raft.peers if peer not in raft.links]
         if all(reply.fresh for reply in self._replies.values()) and self._is_fresh():
             logger.warning(
                 "bootstrap_waiting node=%s unreachable=%s: start all members, or start a majority "
-                "and pass --bootstrap to one of them",
+                "and pass --bootstrap to one of them; to join an existing cluster, run "
+                "`shardctl cluster add-member`",
                 raft.name,
                 ",".join(unreachable) or "none",
             )
             return
-        missing = [peer for peer in raft.peers if peer not in self._terms]
+        missing = sorted(self._unanswered())
         logger.warning(
-            "rejoin_waiting node=%s unanswered=%s leader=%s",
+            "rejoin_waiting node=%s unanswered=%s leader=%s quarantined=%s",
             raft.name,
             ",".join(missing) or "none",
             raft.engine.leader,
+            ",".join(filter(self.peer_is_quarantined, raft.peers)) or "none",
         )

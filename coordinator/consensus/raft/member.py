@@ -20,8 +20,11 @@ from coordinator.consensus.base.interface import (
     StateMachine,
     TooLarge,
 )
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch, group_hooks, overrides
 from coordinator.consensus.patches.engine import Engine
+from coordinator.consensus.patches.membership import MembershipChanges
+from coordinator.consensus.patches.quorum import MAJORITY, Quorum
 from coordinator.consensus.raft.probe import LeadershipProbe, ProbeCallback
 from coordinator.consensus.storage.disk import DiskFailed, DiskUnwritable
 from coordinator.consensus.storage.memory_log import MemoryLog
@@ -32,7 +35,6 @@ LIBRARY_MESSAGES: Final = frozenset(
         "append_entries",
         "next_node_idx",
         "request_vote",
-        "response_vote",
         "timeout_now",
         "apply_command",
         "apply_command_response",
@@ -54,6 +56,9 @@ class RaftMember:
 
     has_unsent_entries = False
     """On the leader, whether a peer needs more entries than the last step was allowed to send."""
+    recovery_payload: Callable[[], bytes] | None = None
+    """Builds the entry that tells the state machine that committed entries may have been lost.
+    Without it, this node starts no recovery election."""
 
     def __init__(
         self,
@@ -66,7 +71,6 @@ class RaftMember:
     ) -> None:
         self.config = config
         self.name = config.name
-        self.peers = tuple(sorted(set(config.peers) - {config.name}))
         self.rng = rng
         self.now = self.stepped_at = clock()
         self.links: set[str] = set()
@@ -79,8 +83,6 @@ class RaftMember:
         self._wait_for_sync: set[str] = set()
         self.patches = tuple(patches)
         self._clock = clock
-        # PySyncObj uses these same objects as keys, so lookups succeed on identity.
-        self.members = {peer: Member(peer) for peer in self.peers}
         self._failures: deque[float] = deque(maxlen=TICK_FAILURES_MAX)
         self._heard_at_s: float | None = None
         self._next_burst_s = 0.0
@@ -93,10 +95,12 @@ class RaftMember:
         self.log_bytes_max = options.log_bytes_max
         self.link_policy = options.links
         self.is_congested: Callable[[str], bool] = lambda _peer: False
+        self.is_upgraded: Callable[[str], bool] = lambda _peer: True
+        """Whether a connected peer reads the messages for recovery and membership changes."""
         adapter.use_clock(clock)
         self.engine = Engine(
             self.name,
-            self.members.values(),
+            [MAJORITY],
             settings=options.settings,
             transport=self._transport,
             log=options.log,
@@ -105,9 +109,15 @@ class RaftMember:
             apply=options.apply,
             may_campaign=self._may_campaign,
         )
+        self.quorum = Quorum(
+            self.name, self.engine, self._transport, Membership(0, dict(config.peers))
+        )
+        self.members: dict[str, Member] = self.quorum.members
         self.probe = LeadershipProbe(self)
+        self._attached: list[RaftPatch] = []
         for patch in self.patches:
             patch.attach(self)
+            self._attached.append(patch)
         self._incoming = group_hooks(patch.incoming() for patch in self.patches)
         self._outgoing = group_hooks(patch.outgoing() for patch in self.patches)
         self._delivered = group_hooks(patch.delivered() for patch in self.patches)
@@ -167,12 +177,24 @@ class RaftMember:
         for patch in self.patches:
             patch.members_moved(moved)
 
+    def set_members(self, committed: Membership, latest: Membership) -> None:
+        """Store the committed member list, and count majorities in the latest."""
+        previous = self.quorum.latest
+        self.quorum.set_members(committed, latest, self.links, self.now)
+        self.engine.log.note("members", committed.to_json())
+        for removed in previous.addresses.keys() - latest.addresses.keys():
+            self.snapshots.restart(self.members[removed])
+        for patch in self._attached:
+            patch.members_changed(previous)
+
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message, unless the disk is unwritable or the peer's journal is outdated."""
         self.update_clock()
         if self.disk_fault is not None or peer in self.distrusted:
             return
         kind = message["type"]
+        if kind == "next_node_idx" and peer not in self.quorum.peers:
+            return
         rewritten: Message | None = message
         for rewrite in self._incoming.get(kind, ()):
             rewritten = rewrite(peer, message)
@@ -185,6 +207,8 @@ class RaftMember:
             self._transport.deliver(self.members[peer], message)
             for observe in self._delivered.get(kind, ()):
                 observe(peer, message)
+        elif kind == "response_vote":
+            self.quorum.add_vote(peer, message["term"])
         elif kind == "probe":
             self.probe.on_probe(peer, message)
         elif kind == "probe_ack":
@@ -215,6 +239,8 @@ class RaftMember:
         """Ask `peer` to start an election now. Return False unless it has the whole log."""
         engine = self.engine
         member = self.members[peer]
+        if peer not in self.quorum.voters:
+            return False
         if not engine.is_leader or engine.match_index.get(member, 0) != engine.last_index:
             return False
         self.send(peer, {"type": "timeout_now", "term": engine.term})
@@ -306,7 +332,9 @@ class RaftMember:
             and not self.snapshots.is_creating
         ):
             engine.forceLogCompaction()
+        self.quorum.report_progress()
         engine.doTick(0.0)
+        self.quorum.report_votes()
         has_unsent_entries, self.has_unsent_entries = self.has_unsent_entries, False
         if engine.is_leader and (
             has_unsent_entries
@@ -331,9 +359,10 @@ class RaftMember:
         self.now = self._clock()
 
     def _may_campaign(self) -> bool:
-        return self.engine.is_connected_to_anyone() and all(
-            patch.may_campaign() for patch in self.patches
-        )
+        voters = self.quorum.voters
+        if self.name not in voters or not (self.links or len(voters) == 1):
+            return False
+        return all(patch.may_campaign() for patch in self.patches)
 
     def fail(self, reason: str) -> None:
         """Record a fatal error, after which the process must exit."""
@@ -344,6 +373,11 @@ class RaftMember:
     # Output.
 
     def _from_library(self, peer: str, message: Message) -> bool:
+        if peer == MAJORITY.id:  # it is never connected, so this is a vote request
+            self.quorum.start_election()
+            for voter in sorted(self.quorum.candidates - {self.name}):
+                self._from_library(voter, self.quorum.vote_request(message))
+            return True
         rewritten: Message | None = message
         for rewrite in self._outgoing.get(message["type"], ()):
             rewritten = rewrite(peer, message)
@@ -375,9 +409,20 @@ class RaftMember:
         """Return whether `peer` recently reported being quarantined."""
         return any(patch.peer_is_quarantined(peer) for patch in self.patches)
 
-    def is_majority(self, members: int) -> bool:
-        """Return whether this many members form a majority."""
-        return members * 2 > len(self.peers) + 1
+    def available(self) -> set[str]:
+        """Return the nodes, this one included, that are connected and not quarantined."""
+        peers = {p for p in self.links - self.distrusted if not self.peer_is_quarantined(p)}
+        return peers if self.is_quarantined else peers | {self.name}
+
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """The other members, including a learner."""
+        return self.quorum.peers
+
+    @property
+    def changes(self) -> MembershipChanges:
+        """Plans and appends membership changes."""
+        return next(patch for patch in self.patches if isinstance(patch, MembershipChanges))
 
     @property
     def is_ready_leader(self) -> bool:
@@ -401,6 +446,4 @@ class RaftMember:
         """Time since the leader's last append or, on the leader, since a majority responded."""
         if not self.engine.is_leader:
             return None if self._heard_at_s is None else max(0.0, self.now - self._heard_at_s)
-        ages = sorted(self.now - at for at in self.engine.response_times.values())
-        needed = (len(self.peers) + 1) // 2
-        return max(0.0, ages[needed - 1]) if needed else 0.0
+        return max(0.0, self.now - self.quorum.responded_at_s)

@@ -109,7 +109,7 @@ class LeadershipProbe:
         engine = self._raft.engine
         if not engine.is_leader or engine.term != self._term:
             self._finish(None)
-        elif self._raft.is_majority(len(self._acks) + 1):
+        elif self._raft.quorum.is_majority((self._raft.name, *self._acks)):
             self._finish(self._term)
 
     def _finish(self, term: int | None) -> None:

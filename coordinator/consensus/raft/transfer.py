@@ -55,6 +55,8 @@ class LeadershipTransfer:
         target = requested or self._most_caught_up()
         if target not in raft.links:
             raise TransferFailed(f"{target or 'the target peer'} is not connected")
+        if target not in raft.quorum.voters:
+            raise TransferFailed(f"{target} does not vote yet")
         self._active = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
@@ -87,7 +89,7 @@ class LeadershipTransfer:
         match = raft.engine.match_index
         candidates = [
             (match.get(raft.members[peer], 0), peer)
-            for peer in sorted(raft.links)
+            for peer in sorted(raft.links & raft.quorum.voters)
             if not raft.peer_is_quarantined(peer)
         ]
         return max(candidates)[1] if candidates else None

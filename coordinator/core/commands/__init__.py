@@ -23,10 +23,12 @@ from coordinator.core.commands.admin import (
 from coordinator.core.commands.claims import AdoptClaims, CloseWindow
 from coordinator.core.commands.cluster import (
     Bootstrap,
+    ChangeMembers,
     CreateNamespace,
     DeleteNamespace,
     ForceNewCluster,
     MoveMember,
+    RecoverCluster,
 )
 from coordinator.core.commands.epochs import RaiseEpochFloor, ReissueEpochs
 from coordinator.core.commands.executors import (
@@ -88,6 +90,7 @@ __all__ = [
     "AssignShards",
     "BeginRestore",
     "Bootstrap",
+    "ChangeMembers",
     "CloseIncarnation",
     "CloseWindow",
     "ClusterCommand",
@@ -129,6 +132,7 @@ __all__ = [
     "RaiseMassFailure",
     "Reason",
     "RecordLoads",
+    "RecoverCluster",
     "Refused",
     "ReissueEpochs",
     "RestoreRecords",
@@ -200,6 +204,8 @@ ClusterCommand = (
     | DeleteNamespace
     | BeginRestore
     | MoveMember
+    | ChangeMembers
+    | RecoverCluster
     | RaiseEpochFloor
 )
 Command = ClusterCommand | NamespaceCommand

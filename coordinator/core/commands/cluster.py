@@ -29,6 +29,16 @@ class ForceNewCluster:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RecoverCluster:
+    """Like `ForceNewCluster`, but while the members are running and stay connected."""
+
+    cluster_id: str
+    """The new id is the current one up to its first dot, then a dot and this text."""
+    epoch_base: int
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CreateNamespace:
     """Create a namespace. No effect if it exists with the same kind and shard count."""
 
@@ -45,6 +55,16 @@ class DeleteNamespace:
 
     namespace: str
     force: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChangeMembers:
+    """Accompanies the addition or removal of `node`, and forgets its `MoveMember`.
+
+    Consensus stores the member list. This command gives the change an idempotency key and a format.
+    """
+
+    node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

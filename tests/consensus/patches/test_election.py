@@ -259,7 +259,8 @@ def test_an_urgent_request_or_a_full_round_ends_the_batching_delay():
 def test_a_single_member_never_delays_a_round():
     harness = Harness()
     harness.lead()
-    harness.raft.peers = ()
+    alone = harness.raft.quorum.latest.without("n2").without("n3")
+    harness.raft.set_members(alone, alone)
     for _ in range(3):
         answers = [probing(harness) for _ in range(BUSY_CALLERS)]
         harness.step()

@@ -242,7 +242,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
 
 @pytest.mark.parametrize(
     ("without", "members"),
-    [((), {"n2", "n3"}), (("membership-gate",), {"n2", "n3", "n4"})],
+    [((), {""}), (("membership-gate",), {"", "n4"})],
 )
 def test_no_entry_changes_the_members_only_with_the_patch(without, members):
     harness = Harness(*without)
@@ -259,7 +259,8 @@ def test_no_peer_asks_a_leader_to_change_the_members():
     harness.lead()
     harness.hear("n2", "apply_command", command=b"\2" + b"\x93\xa3add\xa2n4\xa2n4")
     harness.step()
-    assert {node.id for node in harness.engine.otherNodes} == {"n2", "n3"}
+    assert harness.raft.peers == ("n2", "n3")
+    assert harness.engine.last_index == harness.engine.no_op_index
 
 
 class Older:

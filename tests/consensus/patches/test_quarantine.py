@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from coordinator.consensus.patches.quarantine import Quarantine
+from coordinator.consensus.patches.quarantine import UNREACHABLE_AFTER_S, Quarantine
 from tests.consensus.harness import Harness, entry
 
 
@@ -215,6 +215,13 @@ def test_a_founder_resends_the_founder_list():
 
 def test_the_operators_override_bootstraps_with_a_majority():
     harness, nonce = empty_node(bootstrap=True)
+    harness.pass_s(UNREACHABLE_AFTER_S)
+    see_fresh(harness, nonce, peers=("n2",))
+    assert harness.raft.is_quarantined, "n3 is connected and has not replied"
+    harness.raft.link_closed("n3")
+    see_fresh(harness, nonce, peers=("n2",))
+    assert harness.raft.is_quarantined, "n3 may reconnect"
+    harness.pass_s(UNREACHABLE_AFTER_S)
     see_fresh(harness, nonce, peers=("n2",))
     assert not harness.raft.is_quarantined
     (proceed,) = harness.sent("n2", "proceed")

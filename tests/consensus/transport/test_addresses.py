@@ -10,7 +10,7 @@ import pytest
 from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
 from coordinator.consensus.base.codec import Malformed, pack
 from coordinator.consensus.node import PATCHES
-from coordinator.consensus.patches.limits import StaticMembership
+from coordinator.consensus.patches.membership import MembershipChanges
 from coordinator.consensus.transport.addresses import MOVED_MAX, Addresses, decode_moved
 from coordinator.consensus.transport.handshake import (
     Hello,
@@ -302,7 +302,7 @@ async def test_the_former_process_of_a_moved_member_is_no_peer_any_more(caplog):
 
 async def test_without_membership_gate_the_former_process_stays_a_peer_beside_the_new_one():
     class Ungated(ConsensusNode):
-        patches = tuple(patch for patch in PATCHES if patch is not StaticMembership)
+        patches = tuple(patch for patch in PATCHES if patch is not MembershipChanges)
 
     async with movable(node_class=Ungated) as made:
         await lead(made, "n2")

@@ -142,9 +142,9 @@ async def test_a_member_is_greeted_and_counts_as_connected():
         node = made.nodes["n1"]
         (peer,) = [p for p in node.status().peers if p.name == "n2"]
         assert (peer.connected, peer.api_url) == (True, "http://n2")
-        assert node.status().has_quorum
+        assert any(peer.connected for peer in node.status().peers)
         writer.close()
-        await until(lambda: not node.status().has_quorum)
+        await until(lambda: not any(peer.connected for peer in node.status().peers))
 
 
 async def test_a_newer_connection_of_a_member_replaces_the_older():
@@ -154,7 +154,7 @@ async def test_a_newer_connection_of_a_member_replaces_the_older():
         reader, writer = await as_member(made)
         await read_frame(reader)
         await said_until_closed(old_reader, 1.0)
-        assert made.nodes["n1"].status().has_quorum
+        assert any(peer.connected for peer in made.nodes["n1"].status().peers)
         old_writer.close()
         writer.close()
 
@@ -165,7 +165,7 @@ async def test_one_malformed_message_ends_the_link_of_a_member():
         await read_frame(reader)
         writer.write(framed(pack({"type": "append_entries", "term": "x"})))
         await said_until_closed(reader)
-        assert not made.nodes["n1"].status().has_quorum
+        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
         writer.close()
 
 
@@ -229,7 +229,7 @@ async def silent_member_stays(node_class, wait_s):
         reader, writer = await as_member(made)
         await read_frame(reader)
         await asyncio.sleep(wait_s)
-        stays = made.nodes["n1"].status().has_quorum
+        stays = any(peer.connected for peer in made.nodes["n1"].status().peers)
         writer.close()
         return stays
 

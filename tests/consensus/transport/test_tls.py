@@ -132,9 +132,9 @@ async def test_a_member_with_its_certificate_is_greeted(certs):
         reader, writer = await connect_with(made, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n2", "n1", None, "http://n2"))))
         assert decode_hello(await read_frame(reader)).name == "n1"
-        assert made.nodes["n1"].status().has_quorum
+        assert any(peer.connected for peer in made.nodes["n1"].status().peers)
         writer.close()
-        await until(lambda: not made.nodes["n1"].status().has_quorum)
+        await until(lambda: not any(peer.connected for peer in made.nodes["n1"].status().peers))
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ async def test_nothing_is_decoded_from_a_peer_without_a_members_certificate(
         # The node's own certificate does not identify a peer.
         assert await refused(made, client_context(certs, "n1"), hello) == b""
         assert decoded == []
-        assert not made.nodes["n1"].status().has_quorum
+        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
 
 
 async def test_a_member_cannot_speak_in_the_name_of_another(certs):
@@ -194,7 +194,7 @@ async def test_a_member_cannot_speak_in_the_name_of_another(certs):
         writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
         refusal = decode_hello(await read_frame(reader))
         assert refusal == Rejection("the certificate does not match the name in the hello")
-        assert not made.nodes["n1"].status().has_quorum
+        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
         writer.close()
 
 

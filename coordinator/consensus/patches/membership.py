@@ -1,0 +1,268 @@
+"""The `membership-gate` patch: take the members from the log, and promote a learner.
+
+A member list applies as soon as its entry is in the log, and stops applying if the entry is
+truncated. The last committed list is a journal note. It is sent with snapshots, which replace the
+entries that carried it.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import orjson
+
+from coordinator.consensus.base.adapter import Entry, ResultCallback, logger
+from coordinator.consensus.base.codec import Message
+from coordinator.consensus.base.interface import ChangeRefused, ConsensusConfig, NotLeader
+from coordinator.consensus.base.membership import (
+    MEMBERS_MAX,
+    MEMBERSHIP_ENTRY,
+    Membership,
+    decode_entry,
+    decode_membership,
+)
+from coordinator.consensus.patches.base import (
+    MemberContext,
+    MemberOptions,
+    MessageFilter,
+    MessageObserver,
+    RaftPatch,
+)
+from coordinator.consensus.storage.disk import JournalRefused
+
+EDIT_ADVICE: Final = (
+    "editing node.peers does not change the members. Restore the setting, then use "
+    "`shardctl cluster add-member` or `remove-member`"
+)
+REMOVED: Final = (
+    "this node was removed from the cluster; to add it again, move storage.dir aside and run "
+    "`shardctl cluster add-member`"
+)
+
+
+class MembershipChanges(RaftPatch):
+    """Changes one member at a time, and accepts each member only at its latest address.
+
+    PySyncObj's own membership changes are disabled, because their guard has no effect.
+    """
+
+    name = "membership-gate"
+
+    def __init__(self) -> None:
+        self._uncommitted: list[tuple[int, int, Membership]] = []
+        """Index, term and content of the membership entries that may still be truncated."""
+        self._goal_index = 0
+        self._goal_ends_s = 0.0
+
+    def prepare(self, options: MemberOptions) -> None:
+        """Enable the address check. Raises JournalRefused if the settings contradict the log."""
+        options.settings["dynamicMembershipChange"] = False
+        options.links.checks_addresses = True
+        if error := _settings_error(options.config, options.log.notes):
+            options.log.close()
+            raise JournalRefused(f"{options.log.path}: {error}")
+
+    def attach(self, raft: MemberContext) -> None:
+        """Restore the members from the journal."""
+        super().attach(raft)
+        log = raft.engine.log
+        if "members" in log.notes:
+            stored = decode_membership(log.notes["members"])
+            raft.quorum.set_members(stored, stored, raft.links, raft.now)
+        elif _was_admitted(log.notes):
+            log.note("members", raft.quorum.committed.to_json())
+        log.note("peers", orjson.dumps(sorted(raft.config.peers)).decode())
+        self._track(log[:])
+        members = raft.quorum.latest.addresses
+        if members.keys() != raft.config.peers.keys():
+            logger.warning(
+                "peers_outdated node=%s members=%s: list these members in node.peers, which the "
+                "node relies on if it loses its journal",
+                raft.name,
+                ",".join(sorted(members)),
+            )
+
+    def incoming(self) -> Mapping[str, MessageFilter]:
+        """Learn committed lists from peers."""
+        return {"members": self._learn, "append_entries": self._learn}
+
+    def delivered(self) -> Mapping[str, MessageObserver]:
+        """Follow appended and truncated membership entries."""
+        return {"append_entries": lambda _peer, message: self._track(message.get("entries", ()))}
+
+    def outgoing(self) -> Mapping[str, MessageFilter]:
+        """Send the committed list with each snapshot chunk."""
+        return {"append_entries": self._add_members}
+
+    def link_opened(self, peer: str) -> None:
+        """Send the committed list, in case the peer missed a change."""
+        committed = self.raft.quorum.committed
+        if committed.version and self.raft.is_upgraded(peer):
+            self.raft.send(peer, {"type": "members", "members": committed.to_json()})
+
+    def _add_members(self, _peer: str, message: Message) -> Message:
+        committed = self.raft.quorum.committed
+        if "serialized" in message and committed.version:
+            return {**message, "members": committed.to_json()}
+        return message
+
+    def _learn(self, _peer: str, message: Message) -> Message:
+        if "members" in message:
+            self._update(decode_membership(message["members"]))
+        return message
+
+    def _track(self, entries: Iterable[Entry]) -> None:
+        for command, index, term in entries:
+            if command[0] == MEMBERSHIP_ENTRY:
+                membership, _ = decode_entry(command)
+                if membership is not None and (index, term, membership) not in self._uncommitted:
+                    self._uncommitted.append((index, term, membership))
+        if self._uncommitted:
+            self._update()
+
+    def _update(self, learned: Membership | None = None) -> None:
+        raft, engine, quorum = self.raft, self.raft.engine, self.raft.quorum
+        logged = [entry for entry in self._uncommitted if engine.entry_term(entry[0]) == entry[1]]
+        # A leader appends a list only after the previous one is committed.
+        self._uncommitted = [entry for entry in logged[-1:] if entry[0] > engine.commit_index]
+        known = [entry[2] for entry in logged if entry not in self._uncommitted]
+        committed = _newest([quorum.committed, learned or quorum.committed, *known])
+        latest = _newest([committed, *(entry[2] for entry in self._uncommitted)])
+        before = quorum.committed
+        if (committed, latest) == (before, quorum.latest):
+            return
+        if engine.is_leader and latest is learned:
+            engine.step_down()  # another leader committed it
+        raft.set_members(committed, latest)
+        if committed == before:
+            return
+        logger.info(
+            "members_changed node=%s voters=%s learner=%s",
+            raft.name,
+            ",".join(sorted(committed.voters)),
+            committed.learner or "none",
+        )
+        for peer in sorted(raft.links):
+            self.link_opened(peer)
+
+    def after_step(self) -> None:
+        """Notice commits, exit if this node was removed, and promote a learner."""
+        raft, quorum = self.raft, self.raft.quorum
+        if self._uncommitted:
+            self._update()
+        if raft.name not in quorum.committed.addresses and not raft.is_quarantined:
+            raft.fail(REMOVED)
+        elif quorum.latest.learner is not None and self._may_promote(quorum.latest.learner):
+            self.append(quorum.latest.promoted(), b"", lambda _result, _error: None)
+
+    def _may_promote(self, learner: str) -> bool:
+        """Whether the learner, and a majority with it, trail by less than an election timeout."""
+        raft, engine = self.raft, self.raft.engine
+        if not raft.is_ready_leader or self._uncommitted:
+            return False
+        if raft.now >= self._goal_ends_s:
+            self._goal_index = engine.last_index
+            self._goal_ends_s = raft.now + raft.config.election_timeout_s[0]
+        current = {
+            peer
+            for peer in raft.available().intersection(raft.peers)
+            if engine.match_index[raft.members[peer]] >= self._goal_index
+        }
+        return learner in current and (len(current) + 1) * 2 > len(raft.peers) + 1
+
+    # Changes, on the leader. The plans raise NotLeader or ChangeRefused.
+
+    def plan_add(self, name: str, address: str) -> Membership:
+        """Return the list that adds `name` as a learner."""
+        current = self._changeable()
+        if name in current.addresses:
+            raise ChangeRefused(f"{name} is already a member")
+        if current.learner is not None:
+            raise ChangeRefused(
+                f"{current.learner} is still joining; start it and wait until it votes, or remove "
+                "it"
+            )
+        if len(current.addresses) >= MEMBERS_MAX:
+            raise ChangeRefused(f"a cluster has at most {MEMBERS_MAX} members")
+        if missing := sorted(current.voters - self.raft.available()):
+            raise ChangeRefused(
+                "a new member must reach every voter, but these are down or catching up: "
+                f"{', '.join(missing)}; start or remove them first"
+            )
+        return current.with_learner(name, address)
+
+    def plan_remove(self, name: str) -> Membership:
+        """Return the list without `name`."""
+        current = self._changeable()
+        if name not in current.addresses:
+            raise ChangeRefused(f"{name} is not a member")
+        changed = current.without(name)
+        if not changed.voters:
+            raise ChangeRefused(f"{name} is the only voter")
+        missing = sorted(changed.voters - self.raft.available())
+        if len(missing) * 2 >= len(changed.voters):
+            raise ChangeRefused(
+                f"without {name} there would be no quorum, because these are down or catching up: "
+                f"{', '.join(missing)}; start or remove them first"
+            )
+        return changed
+
+    def _changeable(self) -> Membership:
+        raft = self.raft
+        # Until an entry of this term is committed, an earlier leader's change may still win.
+        if not raft.is_ready_leader:
+            raise NotLeader(raft.leader)
+        if not raft.engine.log.is_durable:
+            raise ChangeRefused(
+                "changing the members needs journals; set storage.dir on every node, and restart "
+                "them one at a time"
+            )
+        if old := [p for p in raft.peers if p in raft.links and not raft.is_upgraded(p)]:
+            raise ChangeRefused(f"upgrade these members first: {', '.join(old)}")
+        if self._uncommitted:
+            raise ChangeRefused("another membership change is being committed; retry")
+        return raft.quorum.latest.at(raft.config.peers)
+
+    def append(self, planned: Membership, payload: bytes, callback: ResultCallback) -> None:
+        """Append a list that was just planned. `callback` receives the result of `payload`."""
+        engine = self.raft.engine
+        if planned.version != self._changeable().version + 1:
+            raise ChangeRefused("the members changed in the meantime; retry")
+        if self.raft.name not in planned.voters:
+            raise ChangeRefused("the leader cannot remove itself; transfer leadership first")
+        entry = (planned.to_entry(payload), engine.last_index + 1, engine.term)
+        engine.log.add(*entry)
+        engine.pending_callbacks().setdefault(entry[1], []).append((engine.term, callback))
+        self._track([entry])
+        self._goal_ends_s = 0.0
+        self.raft.has_unsent_entries = True
+
+
+def _newest(lists: Iterable[Membership]) -> Membership:
+    return max(lists, key=lambda membership: membership.version)
+
+
+def _was_admitted(notes: Mapping[str, str]) -> bool:
+    return "admitted" in notes and notes["admitted"] == notes.get("nonce")
+
+
+def _settings_error(config: ConsensusConfig, notes: Mapping[str, str]) -> str | None:
+    """Refuse a removed node, and any edit that moves `peers` away from the stored members."""
+    if not _was_admitted(notes):
+        return None
+    listed = set(config.peers)
+    if "members" in notes:
+        members = set(decode_membership(notes["members"]).addresses)
+        before = set(orjson.loads(notes.get("peers", "[]"))) or members
+        is_edited = bool((listed - before - members) or (before - listed) & members)
+    else:
+        # A journal of version 0.1.0 names only the members that it has met: at least a majority.
+        members = {config.name, *orjson.loads(notes.get("nonces", "{}"))}
+        is_edited = len(members & listed) * 2 <= len(listed) and not notes.get("sole")
+    if config.name not in members:
+        return REMOVED
+    if is_edited:
+        return (
+            f"node.peers lists {', '.join(sorted(listed))}, but the members are "
+            f"{', '.join(sorted(members))}: {EDIT_ADVICE}"
+        )
+    return None
