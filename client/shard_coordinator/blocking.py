@@ -27,6 +27,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 import shard_coordinator
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.keys import Key
 from shard_coordinator.executor.generators import ShardGenerator
 from shard_coordinator.table import Owner
 
@@ -269,7 +270,7 @@ class Router(_Facade[shard_coordinator.Router]):
     lookup = _blocking(shard_coordinator.Router.lookup)
     misdirected = _blocking(shard_coordinator.Router.misdirected)
 
-    def owner(self, key: str) -> Owner | None:
+    def owner(self, key: Key) -> Owner | None:
         """Return the shard's owner from the local table, or None if it has no entry."""
         return self._checked_inner.owner(key)
 
@@ -277,7 +278,7 @@ class Router(_Facade[shard_coordinator.Router]):
         """Return a new dictionary of all owned shards."""
         return self._loop_thread.run(_call(self._inner.owners))
 
-    def is_parked(self, key: str) -> bool:
+    def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._checked_inner.is_parked(key)
 
@@ -407,7 +408,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
         """The status reported by the coordinator: active, cordoned, draining or drained."""
         return self._checked_inner.status
 
-    def owned(self, key: str) -> shard_coordinator.Shard | None:
+    def owned(self, key: Key) -> shard_coordinator.Shard | None:
         """Return the shard's handle if it has started and `may_act()` is true, otherwise None."""
         return self._checked_inner.owned(key)
 

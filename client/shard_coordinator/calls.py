@@ -8,7 +8,11 @@ from dataclasses import dataclass, replace
 from typing import Generic, Literal, TypedDict, TypeVar, Unpack
 from urllib.parse import quote, urlencode
 
-from shard_coordinator import protocol, views
+from shard_coordinator import errors, protocol, views
+from shard_coordinator._support.keys import Key, as_list, key_text, optional_key_text
+from shard_coordinator._support.values import (
+    normalize_choice,
+)
 
 T = TypeVar("T")
 
@@ -44,9 +48,7 @@ class Call(Generic[T]):
 def quote_segment(text: str) -> str:
     """Percent-encode a name as one path segment. Raises TypeError if it is not a string."""
     if not isinstance(text, str | bytes):
-        raise TypeError(
-            f"a shard key, name or ID must be a str, got {type(text).__name__} {text!r:.80}"
-        )
+        raise TypeError(f"a name or ID must be a str, got {type(text).__name__} {text!r:.80}")
     # URL normalization would remove "." and ".." segments.
     return text.replace(".", "%2E") if text in {".", ".."} else quote(text, safe="")
 
@@ -54,6 +56,13 @@ def quote_segment(text: str) -> str:
 def namespace_path(namespace: str) -> str:
     """Return the URL path of a namespace."""
     return f"/v1/namespaces/{quote_segment(namespace)}"
+
+
+def shard_path(namespace: str, key: Key) -> str:
+    """Return the URL path of a shard. Raises `Invalid` for an empty key."""
+    if not (text := key_text(key)):
+        raise errors.Invalid("the shard key is empty", reason="invalid")
+    return f"{namespace_path(namespace)}/shards/{quote_segment(text)}"
 
 
 def read(path: str, answer: type[T]) -> Call[T]:
@@ -147,11 +156,9 @@ def deregister(namespace: str, executor: str, incarnation: str) -> Call[None]:
 # Routers
 
 
-def owner(namespace: str, key: str) -> Call[protocol.OwnerAnswer]:
+def owner(namespace: str, key: Key) -> Call[protocol.OwnerAnswer]:
     """Look up a shard's owner. An open namespace creates a missing shard."""
-    return read(
-        f"{namespace_path(namespace)}/shards/{quote_segment(key)}/owner", protocol.OwnerAnswer
-    )
+    return read(f"{shard_path(namespace, key)}/owner", protocol.OwnerAnswer)
 
 
 def routing(namespace: str, *, after: str | None, wait_s: float) -> Call[protocol.RoutingAnswer]:
@@ -208,7 +215,7 @@ def delete_namespace(name: str, *, force: bool) -> Call[None]:
 def executors(namespace: str, *, host: str | None, status: str | None) -> Call[views.ExecutorsPage]:
     """List executors, optionally filtered by host and status."""
     call = read_from_leader(f"{namespace_path(namespace)}/executors", views.ExecutorsPage)
-    return call.with_query(host=host, status=status)
+    return call.with_query(host=host, status=status and normalize_choice(status))
 
 
 def executor(namespace: str, name: str) -> Call[views.ExecutorView]:
@@ -323,42 +330,47 @@ def shards(
 ) -> Call[views.ShardsPage]:
     """Get one page of shards."""
     call = read_from_leader(f"{namespace_path(namespace)}/shards", views.ShardsPage)
-    return call.with_query(executor=executor, state=state, sort=sort, limit=limit, page=page)
+    return call.with_query(
+        executor=executor,
+        state=state and normalize_choice(state),
+        sort=sort,
+        limit=limit,
+        page=page,
+    )
 
 
-def shard(namespace: str, key: str, at: str | None = None) -> Call[views.ShardView]:
+def shard(namespace: str, key: Key, at: str | None = None) -> Call[views.ShardView]:
     """Get a shard and the reasons for its placement, without creating it.
 
     With `at` (RFC 3339), the result's `then` field gives the owner at that time.
     """
-    return read_from_leader(
-        f"{namespace_path(namespace)}/shards/{quote_segment(key)}", views.ShardView
-    ).with_query(at=at)
+    return read_from_leader(shard_path(namespace, key), views.ShardView).with_query(at=at)
 
 
 def shard_verb(
     namespace: str,
-    key: str,
+    key: Key,
     verb: Literal["drain", "undrain", "pin", "unpin", "move"],
     body: Mapping[str, object],
 ) -> Call[views.ShardView]:
     """Park, unpark, pin, unpin or move a shard."""
-    path = f"{namespace_path(namespace)}/shards/{quote_segment(key)}/{verb}"
+    path = f"{shard_path(namespace, key)}/{verb}"
     return mutation("POST", path, views.ShardView, body)
 
 
-def declare_shards(namespace: str, keys: Sequence[str]) -> Call[views.DeclareAnswer]:
+def declare_shards(namespace: str, keys: Sequence[Key]) -> Call[views.DeclareAnswer]:
     """Create shards in an open namespace."""
     return mutation(
-        "POST", f"{namespace_path(namespace)}/shards", views.DeclareAnswer, {"keys": list(keys)}
+        "POST",
+        f"{namespace_path(namespace)}/shards",
+        views.DeclareAnswer,
+        {"keys": [key_text(key) for key in as_list(keys, "keys")]},
     )
 
 
-def retire_shard(namespace: str, key: str) -> Call[None]:
+def retire_shard(namespace: str, key: Key) -> Call[None]:
     """Remove a shard from an open namespace."""
-    return mutation(
-        "DELETE", f"{namespace_path(namespace)}/shards/{quote_segment(key)}", type(None)
-    )
+    return mutation("DELETE", shard_path(namespace, key), type(None))
 
 
 def balance(namespace: str) -> Call[views.BalanceView]:
@@ -407,8 +419,8 @@ def what_if(
     """Simulate balancing with different executors or policy settings."""
     body = {
         "executors": executors,
-        "without_hosts": list(without_hosts),
-        "without_executors": list(without_executors),
+        "without_hosts": as_list(without_hosts, "without_hosts"),
+        "without_executors": as_list(without_executors, "without_executors"),
         "policy": policy,
     }
     call = mutation("POST", f"{namespace_path(namespace)}/balance/what-if", views.WhatIfView, body)
@@ -436,7 +448,7 @@ class EventFilters(TypedDict, total=False):
     """Event filters. An event must match all that are given."""
 
     kinds: Sequence[str]
-    shard: str | None
+    shard: Key | None
     executor: str | None  # the affected executor, or the one receiving the shard
     host: str | None  # includes events of the executors currently on the host
     since: str | None  # in RFC 3339
@@ -456,8 +468,8 @@ def events(
     call = read(f"{namespace_path(namespace)}/events", views.EventsPage)
     call = replace(call, query=_long_poll(after, wait_s))
     return call.with_query(
-        kind=",".join(filters.get("kinds", ())),
-        shard=filters.get("shard"),
+        kind=",".join(map(normalize_choice, as_list(filters.get("kinds", ()), "kinds"))),
+        shard=optional_key_text(filters.get("shard")),
         executor=filters.get("executor"),
         host=filters.get("host"),
         since=filters.get("since"),

@@ -8,21 +8,21 @@ adopt the coordinator without moving shards.
 from collections.abc import Sequence
 from hashlib import blake2s
 
+from shard_coordinator._support.keys import Key, key_text
 
-def place_of(key: str, count: int) -> int:
+
+def place_of(key: Key, count: int) -> int:
     """Hash a key to an index in `range(count)`. Raises ValueError if `count` is below 1."""
-    if not hasattr(key, "encode"):
-        raise TypeError(f"a key must be a str, got {type(key).__name__} {key!r:.80}")
     if count < 1:
         raise ValueError(f"the shard or executor count must be at least 1, got {count}")
-    return int.from_bytes(blake2s(key.encode()).digest(), "big") % count
+    return int.from_bytes(blake2s(key_text(key).encode()).digest(), "big") % count
 
 
-def shard_for(key: str, shard_count: int) -> str:
+def shard_for(key: Key, shard_count: int) -> str:
     """Return the shard ("0" to "n-1") that holds `key` in a fixed namespace of n shards."""
     return str(place_of(key, shard_count))
 
 
-def hashed(key: str, sorted_fleet: Sequence[str]) -> str:
+def hashed(key: Key, sorted_fleet: Sequence[str]) -> str:
     """Return the executor that static hashing selects from a sorted list of names."""
     return sorted_fleet[place_of(key, len(sorted_fleet))]

@@ -15,6 +15,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from shard_coordinator._support.callbacks import is_async
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator._support.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
@@ -112,7 +113,7 @@ class LoadRecorder:
         self._unreported: dict[str, dict[str, float]] = {}
         register_after_fork(self, LoadRecorder._after_fork)
 
-    def measure(self, shard: Shard | str, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def measure(self, shard: Shard | Key, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Wrap a coroutine to charge its CPU to the shard. Await the result or run it as a task.
 
         Waiting is not charged. Child tasks are, through a task factory that wraps the loop's
@@ -122,7 +123,7 @@ class LoadRecorder:
         return Measured(self._threads, _name_of(shard, ""), work)
 
     def call(
-        self, shard: Shard | str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+        self, shard: Shard | Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a plain function in this thread, with its CPU charged to the shard.
 
@@ -132,7 +133,7 @@ class LoadRecorder:
             raise TypeError(f"{function!r} is async: use `await recorder.measure(shard, f(...))`")
         return self._threads.call(_name_of(shard, ""), lambda: function(*args, **kwargs))
 
-    def busy(self, shard: Shard | str, namespace: str = "") -> Busy:
+    def busy(self, shard: Shard | Key, namespace: str = "") -> Busy:
         """Return a context manager that marks a section of work for a shard.
 
         `namespace` is needed only with a key, in a process with several namespaces. Sections are
@@ -206,5 +207,7 @@ def _require_coroutine(work: object) -> None:
         )
 
 
-def _name_of(shard: Shard | str, namespace: str) -> ShardName:
-    return (namespace, shard) if isinstance(shard, str) else (shard.namespace, shard.key)
+def _name_of(shard: Shard | Key, namespace: str) -> ShardName:
+    if hasattr(shard, "namespace") and hasattr(shard, "key"):  # a handle or a stand-in for one
+        return shard.namespace, shard.key
+    return namespace, key_text(shard)

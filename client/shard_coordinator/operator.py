@@ -8,6 +8,7 @@ from typing import Final, Literal, Self, TypeVar, Unpack
 
 from shard_coordinator import calls, errors, views
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key
 from shard_coordinator._support.retry import full_jitter_s, poll_wait_s
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
@@ -413,25 +414,25 @@ class Operator:
                 return
             remaining = None if remaining is None else remaining - len(response.shards)
 
-    async def shard(self, namespace: str, key: str, *, at: str | None = None) -> views.ShardView:
+    async def shard(self, namespace: str, key: Key, *, at: str | None = None) -> views.ShardView:
         """Get a shard and the reasons for its placement, without creating it.
 
         With `at` (RFC 3339), the result's `then` field gives the owner at that time.
         """
         return await self._send(calls.shard(namespace, key, at))
 
-    async def drain_shard(self, namespace: str, key: str, *, reason: str) -> views.ShardView:
+    async def drain_shard(self, namespace: str, key: Key, *, reason: str) -> views.ShardView:
         """Park a shard: stop it and leave it unassigned."""
         return await self._send(calls.shard_verb(namespace, key, "drain", {"reason": reason}))
 
-    async def undrain_shard(self, namespace: str, key: str, *, reason: str = "") -> views.ShardView:
+    async def undrain_shard(self, namespace: str, key: Key, *, reason: str = "") -> views.ShardView:
         """Let a parked shard run again."""
         return await self._send(calls.shard_verb(namespace, key, "undrain", {"reason": reason}))
 
     async def pin_shard(
         self,
         namespace: str,
-        key: str,
+        key: Key,
         executor: str,
         *,
         reason: str,
@@ -441,22 +442,22 @@ class Operator:
         body = {"executor": executor, "reason": reason, "expires_in_s": expires_in_s}
         return await self._send(calls.shard_verb(namespace, key, "pin", body))
 
-    async def unpin_shard(self, namespace: str, key: str, *, reason: str = "") -> views.ShardView:
+    async def unpin_shard(self, namespace: str, key: Key, *, reason: str = "") -> views.ShardView:
         """Let the balancer move a shard again."""
         return await self._send(calls.shard_verb(namespace, key, "unpin", {"reason": reason}))
 
     async def move_shard(
-        self, namespace: str, key: str, to: str, *, reason: str
+        self, namespace: str, key: Key, to: str, *, reason: str
     ) -> views.ShardView:
         """Move a shard now, by handoff."""
         body = {"to": to, "reason": reason}
         return await self._send(calls.shard_verb(namespace, key, "move", body))
 
-    async def declare_shards(self, namespace: str, keys: Sequence[str]) -> views.DeclareAnswer:
+    async def declare_shards(self, namespace: str, keys: Sequence[Key]) -> views.DeclareAnswer:
         """Create shards in an open namespace."""
         return await self._send(calls.declare_shards(namespace, keys))
 
-    async def retire_shard(self, namespace: str, key: str) -> None:
+    async def retire_shard(self, namespace: str, key: Key) -> None:
         """Remove a shard from an open namespace."""
         await self._send(calls.retire_shard(namespace, key))
 

@@ -12,6 +12,7 @@ from typing import Final, Self, Unpack
 from shard_coordinator import calls, errors
 from shard_coordinator._support.callbacks import is_cancelling
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator._support.retry import (
     CAP_S,
     DEFAULT_LEASE_S,
@@ -130,7 +131,7 @@ class Router:
             await self._write(self._file)
         await self._connection.close()
 
-    def owner(self, key: str) -> Owner | None:
+    def owner(self, key: Key) -> Owner | None:
         """Return the shard's owner from the local table, or None if it has no entry."""
         return self._table.owner(key)
 
@@ -138,7 +139,7 @@ class Router:
         """Return a new dictionary of all owned shards."""
         return self._table.owners()
 
-    def is_parked(self, key: str) -> bool:
+    def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._table.is_parked(key)
 
@@ -175,12 +176,13 @@ class Router:
             cause = self._last_error or "the coordinator did not respond"
             raise errors.TimedOut(f"no routing table within {timeout_s} s: {cause}") from None
 
-    async def lookup(self, key: str, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
+    async def lookup(self, key: Key, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
         """Request the owner from the coordinator, creating the shard in an open namespace.
 
         Retries while the shard is unassigned. Raises `ShardParked`, `NotFound`, or the last error
         at the deadline.
         """
+        key = key_text(key)
         call = calls.owner(self._namespace, key)
         try:
             response = await self._connection.send(call, timeout_s=timeout_s)
@@ -204,7 +206,7 @@ class Router:
             moving_to_address="" if response.next is None else response.next.address,
         )
 
-    async def misdirected(self, key: str, epoch: int) -> Owner | None:
+    async def misdirected(self, key: Key, epoch: int) -> Owner | None:
         """Return the owner to try after an executor rejected a request routed with `epoch`.
 
         Returns immediately if the table has a higher epoch, or a `moving_to` executor to try.

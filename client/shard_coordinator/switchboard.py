@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.router import Router
@@ -44,7 +45,7 @@ class Switchboard:
         self._router: Final = router
         self._clock: Final = clock
 
-    def find(self, key: str) -> Shard | Owner | None:
+    def find(self, key: Key) -> Shard | Owner | None:
         """Return the handle of a locally owned shard, otherwise its remote owner or None."""
         shard = self._executor.owned(key)
         if shard is not None:
@@ -53,12 +54,13 @@ class Switchboard:
         # If the table names this executor, the shard has not started yet or has already stopped.
         return None if owner is None or owner.executor == self._executor.name else owner
 
-    async def owned(self, key: str, *, timeout_s: float = 0.0) -> Shard:
+    async def owned(self, key: Key, *, timeout_s: float = 0.0) -> Shard:
         """Return a local shard's handle, waiting if the shard is moving to this executor.
 
         Use this for forwarded requests, which must not be forwarded again. Raises `Misdirected` on
         timeout, or immediately if the table routes the shard to another executor.
         """
+        key = key_text(key)
         deadline, delay_s = self._clock() + timeout_s, _RETRY_S
         while (shard := self._executor.owned(key)) is None:
             if self._clock() >= deadline or not self._is_arriving(key):
@@ -75,7 +77,7 @@ class Switchboard:
 
     async def call(
         self,
-        key: str,
+        key: Key,
         here: Callable[[Shard], Awaitable[T]],
         there: Callable[[Owner], Awaitable[T]],
         *,
@@ -87,6 +89,7 @@ class Switchboard:
         `timeout_s` passes, and then `TimedOut` is raised. Other errors propagate. In an open
         namespace, an unknown shard is created.
         """
+        key = key_text(key)
         deadline, delay_s = self._clock() + timeout_s, _RETRY_S
         rejected_by: Owner | None = None
         while True:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from shard_coordinator._support.keys import Key, optional_key_text
 from shard_coordinator.hashing import hashed
 from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 
@@ -46,18 +47,20 @@ class RoutingTable:
     def __len__(self) -> int:
         return len(self._owners)
 
-    def owner(self, key: str) -> Owner | None:
+    def owner(self, key: Key) -> Owner | None:
         """Return the shard's owner, or None if it is unknown or parked.
 
         With a fallback fleet, a shard that is unknown or owned outside that fleet is routed by
         static hashing, with epoch 0.
         """
+        if not isinstance(key, str):
+            key = optional_key_text(key)
         cached = self._cache.get(key)
         return self._build(key) if cached is None else cached
 
-    def is_parked(self, key: str) -> bool:
+    def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
-        return key in self._parked
+        return optional_key_text(key) in self._parked
 
     def owners(self) -> dict[str, Owner]:
         """Return a new dictionary of all owned shards."""

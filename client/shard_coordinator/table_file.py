@@ -9,6 +9,9 @@ from typing import Final
 
 import msgspec
 
+from shard_coordinator._support.values import (
+    expand_home,
+)
 from shard_coordinator.protocol import RoutingAnswer
 
 _log: Final = logging.getLogger("client.table_file")
@@ -32,7 +35,7 @@ def read_table(path: str | os.PathLike[str], namespace: str) -> RoutingAnswer | 
     Returns None if the file is missing or unreadable. An unreadable file is logged.
     """
     try:
-        with Path(path).open("rb") as file:
+        with Path(expand_home(path)).open("rb") as file:
             return _decode(file.read(BYTES_MAX + 1), namespace)
     except FileNotFoundError:
         return None
@@ -58,7 +61,7 @@ def _decode(body: bytes, namespace: str) -> RoutingAnswer:
 def write_table(path: str | os.PathLike[str], namespace: str, table: RoutingAnswer) -> None:
     """Replace the file atomically. After an OSError or a crash, the previous file is intact."""
     body = msgspec.json.encode(_SavedTable(_FORMAT, namespace, table))
-    target = Path(path)
+    target = Path(expand_home(path))
     handle, temporary = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)  # mode 0600
     try:
         with os.fdopen(handle, "wb") as file:

@@ -85,9 +85,9 @@ async def test_a_lookup_reports_a_coordinator_that_never_responds():
                 await routes.lookup("a", timeout_s=0.3)
 
 
-@pytest.mark.parametrize("key", [3, None, ["a"]])
-async def test_keys_and_names_must_be_strings(cluster, namespace, operator, key):
-    message = f"must be a str, got {type(key).__name__}"
+@pytest.mark.parametrize("key", [3.0, True, None, ["a"]])
+async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, operator, key):
+    message = f"must be a str.*, got {type(key).__name__}"
     async with router(cluster, namespace) as routes:
         with pytest.raises(TypeError, match=message):
             await routes.lookup(key)

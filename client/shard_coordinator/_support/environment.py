@@ -8,6 +8,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from shard_coordinator._support.endpoints import DEFAULT_PORT, parse_endpoints
+from shard_coordinator._support.values import (
+    expand_home,
+)
 
 DEFAULT_ENDPOINT: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
@@ -48,9 +51,9 @@ def load_tls(
     if ca_file is None and certificate is None:
         return None
     try:
-        context = ssl.create_default_context(cafile=ca_file)
+        context = ssl.create_default_context(cafile=ca_file and expand_home(ca_file))
         if certificate is not None:
-            context.load_cert_chain(certificate, key)
+            context.load_cert_chain(expand_home(certificate), key and expand_home(key))
     except OSError as error:
         files = ", ".join(path for path in (ca_file, certificate, key) if path is not None)
         raise ValueError(f"cannot load the TLS files ({files}): {error}") from None

@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.values import (
+    expand_home,
+)
 
 _log: Final = logging.getLogger("client.token_file")
 
@@ -32,7 +35,7 @@ class TokenFile:
     def __init__(
         self, path: str | os.PathLike[str], *, monotonic: Callable[[], float] = lease_now_s
     ) -> None:
-        self._path: Final = Path(path)
+        self._path: Final = Path(expand_home(path))
         self._monotonic: Final = monotonic
         self._token = _read(self._path)
         self._stamp = _stamp(self._path)

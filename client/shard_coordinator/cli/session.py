@@ -305,6 +305,7 @@ def global_options_first(root: click.Group, arguments: list[str]) -> list[str]:
     rest: list[str] = []
     current: click.Command = root
     global_options, words = options_of(root), iter(arguments)
+    del global_options["--version"]  # after a command, it would skip the command and exit with 0
     local_options: dict[str, click.Option] = {}
     for word in words:
         if word == "--":

@@ -14,6 +14,7 @@ from typing import Final, Self, Unpack
 from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key, optional_key_text
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.generators import GeneratorCallbacks, ShardGenerator
@@ -176,9 +177,11 @@ class Executor:
         """The status reported by the coordinator: active, cordoned, draining or drained."""
         return self._components.heartbeats.status
 
-    def owned(self, key: str) -> Shard | None:
+    def owned(self, key: Key) -> Shard | None:
         """Return the shard's handle if it has started and `may_act()` is true, otherwise None."""
-        return self._components.runner.owned(key)
+        return self._components.runner.owned(
+            key if isinstance(key, str) else optional_key_text(key)
+        )
 
     def running(self) -> dict[str, int]:
         """Return the epoch of each shard that has started and has not finished stopping."""

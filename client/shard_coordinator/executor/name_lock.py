@@ -19,6 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.values import (
+    expand_home,
+)
 
 try:
     import fcntl
@@ -40,7 +43,9 @@ class NameLock:
     """The lock file of one executor name. No method waits for the lock."""
 
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
-        self._path: Final = Path(folder) / _FILE_NAME.format(namespace=namespace, name=name)
+        self._path: Final = Path(expand_home(folder)) / _FILE_NAME.format(
+            namespace=namespace, name=name
+        )
         self._file: int | None = None  # descriptor, while the lock is held
         self._identity: tuple[int, int] | None = None
         self._written = ""

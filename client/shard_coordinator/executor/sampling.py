@@ -3,12 +3,13 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 from shard_coordinator._support.callbacks import is_cancelling, run_callback
+from shard_coordinator._support.keys import optional_key_text
 from shard_coordinator.shard import LOAD_MAX
 
-LoadsCallback = Callable[[], Awaitable[Mapping[str, float]] | Mapping[str, float]]
+LoadsCallback = Callable[[], Awaitable[Mapping[Any, float]] | Mapping[Any, float]]
 
 _log: Final = logging.getLogger("client.sampler")
 
@@ -35,7 +36,9 @@ class LoadSampler:
             observe_lease()  # report a lost lease before calling user code
             try:
                 loads = await run_callback(self._loads)
-                self._newest = {k: float(v) for k, v in loads.items() if 0.0 <= v <= LOAD_MAX}
+                self._newest = {
+                    optional_key_text(k): float(v) for k, v in loads.items() if 0.0 <= v <= LOAD_MAX
+                }
             except (Exception, asyncio.CancelledError):  # an error loses only this sample
                 if is_cancelling():
                     raise

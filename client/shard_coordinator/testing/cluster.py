@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from shard_coordinator import transport
 from shard_coordinator._support import clock
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.runner import ShardCallback
 from shard_coordinator.operator import Operator
@@ -230,7 +231,7 @@ class LocalCluster:
         shards = {} if namespace_state is None else namespace_state.shards
         return {key: shard.executor for key, shard in shards.items() if shard.executor is not None}
 
-    async def declare(self, *keys: str, namespace: str | None = None) -> None:
+    async def declare(self, *keys: Key, namespace: str | None = None) -> None:
         """Create shards in an open namespace. They are assigned if an executor has joined."""
         await self.operator().declare_shards(self._name(namespace), keys)
         await self.settle()
@@ -247,6 +248,7 @@ class LocalCluster:
         With `is_pinned`, also pin them there.
         """
         name = self._name(namespace)
+        placement = {key_text(key): executor for key, executor in placement.items()}
         if self._shard_count is None:
             await self.declare(*placement, namespace=name)
         operator = self.operator()
@@ -258,8 +260,9 @@ class LocalCluster:
         await self.until(lambda: placement.items() <= self.owners(name).items())
         await self.settle()
 
-    async def move(self, key: str, to: str, *, namespace: str | None = None) -> None:
+    async def move(self, key: Key, to: str, *, namespace: str | None = None) -> None:
         """Hand a shard off to another executor, and wait until it arrives."""
+        key = key_text(key)
         name = self._name(namespace)
         await self.operator().move_shard(name, key, to, reason=_REASON)
         await self.until(lambda: self.owners(name).get(key) == to)

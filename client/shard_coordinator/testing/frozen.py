@@ -6,6 +6,7 @@ from typing import Final, NoReturn, Self
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.lease import Lease
 from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
 from shard_coordinator.router import LOOKUP_TIMEOUT_S, Router
@@ -32,33 +33,37 @@ class FrozenRouter(Router):
         self._parked: Final[set[str]] = set()
         self._revision = 0
         for key, executor in placement.items():
-            self._placement[key] = (executor, len(self._placement) + 1)
+            self._placement[key_text(key)] = (executor, len(self._placement) + 1)
         self._publish()
 
-    def move(self, key: str, to: str) -> Owner:
+    def move(self, key: Key, to: str) -> Owner:
         """Assign the shard to another executor, with a higher epoch."""
+        key = key_text(key)
         self._parked.discard(key)
         self._placement[key] = (to, self._revision + len(self._placement) + 1)
         self._publish()
         return self._require_owner(key)
 
-    def park(self, key: str) -> None:
+    def park(self, key: Key) -> None:
         """Park the shard."""
+        key = key_text(key)
         self._placement.pop(key, None)
         self._parked.add(key)
         self._publish()
 
-    def drop(self, key: str) -> None:
+    def drop(self, key: Key) -> None:
         """Make the shard unassigned."""
+        key = key_text(key)
         self._placement.pop(key, None)
         self._publish()
 
-    async def lookup(self, key: str, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
+    async def lookup(self, key: Key, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
         """Return the owner, or raise `ShardParked` or `Unassigned` without waiting."""
+        key = key_text(key)
         del timeout_s
         return self._require_owner(key)
 
-    async def misdirected(self, key: str, epoch: int) -> Owner | None:
+    async def misdirected(self, key: Key, epoch: int) -> Owner | None:
         """Return the current owner without waiting."""
         del epoch
         return self.owner(key)
@@ -124,10 +129,10 @@ class LoneShard(Shard):
 
     __slots__ = ()
 
-    def __init__(self, key: str, *, namespace: str = "test", epoch: int = 1) -> None:
+    def __init__(self, key: Key, *, namespace: str = "test", epoch: int = 1) -> None:
         now, lease = lease_now_s(), Lease()
         lease.renew(now, _FOREVER_S, _FOREVER_S)
-        state = HandleState(key, epoch, lease, now)
+        state = HandleState(key_text(key), epoch, lease, now)
         state.is_granted = True
         super().__init__(namespace, state, lease_now_s)
 

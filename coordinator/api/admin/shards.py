@@ -66,8 +66,10 @@ async def list_shards(ctx: RequestContext[None]) -> web.Response:
         page = nsmallest(start + limit, matching, key=partial(_load_order, soft))[start:]
         next_position = str(start + limit) if start + limit < len(matching) else None
     else:
-        remaining = [shard for shard in matching if shard.key > position]
-        page = nsmallest(limit, remaining, key=lambda shard: shard.key)
+        width = len(str(namespace.info.shard_count))  # padding sorts fixed shards by number
+        after = position and position.zfill(width)
+        remaining = [shard for shard in matching if shard.key.zfill(width) > after]
+        page = nsmallest(limit, remaining, key=lambda shard: shard.key.zfill(width))
         next_position = page[-1].key if len(remaining) > limit else None
     now = ctx.app.clock.monotonic()
     response = ShardsResponse(

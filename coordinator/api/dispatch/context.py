@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar
+from urllib.parse import parse_qsl
 
 from aiohttp import web
 from multidict import CIMultiDict
@@ -203,8 +204,15 @@ class BaseContext:
 
     @property
     def key(self) -> str:
-        """The shard key in the path, unchecked: the fast path serves only keys that exist."""
-        return self.path["key"]
+        """The shard key, unchecked: the fast path serves only keys that exist."""
+        return self.query["shard"] if self._has_key_in_query() else self.path["key"]
+
+    def _has_key_in_query(self) -> bool:
+        if "shard" not in self.query:
+            return False
+        if self.path["key"] != "-":
+            raise invalid("shard", "requires `-` as the key in the path")
+        return True
 
     @property
     def cursor(self) -> Cursor | None:
@@ -237,7 +245,10 @@ class RequestContext(BaseContext, Generic[Body]):
 
     @property
     def key(self) -> str:
-        """The shard key after /v1/namespaces/NAMESPACE/shards/, strictly decoded and checked."""
+        """The shard key in the path or the query, strictly decoded and checked."""
+        if self._has_key_in_query():
+            query = parse_qsl(self.request.rel_url.raw_query_string, errors="surrogateescape")
+            return shard_key(dict(query).get("shard", ""), "shard")
         raw_path = self.request.rel_url.raw_path
         return shard_key(raw_segment(raw_path, 4) if "%" in raw_path else self.path["key"])
 

@@ -296,7 +296,8 @@ def fallback_handler(routes: Sequence[Route], app: AppContext) -> PathHandler:
         parts = request.rel_url.raw_path.split("/")
         allowed = sorted({route.method for route in routes if route.matches(parts)})
         if not allowed:
-            raise ApiError("route_not_found", f"no path {request.path[:200]!r}")
+            hint = ": the shard key is empty" if parts[4:6] == ["shards", ""] else ""
+            raise ApiError("route_not_found", f"no path {request.path[:200]!r}{hint}")
         methods = ", ".join(allowed)
         raise ApiError(
             "method_not_allowed",

@@ -71,6 +71,12 @@ class Parameter:
         return text.isascii() and text.isdigit() and len(text) <= 9 and 1 <= int(text) <= self.upper
 
 
+KEY_IN_QUERY: Final = Parameter(
+    "shard", "The shard key, with `-` in the path. Many clients remove `.` and `..` from paths."
+)
+"""A parameter of every route with a shard key in its path."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
     """An entry of the route table, which defines the application and the OpenAPI document."""
@@ -105,6 +111,10 @@ class Route:
     filters_namespaces: bool = False
     """Whether the handler omits namespaces outside the caller's scope. Other routes without a
     namespace in their path are denied to callers with such a scope."""
+
+    def __post_init__(self) -> None:
+        if "key" in self.variables and KEY_IN_QUERY not in self.parameters:
+            object.__setattr__(self, "parameters", (*self.parameters, KEY_IN_QUERY))
 
     @property
     def pattern(self) -> str:

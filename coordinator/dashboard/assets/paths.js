@@ -15,5 +15,8 @@ export const paths = {
   newEvents: (namespace, cursor, waitS) =>
     `${base(namespace)}/events?limit=500&after=${encodeURIComponent(cursor)}&wait=${waitS}s`,
   executor: (namespace, name) => `${base(namespace)}/executors/${encodeURIComponent(name)}`,
-  shard: (namespace, key) => `${base(namespace)}/shards/${encodeURIComponent(key)}`,
+  shard: (namespace, key) =>
+    key === "." || key === ".." // fetch removes these from a path
+      ? `${base(namespace)}/shards/-?shard=${key}`
+      : `${base(namespace)}/shards/${encodeURIComponent(key)}`,
 };

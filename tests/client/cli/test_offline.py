@@ -40,6 +40,7 @@ def test_policies_are_nested_by_dots_and_typed_by_json():
         ("namespace", "update", "x", "--set", "nothing"),
         ("namespace", "update", "x", "--set", "a=1", "--set", "a.b=2"),
         ("-n", "x", "shard", "show"),
+        ("namespace", "update", "x", "--version", "3"),
         ("bogus",),
     ],
 )

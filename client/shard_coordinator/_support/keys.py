@@ -1,0 +1,38 @@
+"""Converts the shard keys that callers pass to the strings that the coordinator uses."""
+
+from collections.abc import Iterable
+from numbers import Integral
+from typing import TypeAlias, TypeVar
+from uuid import UUID
+
+T = TypeVar("T")
+
+Key: TypeAlias = str | int | UUID
+"""A shard key. An integer or UUID names the same shard as its string."""
+
+
+def key_text(key: object) -> str:
+    """Return a key as a string. Raises TypeError for other types, such as None and floats."""
+    if isinstance(key, str):
+        return key
+    if isinstance(key, UUID):
+        return str(key)
+    if not isinstance(key, bool) and isinstance(key, Integral):
+        return str(int(key))
+    if isinstance(key, bytes):
+        return key.decode()
+    if hasattr(key, "encode"):  # a string wrapper, such as UserString
+        return str(key)
+    raise TypeError(f"a shard key must be a str, int or UUID, got {type(key).__name__} {key!r:.80}")
+
+
+def optional_key_text(key: object) -> str:
+    """Like `key_text`, but None becomes the empty key, which no shard has."""
+    return "" if key is None else key_text(key)
+
+
+def as_list(items: Iterable[T], argument: str) -> list[T]:
+    """Return the items. Raises TypeError for a single value, which must not be split up."""
+    if isinstance(items, str | bytes) or not hasattr(items, "__iter__"):
+        raise TypeError(f"{argument} must be a list, not one value: pass [{items!r:.80}]")
+    return list(items)
