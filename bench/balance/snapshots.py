@@ -1,12 +1,12 @@
 """Reads shard load snapshots from CSV files and chooses executor counts for them."""
 
-import csv
-import gzip
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from math import fsum, isfinite
+from math import fsum
 from pathlib import Path
-from typing import Final, TextIO, cast
+from typing import Final
+
+from shard_coordinator.transfer.sheet import NoHeaderError, Sheet, read_sheet
 
 SUFFIXES: Final = (".csv", ".csv.gz")
 
@@ -41,27 +41,23 @@ class Snapshot:
 def read_folder(folder: Path) -> Iterator[Snapshot]:
     """Read every file with the columns `key,load` in name order, skipping other files."""
     for path in sorted(folder.iterdir()):
-        if path.name.endswith(SUFFIXES) and _columns(path)[:2] == ["key", "load"]:
-            yield read_snapshot(path)
+        if not path.name.lower().endswith(SUFFIXES):
+            continue
+        try:
+            sheet = read_sheet(path, required=("load",))
+        except NoHeaderError:
+            continue
+        yield _snapshot(sheet)
 
 
 def read_snapshot(path: Path) -> Snapshot:
     """Read one file. A negative or non-numeric load raises rather than counting as zero."""
-    loads: dict[str, float] = {}
-    with open_text(path) as lines:
-        for row in csv.DictReader(lines):
-            load = float(row["load"])
-            if not (isfinite(load) and load >= 0.0):
-                raise ValueError(f"{path.name}: shard {row['key']!r} has the load {row['load']!r}")
-            loads[row["key"]] = load
-    return Snapshot(path.name.removesuffix(".gz").removesuffix(".csv"), loads)
+    return _snapshot(read_sheet(path, required=("load",)))
 
 
-def open_text(path: Path) -> TextIO:
-    """Open a plain or gzipped text file."""
-    if path.name.endswith(".gz"):
-        return cast("TextIO", gzip.open(path, "rt", encoding="utf-8", newline=""))
-    return path.open(encoding="utf-8", newline="")
+def _snapshot(sheet: Sheet) -> Snapshot:
+    loads = {sheet.text(row, "key"): sheet.number(row, "load") for row in sheet.rows}
+    return Snapshot(sheet.name.removesuffix(".gz").removesuffix(".csv"), loads)
 
 
 def executor_counts(snapshot: Snapshot) -> tuple[int, ...]:
@@ -84,8 +80,3 @@ def count_without_dominant(snapshot: Snapshot) -> int:
     """Return the largest count at which no shard exceeds the mean executor load; at least two."""
     heaviest = max(snapshot.loads.values(), default=0.0)
     return max(2, int(snapshot.total / heaviest)) if heaviest > 0.0 else COUNT_LARGE
-
-
-def _columns(path: Path) -> list[str]:
-    with open_text(path) as lines:
-        return next(csv.reader(lines), [])

@@ -12,6 +12,7 @@ See also the `blocking`, `errors`, `fencing` and `testing` modules.
 from shard_coordinator.connection import Access
 from shard_coordinator.errors import (
     BadAnswer,
+    BadFile,
     Conflict,
     Contended,
     FencedOut,
@@ -44,10 +45,12 @@ from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import Switchboard
 from shard_coordinator.table import Owner
+from shard_coordinator.transfer.records import ShardRecord
 
 __all__ = [
     "Access",
     "BadAnswer",
+    "BadFile",
     "Conflict",
     "Contended",
     "Executor",
@@ -72,6 +75,7 @@ __all__ = [
     "Shard",
     "ShardCoordinatorError",
     "ShardParked",
+    "ShardRecord",
     "Switchboard",
     "TimedOut",
     "Unassigned",

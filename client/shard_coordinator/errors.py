@@ -18,6 +18,7 @@ ShardCoordinatorError
 │   ├── TimedOut
 │   ├── OutcomeUnknown
 │   └── BadAnswer
+├── BadFile
 ├── Misdirected
 ├── LeaseLost
 ├── FencedOut
@@ -122,6 +123,10 @@ class OutcomeUnknown(Unavailable):
 
 class BadAnswer(Unavailable):
     """The response is not a valid coordinator response."""
+
+
+class BadFile(ShardCoordinatorError, ValueError):
+    """A backup or a list of shards cannot be used. Nothing was changed."""
 
 
 class Misdirected(ShardCoordinatorError):

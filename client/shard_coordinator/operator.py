@@ -1,8 +1,10 @@
 """Typed client for the administrative API."""
 
 import asyncio
+import os
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self, TypeVar, Unpack
 
@@ -12,6 +14,8 @@ from shard_coordinator._support.keys import Key
 from shard_coordinator._support.retry import full_jitter_s, poll_wait_s
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
+from shard_coordinator.transfer import backup_file, operations
+from shard_coordinator.transfer.records import BackupSummary, ImportReport, ShardRecord
 from shard_coordinator.transport import Transport
 
 T = TypeVar("T")
@@ -460,6 +464,50 @@ class Operator:
     async def retire_shard(self, namespace: str, key: Key) -> None:
         """Remove a shard from an open namespace."""
         await self._send(calls.retire_shard(namespace, key))
+
+    # Imports and backups
+
+    async def import_shards(
+        self,
+        namespace: str,
+        shards: Iterable[ShardRecord],
+        *,
+        join_timeout_s: float = operations.JOIN_TIMEOUT_S,
+        dry_run: bool = False,
+    ) -> ImportReport:
+        """Create shards with preferred owners, loads and pins. Safe to repeat.
+
+        An unassigned shard waits up to `join_timeout_s` for its executor to join.
+        """
+        return await operations.import_shards(
+            self._send, namespace, shards, join_timeout_s=join_timeout_s, dry_run=dry_run
+        )
+
+    async def export_shards(self, namespace: str) -> list[ShardRecord]:
+        """List all shards as they were at one point in time, for `import_shards`."""
+        return await operations.export_shards(self._send, namespace)
+
+    async def save_backup(
+        self, path: str | os.PathLike[str], *, force: bool = False
+    ) -> BackupSummary:
+        """Save all namespaces to a file, which is replaced atomically.
+
+        Without `force`, raises `BadFile` if the file exists and is not a backup of this cluster.
+        """
+        backup = await operations.fetch_backup(self._send)
+        return await asyncio.to_thread(backup_file.write_backup, Path(path), backup, force=force)
+
+    async def restore_backup(
+        self, path: str | os.PathLike[str], *, namespaces: Sequence[str] = (), dry_run: bool = False
+    ) -> BackupSummary:
+        """Restore the given namespaces of a backup, or all. Repeat it after an interruption.
+
+        Raises `BadFile` before any change if the file is damaged.
+        """
+        only = [namespaces] if isinstance(namespaces, str) else namespaces
+        backup, summary = await asyncio.to_thread(backup_file.read_backup, Path(path), only)
+        await operations.restore(self._send, backup, dry_run=dry_run)
+        return summary
 
     # Events and mass failures
 

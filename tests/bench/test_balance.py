@@ -106,6 +106,15 @@ def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) 
     ]
 
 
+@pytest.mark.parametrize(
+    "text",
+    ["Key,Load\nx,1.5", "key, load\nx, 1.5", "load;key\n1,5;x", "key,load\nx,1.5\nTotal,1.5"],
+)
+def test_snapshots_may_come_from_a_spreadsheet(tmp_path: Path, text: str) -> None:
+    (tmp_path / "a.csv").write_text(text)
+    assert [one.loads for one in read_folder(tmp_path)] == [{"x": 1.5}]
+
+
 @pytest.mark.parametrize("load", ["-1", "nan", "inf"])
 def test_a_load_that_is_none_is_an_error(tmp_path: Path, load: str) -> None:
     path = tmp_path / "a.csv"

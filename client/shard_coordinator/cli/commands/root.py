@@ -19,6 +19,7 @@ from shard_coordinator.cli.commands import (
     namespaces,
     shards,
     status,
+    transfer,
 )
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.session import (
@@ -156,6 +157,7 @@ for subcommand in (
     events.events,
     mass_failure.mass_failure,
     cluster.cluster,
+    transfer.backup,
     *events.TOP_LEVEL_COMMANDS,
     profiles.profile,
     completion.completion,

@@ -1,0 +1,254 @@
+"""Backups through the real API, leader and kit, on virtual time."""
+
+import errno
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.http.paged_reads import IDLE_S, READS_MAX
+from shard_coordinator import BadFile, ShardRecord, calls, errors
+from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transfer import operations
+from shard_coordinator.transfer.backup_file import read_backup, write_backup
+from shard_coordinator.transfer.records import Backup, Page
+from tests.client.fleet import CallbackLog
+
+FROZEN = Path(__file__).parent / "version_1.backup"
+"""Saved by the first version with backups. Never regenerate it."""
+NS = "test"
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "cluster.backup"
+
+
+async def lose_everything(cluster):
+    await cluster.forget()
+    await cluster.operator().delete_namespace(NS, force=True)
+
+
+def sender(operator, before):
+    """A `Send` that awaits `before(call)` first."""
+
+    async def send(call, timeout_s=None):
+        await before(call)
+        return await operator.connection.send(call, timeout_s=timeout_s or 10)
+
+    return send
+
+
+def many(count):
+    return [ShardRecord(str(number)) for number in range(count)]
+
+
+async def test_frozen_backup_restores():
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.restore_backup(FROZEN)
+        assert await operator.export_shards("tenants") == [
+            ShardRecord("acme", "e1", 0.5, pin="e1", pin_reason="cache"),
+            ShardRecord("bad", parked="crashes"),
+            ShardRecord("zoë/1", "e2", 0.25),
+        ]
+        assert (await operator.namespace("sessions")).shard_count == 2
+        policy = (await operator.namespace("tenants")).policy
+        assert (policy.lease_ttl_s, policy.mass_failure_hold_s) == (20, None)
+        assert {d.target for d in await operator.drains("tenants")} == {"host/h1", "zone/west"}
+        assert (await operator.balance("tenants")).paused
+        async with CallbackLog().executor(cluster.endpoints, "tenants", "e9", host="h2"):
+            await cluster.advance(1)
+            assert (await operator.executor("tenants", "e9")).status == "cordoned"
+
+
+def test_any_changed_or_missing_byte_is_detected(file):
+    good = FROZEN.read_bytes()
+    lines = good.splitlines(keepends=True)
+    damaged = [good + b"x", *(b"".join(lines[:n] + lines[n + 1 :]) for n in range(len(lines)))]
+    for at in range(0, len(good), 7):
+        damaged += [good[:at], good[:at] + bytes([good[at] ^ (1 << at % 8)]) + good[at + 1 :]]
+    for data in damaged:
+        file.write_bytes(data)
+        with pytest.raises(BadFile):
+            read_backup(file)
+
+
+async def test_refused_restore_changes_nothing(file):
+    async with LocalCluster(namespace="tenants", shard_count=3) as cluster:
+        operator = cluster.operator()
+        before = await operator.namespaces()
+        file.write_bytes(FROZEN.read_bytes().replace(b"crashes", b"crushes"))
+        with pytest.raises(BadFile, match="damaged"):
+            await operator.restore_backup(file)
+        file.write_bytes(FROZEN.read_bytes().replace(b'"version":1', b'"version":2'))
+        with pytest.raises(BadFile, match="backup version 2"):
+            await operator.restore_backup(file)
+        with pytest.raises(errors.Conflict, match="'tenants' exists"):
+            await operator.restore_backup(FROZEN)
+        with pytest.raises(BadFile, match="no namespace 'typo'"):
+            await operator.restore_backup(FROZEN, namespaces=["typo"])
+        await operator.restore_backup(FROZEN, namespaces=["sessions"], dry_run=True)
+        assert await operator.namespaces() == before
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_running_executors_keep_their_shards(file, is_lost):
+    log = CallbackLog()
+    async with (
+        LocalCluster() as cluster,
+        log.executor(cluster.endpoints, NS, "e1"),
+        log.executor(cluster.endpoints, NS, "e2") as second,
+    ):
+        operator = cluster.operator()
+        await cluster.place({"a": "e1", "b": "e2", "bad": "e1"})
+        await operator.drain_shard(NS, "bad", reason="crashes")
+        await operator.save_backup(file)
+        await cluster.place({"a": "e2", "later": "e1"})
+        await cluster.advance(3)
+        callbacks, epoch = list(log.lines), second.running()["a"]
+        if is_lost:
+            await lose_everything(cluster)
+        for _ in range(2):
+            await operator.restore_backup(file)
+            await cluster.advance(30)
+        assert log.lines == callbacks
+        assert cluster.owners() == {"a": "e2", "b": "e2", "later": "e1"}
+        assert second.running()["a"] > epoch if is_lost else second.running()["a"] == epoch
+
+
+async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
+    async def fail(call):
+        if b"crashes" in (call.body or b""):
+            raise errors.Unreachable("cut off")
+
+    log = CallbackLog()
+    async with LocalCluster(shard_count=3) as cluster:
+        operator = cluster.operator()
+        await operator.drain_shard(NS, "1", reason="crashes")
+        await operator.save_backup(file)
+        await lose_everything(cluster)
+        with pytest.raises(errors.Unreachable):
+            await operations.restore(sender(operator, fail), read_backup(file)[0], dry_run=False)
+        async with log.executor(cluster.endpoints, NS, "e1"):
+            await cluster.elect()
+            await cluster.advance(60)
+            assert log.lines == []
+            assert "restoring" in {hold.reason for hold in await operator.holds()}
+            with pytest.raises(errors.Conflict, match="partly restored"):
+                await operator.save_backup(file, force=True)
+            await operator.restore_backup(file)
+            await cluster.advance(30)
+            assert sorted(log.lines) == [("e1", "start", "0"), ("e1", "start", "2")]
+
+
+@pytest.mark.parametrize("is_same_cluster", [False, True])
+async def test_epochs_end_above_those_of_the_backup(file, is_same_cluster):
+    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+        operator = cluster.operator()
+        await cluster.place({"a": "e1"})
+        await operator.save_backup(file)
+        saved, _ = read_backup(file)
+        ahead, name = saved.next_epoch + (600 << 20), saved.cluster_id if is_same_cluster else "old"
+        write_backup(file, Backup(name, saved.saved_at, ahead, saved.parts), force=True)
+        await operator.restore_backup(file)
+        assert (await operator.shard(NS, "a")).epoch >= ahead
+
+
+async def test_save_keeps_the_earlier_file(file, monkeypatch):
+    def disk_full(_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.save_backup(file)
+        await cluster.declare("a")
+        assert (await operator.save_backup(file)).shards == 1
+        good = file.read_bytes()
+        await lose_everything(cluster)
+        with pytest.raises(BadFile, match="may have lost its state"):
+            await operator.save_backup(file)
+        monkeypatch.setattr(os, "fsync", disk_full)
+        with pytest.raises(OSError, match="No space"):
+            await operator.save_backup(file, force=True)
+    assert {path: path.read_bytes() for path in file.parent.iterdir()} == {file: good}
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+async def test_backup_shows_one_point_in_time(has_election):
+    async def change(call):
+        if call.target.endswith("-2") and pending:
+            pending.clear()
+            await operator.import_shards(NS, [ShardRecord(r.key, parked="") for r in many(1300)])
+            if has_election:
+                await cluster.elect()
+
+    pending = [True]
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.import_shards(NS, many(1200))
+        summary = (await operations.fetch_backup(sender(operator, change))).summary()
+    assert not pending
+    assert (summary.shards, summary.parked) == ((1300, 1300) if has_election else (1200, 0))
+
+
+async def test_largest_records_fit_the_body_limit(file):
+    reason = "\x01" * 1024  # six bytes each in JSON
+    records = [
+        ShardRecord(f"{n:0256}", pin="e", pin_reason=reason, parked=reason) for n in range(120)
+    ]
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.import_shards(NS, records)
+        await operator.save_backup(file)
+        await lose_everything(cluster)
+        await operator.restore_backup(file)
+        assert await operator.export_shards(NS) == records
+
+
+async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
+    async def get(path, page=None):
+        call = calls.read(path, Page).with_query(page=page)
+        return json.loads((await cluster.operator().connection.once(call, timeout_s=1)).body)
+
+    async with LocalCluster(shard_count=2) as cluster:
+        for _ in range(READS_MAX):
+            token = (await get("/v1/backup"))["next_page"]
+        assert await get("/v1/backup", token) == await get("/v1/backup", token)
+        with pytest.raises(errors.Conflict):
+            await get(f"/v1/namespaces/{NS}/export", token)
+        with pytest.raises(errors.RateLimited):
+            await get("/v1/backup")
+        await cluster.advance(IDLE_S + 1)
+        with pytest.raises(errors.Conflict):
+            await get("/v1/backup", token)
+        assert (await get("/v1/backup"))["part"]["namespace"] == NS
+
+
+async def test_import_checks_every_batch_first():
+    async with LocalCluster(policy={"max_shards": 600}) as cluster:
+        operator = cluster.operator()
+        with pytest.raises(errors.RateLimited, match="601 new shards"):
+            await operator.import_shards(NS, many(601))
+        with pytest.raises(errors.Invalid):
+            await operator.import_shards(NS, [*many(550), ShardRecord("a\n")])
+        assert await operator.export_shards(NS) == []
+
+
+async def test_imported_loads_guide_placement_and_survive_an_election():
+    log = CallbackLog()
+    async with (
+        LocalCluster() as cluster,
+        log.executor(cluster.endpoints, NS, "e1"),
+        log.executor(cluster.endpoints, NS, "e2"),
+    ):
+        operator = cluster.operator()
+        await cluster.settle()
+        waiting = ShardRecord("waiting", "e3", 0.5)
+        light = [ShardRecord(key, load=0.125) for key in "abc"]
+        await operator.import_shards(NS, [ShardRecord("heavy", "e1", 0.75), *light, waiting])
+        await cluster.advance(5)
+        assert cluster.owners() == {"heavy": "e1", "a": "e2", "b": "e2", "c": "e2"}
+        await cluster.elect()
+        assert waiting in await operator.export_shards(NS)

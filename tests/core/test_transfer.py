@@ -1,0 +1,177 @@
+"""The rules and the placement of imported shards and restored namespaces."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.commands import ImportedShard as Row
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.policy import InitialPlacement, Policy
+from coordinator.core.model.shard import Cause, ShardState
+from coordinator.core.model.types import NamespaceKind, Pause, TargetKind
+from coordinator.core.queries.explain import explain
+from coordinator.core.queries.holds import HoldKind, list_holds
+from coordinator.core.rules import admin
+from coordinator.core.tracking.loads.seeding import seed_loads
+from coordinator.core.tracking.loads.tracker import LoadTracker
+from coordinator.store.codec import FORMATS, NotReadableYetError
+from tests.core import builders as b
+from tests.core.builders import NS, applied, fleet, refused, shard, space
+from tests.core.controller_world import World
+
+ORIGIN = {"namespace": NS, "by": "ops", "at_ms": 100}
+BEGIN = c.BeginRestore(
+    **ORIGIN, kind=NamespaceKind.FIXED, shard_count=3, policy=Policy(), pause=None
+)
+END = c.EndRestore(**ORIGIN)
+FOREVER = 2**50
+
+
+def imported(*rows, until_ms=FOREVER):
+    return c.ImportShards(**ORIGIN, shards=rows, wait_until_ms=until_ms)
+
+
+def records(*rows, drains=(), cordons=()):
+    return c.RestoreRecords(**ORIGIN, shards=rows, drains=drains, cordons=cordons)
+
+
+def why_waiting(world, key):
+    """The import holds of the namespace, and the explanation of one shard."""
+    view = (world.space, world.soft)
+    holds = list_holds(*view, build_fleet(*view, world.now), world.now, 0)
+    reasons = [hold.reason for hold in holds if hold.kind is HoldKind.IMPORT]
+    return reasons, explain(*view, world.space.shards[key], world.now, 0).stays
+
+
+@pytest.mark.parametrize("command", [BEGIN, END, imported(), records()])
+def test_commands_wait_for_every_node_to_be_upgraded(command):
+    with pytest.raises(NotReadableYetError):
+        FORMATS.encode(command, 1)
+
+
+@pytest.mark.parametrize("placement", InitialPlacement)
+def test_shards_wait_for_their_owner_until_the_deadline(placement):
+    world = World(2, 0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement))
+    world.order(c.PauseBalancer(**ORIGIN, reason="test"))
+    wanted = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
+    world.order(imported(*(Row(key=key, executor=name) for key, name in wanted.items())))
+    assert world.run(10).owners == wanted | {"late": None, "never": None}
+    assert shard(world.state, "a").cause is Cause.IMPORTED
+    assert why_waiting(world, "late") == (
+        ["not_joined"],
+        "it waits for e3 to join, until the import's join timeout",
+    )
+    world.elect()
+    world.add("e3")
+    assert world.run(5).owners == wanted | {"never": None}
+    world.order(imported(until_ms=1))
+    assert world.run(3).owners == wanted | {"never": "e1"}
+
+
+def test_a_drain_or_a_pin_overrides_the_imported_owner():
+    world = World(2, 0, kind=NamespaceKind.OPEN).run(1)
+    world.order(b.drain("e1"))
+    world.order(imported(Row(key="a", executor="e1"), Row(key="b", executor="absent")))
+    world.order(b.pin("b", "e2"))
+    assert world.run(10).owners == {"a": "e2", "b": "e2"}
+
+
+def test_import_leaves_owned_reserved_and_retiring_shards_alone():
+    state = fleet(3, 3, kind=NamespaceKind.OPEN)
+    b.go(state, "e2")
+    applied(state, b.retire("2"))
+    before = dict(space(state).shards)
+    rows = (Row(key="0", executor="x"), Row(key="1", executor="x"), Row(key="2", park_note=""))
+    applied(state, imported(*rows))
+    assert dict(space(state).shards) == before
+
+
+def test_pins_are_set_removed_or_skipped_when_expired():
+    state = fleet(1, 3)
+    applied(state, b.pin("0", "e1"))
+    rows = (Row(key="0", pin=""), Row(key="1", pin="x"), Row(key="2", pin="x", pin_until_ms=100))
+    applied(state, imported(*rows))
+    assert [shard(state, key).pin for key in "012"] == [None, "x", None]
+    assert refused(state, imported(Row(key="3"))).reason is c.Reason.SHARD_NOT_FOUND
+
+
+def test_max_shards_limits_an_import_but_not_a_restore():
+    policy, rows = Policy(max_shards=1), (Row(key="a"), Row(key="b"))
+    state = b.empty(policy=policy)
+    assert refused(state, imported(*rows)).reason is c.Reason.QUOTA_EXCEEDED
+    assert applied(state, records(*rows)).count == 2
+    applied(state, replace(BEGIN, namespace="fixed", policy=policy))
+    assert space(state, "fixed").info.policy == policy
+
+
+def test_restore_holds_the_claim_window_open():
+    world = World(1, 3)
+    world.order(BEGIN)
+    assert set(world.run(30).owners.values()) == {None}
+    assert why_waiting(world, "0") == (
+        ["restoring"],
+        "it will be assigned when the restore has ended",
+    )
+    close = c.CloseWindow(namespace=NS, created_revision=world.space.info.created_revision, at_ms=0)
+    assert "being restored" in refused(world.state, close).detail
+    world.order(records(Row(key="1", executor="e1", park_note="crashes")))
+    world.order(END)
+    assert world.run(3).owners == {"0": "e1", "1": None, "2": "e1"}
+
+
+def test_window_outlasts_the_saved_lease():
+    state = b.empty(3, is_recovering=True)
+    applied(state, replace(BEGIN, policy=Policy(lease_ttl_s=60.0)))
+    assert space(state).info.window.lease_s == 60.0
+
+
+def test_namespace_in_service_is_not_held():
+    state, pause = fleet(1, 3), Pause(reason="why", by="ops", since_ms=1)
+    other = replace(BEGIN, shard_count=4)
+    assert state.check(other) == refused(state, other)
+    applied(state, replace(BEGIN, pause=pause))
+    assert (space(state).info.window, space(state).info.pause) == (None, pause)
+    applied(state, records(Row(key="0", park_note="")))
+    assert shard(state).state is ShardState.RELEASING
+
+
+def test_drains_of_absent_executors_are_restored_unless_expired(monkeypatch):
+    fields = {"kind": TargetKind.EXECUTOR, "target": "e9", "reason": "", "by": "", "since_ms": 1}
+    state, drain = b.empty(), Drain(id="d1", **fields)
+    applied(state, records(drains=(drain,), cordons=(Cordon(**fields, until_ms=99),)))
+    applied(state, records(drains=(replace(drain, id="d2"),)))
+    assert ([*space(state).drains.values()], space(state).cordons) == ([drain], {})
+    monkeypatch.setattr(admin, "TARGETS_MAX", 1)
+    more = records(drains=(replace(drain, target="e8"),))
+    assert refused(state, more).reason is c.Reason.QUOTA_EXCEEDED
+
+
+def test_first_report_replaces_an_imported_load():
+    loads, namespace = LoadTracker(3600.0, 2.0), space(b.empty(1))
+    for load in (7.0, 5000.0):
+        seed_loads(namespace, loads, [("0", load, 0.0)], 0.0, 0.0)
+        assert loads.smoothed("0") == load
+    loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
+    assert loads.smoothed("0") == pytest.approx(0.1, abs=1e-4)
+
+
+@pytest.mark.parametrize(("age_s", "expected"), [(0.0, 1.0), (86_400.0, 0.1)])
+def test_saved_loads_fade_with_age_and_count_once(age_s, expected):
+    loads, namespace = LoadTracker(3600.0, 2.0), space(fleet(1, 1))
+    loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
+    seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
+    once = loads.entries(["0"])
+    seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
+    assert loads.entries(["0"]) == once
+    assert loads.smoothed("0") == pytest.approx(expected, abs=0.01)
+
+
+def test_requested_checkpoint_starts_early_but_keeps_the_pace_of_a_running_one():
+    checkpoint = World().soft.checkpoint
+    checkpoint.request(100.0)
+    assert checkpoint.next_at == 102.0
+    checkpoint.writing = iter(())
+    checkpoint.request(0.0)
+    assert checkpoint.next_at == 102.0
