@@ -1,4 +1,4 @@
-"""Synchronous `Executor`, `Router` and `Operator`, for programs without an event loop.
+"""Synchronous `Executor`, `Router`, `Switchboard` and `Operator`, for programs without asyncio.
 
     from shard_coordinator import blocking
 
@@ -15,6 +15,7 @@ Celery: `worker_process_init`).
 
 import asyncio
 import concurrent.futures
+import contextlib
 import functools
 import inspect
 import logging
@@ -26,9 +27,13 @@ from types import FrameType, TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 import shard_coordinator
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.keys import Key
 from shard_coordinator.executor.generators import ShardGenerator
+from shard_coordinator.protocol import RoutedExecutor
+from shard_coordinator.shard import Shard
+from shard_coordinator.switchboard import CALL_TIMEOUT_S, Attempts
 from shard_coordinator.table import Owner
 
 P = ParamSpec("P")
@@ -282,7 +287,20 @@ class Router(_Facade[shard_coordinator.Router]):
         """Return a new dictionary of all owned shards."""
         return self._loop_thread.run(_call(self._inner.owners))
 
+<<<<<<< Updated upstream
     def is_parked(self, key: Key) -> bool:
+=======
+    def executors(self) -> dict[str, RoutedExecutor]:
+        """Return the known executors by name, including some that have left."""
+        return dict(self._checked_inner.executors())
+
+    @property
+    def last_error(self) -> shard_coordinator.ShardCoordinatorError | None:
+        """Why the last poll failed, or None if it did not."""
+        return self._checked_inner.last_error
+
+    def is_parked(self, key: str) -> bool:
+>>>>>>> Stashed changes
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._checked_inner.is_parked(key)
 
@@ -419,3 +437,62 @@ class Executor(_Facade[shard_coordinator.Executor]):
     def running(self) -> dict[str, int]:
         """Return the epoch of each shard that has started and has not finished stopping."""
         return self._loop_thread.run(_call(self._inner.running))
+
+
+class Switchboard(_Facade[shard_coordinator.Switchboard]):
+    """Blocking version of `shard_coordinator.Switchboard`, for a blocking executor and router."""
+
+    def __init__(self, executor: Executor, router: Router) -> None:
+        self._parts: Final = executor._checked_inner, router._checked_inner  # noqa: SLF001
+        super().__init__(lambda: shard_coordinator.Switchboard(*self._parts))
+
+    owned = _blocking(shard_coordinator.Switchboard.owned)
+    finish_requests = _blocking(shard_coordinator.Switchboard.finish_requests)
+
+    def find(self, key: str) -> Shard | Owner | None:
+        """Return the handle of a locally owned shard, otherwise its remote owner or None."""
+        return self._checked_inner.find(key)
+
+    def call(
+        self,
+        key: str,
+        here: Callable[[Shard], R],
+        there: Callable[[Owner], R],
+        *,
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> R:
+        """Return `here(shard)` or `there(owner)`. Both run in the calling thread."""
+        attempts = Attempts(*self._parts, key, timeout_s, lease_now_s)
+        target = self.find(key)
+        while True:
+            if isinstance(target, Shard):
+                with _in_progress(target) as is_owned:
+                    if is_owned:
+                        return here(target)
+            elif target is not None:
+                try:
+                    return there(target)
+                except shard_coordinator.Misdirected as error:
+                    attempts.reject(target, error)
+            target = self._loop_thread.run(attempts.next())
+
+    @contextlib.contextmanager
+    def serving(self, key: str, *, timeout_s: float = 0.0) -> Iterator[Shard]:
+        """Like `owned`, and count the block as a request in progress, as `call` does for `here`."""
+        found = self.find(key)
+        shard = found if isinstance(found, Shard) else self.owned(key, timeout_s=timeout_s)
+        with _in_progress(shard) as is_owned:
+            if not is_owned:
+                raise shard_coordinator.Misdirected(f"shard {key!r} has just stopped")
+            yield shard
+
+
+@contextlib.contextmanager
+def _in_progress(shard: Shard) -> Iterator[bool]:
+    """Count a request, and yield whether the shard still runs: it stops in another thread."""
+    request = object()
+    shard.activity.begin(request)
+    try:
+        yield shard.may_act()
+    finally:
+        shard.activity.end(request)

@@ -24,7 +24,7 @@ from shard_coordinator._support.retry import (
 )
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
-from shard_coordinator.protocol import Cursor, RoutingAnswer
+from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.transport import Transport
@@ -48,6 +48,7 @@ _REFRESH_TIMEOUT_S: Final = 2.0
 SAVE_EVERY_S: Final = 5.0
 # Responses between removals of unused executors, which change far less often than shards.
 _PRUNE_EVERY: Final = 1_000
+_EXECUTORS_KEPT: Final = 10_000  # the most that a namespace can have
 
 
 class Router:
@@ -139,7 +140,15 @@ class Router:
         """Return a new dictionary of all owned shards."""
         return self._table.owners()
 
+<<<<<<< Updated upstream
     def is_parked(self, key: Key) -> bool:
+=======
+    def executors(self) -> Mapping[str, RoutedExecutor]:
+        """Return the known executors by name, including some that have left."""
+        return self._table.executors()
+
+    def is_parked(self, key: str) -> bool:
+>>>>>>> Stashed changes
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._table.is_parked(key)
 
@@ -160,6 +169,11 @@ class Router:
     def is_stale(self) -> bool:
         """Whether the last poll failed, or its response is overdue."""
         return self._failures > 0 or self.age_s > self._wait_s + self._slack_s
+
+    @property
+    def last_error(self) -> errors.ShardCoordinatorError | None:
+        """Why the last poll failed, or None if it did not."""
+        return self._last_error if self._failures else None
 
     @property
     def age_s(self) -> float:
@@ -298,7 +312,7 @@ class Router:
         self._applied.clear()  # current waiters still wake up
         self._responses += 1
         if self._responses % _PRUNE_EVERY == 0:
-            self._table.prune()
+            self._table.prune(_EXECUTORS_KEPT)
         if self._table.cursor != before:
             self._needs_saving.set()
             if self._on_change is not None:

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from shard_coordinator.activity import Activity
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.lease import Lease
 
@@ -105,12 +106,14 @@ class Shard:
     `on_prepare`, `on_start` and `on_stop` receive the same handle for one run of the shard.
     """
 
-    __slots__ = ("_clock", "_namespace", "_state")
+    __slots__ = ("_clock", "_namespace", "_state", "activity")
 
     def __init__(self, namespace: str, tenure: HandleState, clock: Callable[[], float]) -> None:
         self._namespace: Final = namespace
         self._state: Final = tenure
         self._clock: Final = clock
+        self.activity: Final = Activity(clock)
+        """The requests in progress, as counted by `Switchboard` and the ASGI middleware."""
 
     def __repr__(self) -> str:
         return f"<Shard {self._namespace}/{self.key} epoch={self.epoch}>"

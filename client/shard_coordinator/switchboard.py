@@ -1,7 +1,8 @@
 """Request dispatch for a process that is both an executor and a router."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -89,29 +90,97 @@ class Switchboard:
         `timeout_s` passes, and then `TimedOut` is raised. Other errors propagate. In an open
         namespace, an unknown shard is created.
         """
+<<<<<<< Updated upstream
         key = key_text(key)
         deadline, delay_s = self._clock() + timeout_s, _RETRY_S
         rejected_by: Owner | None = None
+=======
+        attempts = Attempts(self._executor, self._router, key, timeout_s, self._clock)
+>>>>>>> Stashed changes
         while True:
-            shard = self._executor.owned(key)
-            if shard is not None:
-                return await here(shard)
-            owner = await self._target(key, rejected_by, deadline - self._clock())
-            is_new_target = owner is not None and (rejected_by is None or owner != rejected_by)
-            rejection = None
-            if owner is not None:
+            target = self._executor.owned(key) or await attempts.next()
+            if isinstance(target, Shard):
+                target.activity.begin(attempts)
                 try:
-                    return await there(owner)
-                except errors.Misdirected as error:
-                    rejected_by, rejection = owner, error
-            if self._clock() >= deadline:
-                cause = self._explain_timeout(owner, rejection)
-                raise errors.TimedOut(
-                    f"shard {key!r} was not served within {timeout_s:g} s: {cause}"
-                ) from rejection
-            if not is_new_target:  # wait for the move to progress
-                await asyncio.sleep(delay_s)
-                delay_s = min(delay_s * 2, _RETRY_MAX_S)
+                    return await here(target)
+                finally:
+                    target.activity.end(attempts)
+            try:
+                return await there(target)
+            except errors.Misdirected as error:
+                attempts.reject(target, error)
+
+    @asynccontextmanager
+    async def serving(self, key: str, *, timeout_s: float = 0.0) -> AsyncIterator[Shard]:
+        """Like `owned`, and count the block as a request in progress, as `call` does for `here`."""
+        shard, request = await self.owned(key, timeout_s=timeout_s), object()
+        shard.activity.begin(request)
+        try:
+            yield shard
+        finally:
+            shard.activity.end(request)
+
+    async def finish_requests(self, shard: Shard) -> bool:
+        """Wait for a stopping shard's requests. Return False if its lease ends first."""
+        while shard.activity.requests():
+            if shard.lease_left_s <= 0.0:
+                return False
+            await asyncio.sleep(_RETRY_S)
+        return True
+
+
+class Attempts:
+    """Chooses the target of each attempt at one request, for both kinds of `Switchboard`."""
+
+    def __init__(
+        self,
+        executor: Executor,
+        router: Router,
+        key: str,
+        timeout_s: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self._executor: Final = executor
+        self._router: Final = router
+        self._key: Final = key
+        self._timeout_s: Final = timeout_s
+        self._clock: Final = clock
+        self._deadline: Final = clock() + timeout_s
+        self._delay_s = _RETRY_S
+        self._rejected_by: Final[list[Owner]] = []
+        self._rejection: errors.Misdirected | None = None
+
+    def reject(self, owner: Owner, error: errors.Misdirected) -> None:
+        """Record that the owner did not take the request."""
+        self._rejected_by.append(owner)
+        del self._rejected_by[:-3]  # enough to notice alternation between both ends of a handoff
+        self._rejection = error
+
+    async def next(self) -> Shard | Owner:
+        """Return the local shard or the executor to try. Raises `TimedOut` or a lookup's error."""
+        last = self._rejected_by[-1] if self._rejected_by else None
+        if last is not None:
+            self._check_deadline(last)
+            if last in self._rejected_by[:-1]:
+                await self._back_off()
+        while (shard := self._executor.owned(self._key)) is None:
+            owner = await self._target(self._key, last, self._deadline - self._clock())
+            if owner is not None:
+                return owner
+            self._check_deadline(None)
+            await self._back_off()
+        return shard
+
+    async def _back_off(self) -> None:
+        await asyncio.sleep(self._delay_s)
+        self._delay_s = min(self._delay_s * 2, _RETRY_MAX_S)
+
+    def _check_deadline(self, owner: Owner | None) -> None:
+        if self._clock() >= self._deadline:
+            cause = self._explain_timeout(owner, self._rejection)
+            raise errors.TimedOut(
+                f"shard {self._key!r} was not served within {self._timeout_s:g} s: {cause}"
+            ) from self._rejection
 
     def _explain_timeout(self, owner: Owner | None, rejection: Exception | None) -> str:
         if owner is None:

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from shard_coordinator._support.keys import Key, optional_key_text
@@ -66,6 +67,10 @@ class RoutingTable:
         """Return a new dictionary of all owned shards."""
         # Copy the keys atomically, because another thread may apply an update.
         return {key: owner for key in list(self._owners) if (owner := self.owner(key)) is not None}
+
+    def executors(self) -> Mapping[str, RoutedExecutor]:
+        """Return the executors by name. Updates do not report departures, so some may have left."""
+        return self._executors
 
     def apply(self, answer: RoutingAnswer) -> bool:
         """Apply a snapshot or delta. Return False if it is outdated or does not fit this table."""
@@ -157,9 +162,12 @@ class RoutingTable:
                 parked=sorted(self._parked),
             )
 
-    def prune(self) -> None:
-        """Remove executors that are neither owners nor handoff targets."""
+    def prune(self, keep: int = 0) -> None:
+        """Remove executors that are neither owners nor handoff targets, except the last `keep`."""
+        if len(self._executors) <= keep:
+            return
         referenced = {executor for executor, _ in self._owners.values()} | set(
             self._moving.values()
         )
+        referenced.update(islice(reversed(self._executors), keep))
         self._executors = {name: row for name, row in self._executors.items() if name in referenced}

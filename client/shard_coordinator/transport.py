@@ -98,6 +98,11 @@ def serve_in_process(url: str, connect: "Callable[[], Transport] | None") -> Non
         _in_process[url] = connect
 
 
+def is_in_process(url: str) -> bool:
+    """Whether the endpoint is served inside this process, without a network."""
+    return url in _in_process
+
+
 def transport_to(endpoints: Sequence[str], tls: ssl.SSLContext | None = None) -> Transport:
     """Return the in-process transport registered for an endpoint, or a new aiohttp transport."""
     connect = next((_in_process[url] for url in endpoints if url in _in_process), None)

@@ -199,6 +199,7 @@ class LeaderService:
             log.info(
                 "executor_joined namespace=%s executor=%s", state.info.name, heartbeat.executor
             )
+            _warn_of_shared_address(state, heartbeat)
         return outcome
 
     async def _adopt(
@@ -390,6 +391,22 @@ async def _run_shielded(work: Coroutine[Any, Any, Outcome]) -> Outcome:
     # Retrieve the exception, since the caller may be gone. The controller retries if needed.
     task.add_done_callback(lambda done: None if done.cancelled() else done.exception())
     return await asyncio.shield(task)
+
+
+def _warn_of_shared_address(state: NamespaceState, heartbeat: Heartbeat) -> None:
+    """Workers behind one port receive each other's requests, which they must reject."""
+    address = heartbeat.profile.address
+    for name, other in state.executors.items() if address else ():
+        if other.profile.address == address and name != heartbeat.executor:
+            log.warning(
+                "executor_address_shared namespace=%s executor=%s other=%s address=%s hint=%s",
+                state.info.name,
+                heartbeat.executor,
+                name,
+                address,
+                "give each process its own address",
+            )
+            return
 
 
 def _retry_later(heartbeat: Heartbeat) -> Refused:

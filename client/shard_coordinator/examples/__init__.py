@@ -3,6 +3,7 @@
     rate_limiter   token buckets, hashed into 64 shards
     task_lists     task queues with long polling and a fenced store
     tenant_jobs    per-tenant jobs, balanced by CPU use
+    flask_counters Flask and gunicorn, with the blocking `Switchboard`; see its own command
     executor.sh    an executor in POSIX shell
 
 Start a coordinator with `make cluster`, then run several processes with different names:

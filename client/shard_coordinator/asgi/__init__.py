@@ -1,0 +1,16 @@
+"""ASGI middleware that serves all requests for one key in one worker process.
+
+    app.add_middleware(ShardMiddleware, namespace="rooms", key="/rooms/{room}", state=open_room)
+
+It needs the `asgi` extra.
+"""
+
+from importlib.util import find_spec
+
+if find_spec("cryptography") is None:
+    raise ImportError("shard_coordinator.asgi needs: pip install 'shard-coordinator[asgi]'")
+
+from shard_coordinator.asgi.keys import Request
+from shard_coordinator.asgi.middleware import ShardMiddleware
+
+__all__ = ["Request", "ShardMiddleware"]

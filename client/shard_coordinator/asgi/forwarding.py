@@ -1,0 +1,135 @@
+"""Both ends of a forwarded request."""
+
+import asyncio
+from typing import Any, Final
+
+from shard_coordinator.asgi.link import Channel, Kind, Link
+from shard_coordinator.asgi.messages import SERVICE_RESTART, Message, Receive, Scope, Send, respond
+from shard_coordinator.errors import Misdirected
+
+_SCOPE_KEYS: Final = (
+    *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
+    *("root_path", "app_root_path", "headers", "client", "server", "subprotocols"),
+)
+# Other extensions refer to files of the owner's machine or objects of the server.
+_EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"}
+_DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
+_SMALL_BODY_BYTES: Final = 64 * 1024
+_ABNORMAL_CLOSURE: Final = 1006
+
+
+class OwnerError(RuntimeError):
+    """A forwarded request failed in the worker that owns its shard."""
+
+
+def has_small_body(scope: Scope) -> bool:
+    """Whether to read the body before forwarding, which saves a round trip between the workers."""
+    if scope.get("method", "GET") == "GET":
+        return False
+    headers = dict(scope["headers"])
+    length = headers.get(b"content-length", b"")
+    return b"expect" not in headers and length.isdigit() and float(length) <= _SMALL_BODY_BYTES
+
+
+async def forward(
+    link: Link, key: str, scope: Scope, receive: Receive, send: Send, *, first: Message | None
+) -> None:
+    """Relay a request to its owner. `first` is a message that was already read from the client.
+
+    Raises `Misdirected` only if the application never saw the request. Nothing has then been read
+    or sent, so the request can be retried.
+    """
+    portable = {name: scope[name] for name in _SCOPE_KEYS if name in scope}
+    if extensions := scope.get("extensions"):
+        portable["extensions"] = {
+            name: extensions[name] for name in extensions.keys() & _EXTENSIONS
+        }
+    channel = link.open((key, portable, first))
+    upload: asyncio.Task[Exception | None] | None = None
+    last_sent = ""
+    try:
+        while True:
+            kind, payload = await channel.get()
+            if kind is Kind.MESSAGE:
+                last_sent = payload["type"]
+                if headers := payload.get("headers"):
+                    payload["headers"] = list(map(tuple, headers))
+                await send(payload)
+            elif kind is not Kind.READ:
+                break
+            elif channel.last is None:
+                upload = asyncio.create_task(_upload(receive, channel))
+    finally:
+        channel.close(Kind.ABORT)
+        if upload is not None:
+            upload.cancel()
+    if kind is Kind.END:
+        return
+    if upload is not None and upload.done() and (error := upload.result()) is not None:
+        raise error
+    await _report_failure(kind, payload, last_sent, scope, send)
+
+
+async def _report_failure(
+    kind: Kind, reason: str, last_sent: str, scope: Scope, send: Send
+) -> None:
+    if kind is Kind.REJECT:
+        raise Misdirected(reason)
+    if kind is Kind.ABORT and not last_sent:
+        await respond(scope, send, 502, "The worker was lost. It may have processed the request.")
+    elif kind is Kind.ABORT and last_sent in {"websocket.accept", "websocket.send"}:
+        await send({"type": "websocket.close", "code": SERVICE_RESTART})
+    else:
+        raise OwnerError(reason)  # the server sends a 500, or breaks off a partial response
+
+
+async def _upload(receive: Receive, channel: Channel) -> Exception | None:
+    try:
+        while True:
+            message = await receive()
+            await channel.send(message)
+            if message["type"] in _DISCONNECTS:
+                return None
+    except Exception as error:  # noqa: BLE001 - `forward` raises it
+        if channel.last is not None:
+            return None
+        channel.close(Kind.ABORT)
+        return error
+
+
+class ForwardedRequest:
+    """Presents a channel to the owner's application as an ASGI request."""
+
+    __slots__ = ("_channel", "_disconnect", "_first", "_is_reading", "key", "scope")
+
+    def __init__(self, channel: Channel, request: Any, lifespan: Scope) -> None:
+        key, scope, first = request
+        scope["headers"] = list(map(tuple, scope["headers"]))
+        for name in ("client", "server"):
+            if scope.get(name):
+                scope[name] = tuple(scope[name])
+        scope["state"] = dict(lifespan.get("state", ()))
+        if "app" in lifespan:  # Starlette sets it outside its middleware stack
+            scope["app"] = lifespan["app"]
+        self.key: Final[str] = key
+        self.scope: Final[Scope] = scope
+        self._channel: Final = channel
+        self._first: Message | None = first
+        self._disconnect: Message | None = None
+        self._is_reading = False
+
+    async def receive(self) -> Message:
+        """Return the client's next message."""
+        message, self._first = self._first or self._disconnect, None
+        if message is not None:
+            return message
+        if not self._is_reading:
+            self._is_reading = True
+            self._channel.request_messages()
+        received: Message
+        kind, received = await self._channel.get()
+        if kind is not Kind.MESSAGE:
+            received = {"type": f"{self.scope['type']}.disconnect", "code": _ABNORMAL_CLOSURE}
+        if received["type"] in _DISCONNECTS:
+            self._disconnect = received
+        return received

@@ -1,0 +1,177 @@
+"""A worker's name, private IP address and key pair."""
+
+import base64
+import contextlib
+import fcntl
+import hashlib
+import ipaddress
+import os
+import socket
+import ssl
+import stat
+import tempfile
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote, urlsplit
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator.transport import is_in_process
+
+_WORKERS_MAX: Final = 4096
+_PURPOSE: Final = b"shard-coordinator worker link to "
+
+
+class WorkerNumber:
+    """The lowest number that no live worker of the service holds on this machine.
+
+    Servers do not number their workers. A file lock does, so a replacement gets the same name.
+    """
+
+    def __init__(self, service: str) -> None:
+        self._prefix: Final = _private_folder() / quote(service, safe="")
+        self._file: int | None = None
+        self.value = -1
+        register_after_fork(self, WorkerNumber.close)
+        self.advance()
+
+    def advance(self) -> None:
+        """Change to the next free number."""
+        self.close()
+        for number in range(self.value + 1, _WORKERS_MAX):
+            file = os.open(f"{self._prefix}+{number}", os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                os.close(file)
+            else:
+                self._file, self.value = file, number
+                return
+        raise OSError(f"all {_WORKERS_MAX} worker numbers in {self._prefix.parent} are in use")
+
+    def close(self) -> None:
+        """Release the number."""
+        file, self._file = self._file, None
+        if file is not None:
+            os.close(file)
+
+
+def _private_folder() -> Path:
+    folder = Path(tempfile.gettempdir()) / f"shard-coordinator-{os.geteuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    info = folder.lstat()
+    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or info.st_mode & 0o022:
+        raise PermissionError(
+            f"{folder} must be a folder that only this user can write to; remove it or set TMPDIR"
+        )
+    return folder
+
+
+def local_ip(endpoints: Sequence[str]) -> str:
+    """Return this machine's address on the coordinator's network. Blocks, but sends nothing to it.
+
+    It is a loopback address only if all nodes are on loopback. Raises OSError without a route.
+    """
+    failure: OSError | None = None
+    for url in endpoints:
+        try:
+            source = "127.0.0.1" if is_in_process(url) else _source_ip(urlsplit(url).hostname)
+        except OSError as error:
+            failure = OSError(f"no route to the coordinator at {url}: {error}")
+            continue
+        if not ipaddress.ip_address(source).is_loopback:
+            return source
+    if failure is not None:
+        raise failure
+    return "127.0.0.1"
+
+
+def _source_ip(host: str | None) -> str:
+    found = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
+    for family, kind, _, _, target in sorted(found, key=lambda entry: entry[0]):  # IPv4 first
+        with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+            probe.connect(target)
+            return str(probe.getsockname()[0])
+    raise OSError("the network is unreachable")
+
+
+class Credentials:
+    """A key pair that lasts as long as this worker.
+
+    The worker registers `wss://HOST:PORT#FINGERPRINT` as its address. The coordinator thereby
+    vouches for the certificate, and the address contains no secret.
+    """
+
+    def __init__(self) -> None:
+        self._key: Final = Ed25519PrivateKey.generate()
+        name = x509.Name.from_rfc4514_string("CN=worker")
+        self._certificate: Final = x509.CertificateBuilder(
+            issuer_name=name,
+            subject_name=name,
+            public_key=self._key.public_key(),
+            serial_number=1,
+            not_valid_before=datetime(2000, 1, 1, tzinfo=UTC),
+            not_valid_after=datetime(9999, 1, 1, tzinfo=UTC),
+        ).sign(self._key, None)
+        self._der: Final = self._certificate.public_bytes(serialization.Encoding.DER)
+        self._fingerprint: Final = hashlib.sha256(self._der).digest()
+
+    def address(self, host: str, port: int) -> str:
+        """Return the address to register."""
+        host = f"[{host}]" if ":" in host else host
+        return f"wss://{host}:{port}#{_encode(self._fingerprint)}"
+
+    def server_context(self) -> ssl.SSLContext:
+        """Return the TLS context of the private port."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        # `ssl` loads keys only from files, so the key is written encrypted.
+        password, pem = os.urandom(32).hex().encode(), serialization.Encoding.PEM
+        encryption = serialization.BestAvailableEncryption(password)
+        with tempfile.NamedTemporaryFile() as file:
+            file.write(self._key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption))
+            file.write(self._certificate.public_bytes(pem))
+            file.flush()
+            context.load_cert_chain(file.name, password=password)
+        return context
+
+    def proof_for(self, address: str) -> str:
+        """Return a proof of this worker's identity that only the worker at `address` accepts."""
+        return _encode(self._key.sign(_PURPOSE + fingerprint_of(address)) + self._der)
+
+    def accepts(self, proof: str, address: str) -> bool:
+        """Whether the worker that registered `address` made the proof for this worker."""
+        try:
+            data = _decode(proof)
+            signature, der = data[:64], data[64:]
+            if hashlib.sha256(der).digest() != fingerprint_of(address):
+                return False
+            key = x509.load_der_x509_certificate(der).public_key()
+            if not isinstance(key, Ed25519PublicKey):
+                return False
+            key.verify(signature, _PURPOSE + self._fingerprint)
+        except (ValueError, InvalidSignature):
+            return False
+        return True
+
+
+def fingerprint_of(address: str) -> bytes:
+    """Return the certificate's SHA-256 digest from a worker's address. Raises ValueError."""
+    fingerprint = _decode(address.partition("#")[2])
+    if not address.startswith("wss://") or len(fingerprint) != 32:
+        raise ValueError("that executor does not use ShardMiddleware; give it another namespace")
+    return fingerprint
+
+
+def _encode(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _decode(text: str) -> bytes:
+    return base64.urlsafe_b64decode(f"{text}==")

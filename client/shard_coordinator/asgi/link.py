@@ -1,0 +1,190 @@
+"""Carries the ASGI messages of many requests over one WebSocket between two workers.
+
+Each WebSocket message is a MessagePack list of `[channel, kind, payload]` frames. A channel is one
+request. Workers of different versions talk to each other during a deploy, so an incompatible change
+needs a new path in `peers`.
+"""
+
+import asyncio
+import contextlib
+import enum
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+from aiohttp import web
+
+from shard_coordinator.asgi.messages import Message
+
+# Unread bytes per channel and direction, so that a slow client delays only its own request.
+WINDOW_BYTES: Final = 256 * 1024
+_MESSAGE_BYTES: Final = 512  # added to each message's size, which also bounds empty messages
+
+
+class Kind(enum.IntEnum):
+    """The type of a frame. Those from `END` on close their channel."""
+
+    OPEN = 0  # a new request
+    MESSAGE = 1  # an ASGI message
+    CREDIT = 2  # the receiver has consumed so many bytes
+    READ = 3  # the application wants the client's messages
+    GOODBYE = 4  # the owner is exiting, and rejects all open and future channels
+    END = 5  # the application returned
+    REJECT = 6  # the application never saw the request
+    FAIL = 7  # the application raised an exception
+    ABORT = 8  # the other side is gone
+
+
+# ASGI allows any iterable for headers.
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=list).encode
+_decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Kind, Any]]).decode
+
+
+class Channel:
+    """One side of a forwarded request."""
+
+    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "last")
+
+    def __init__(self, link: "Link", number: int) -> None:
+        self._link: Final = link
+        self._number: Final = number
+        self._frames: Final[deque[tuple[Kind, Any]]] = deque()
+        self._waiters: Final[list[asyncio.Future[None]]] = []
+        self._window = WINDOW_BYTES
+        self._consumed = 0
+        self.last: tuple[Kind, Any] | None = None
+        """The frame that closed the channel."""
+
+    async def get(self) -> tuple[Kind, Any]:
+        """Return the next frame. The closing frame is returned repeatedly."""
+        while not self._frames:
+            if self.last is not None:
+                return self.last
+            await self._changed()
+        kind, payload = frame = self._frames.popleft()
+        if kind is Kind.MESSAGE and self.last is None:
+            self._consumed += _size(payload)
+            if self._consumed >= WINDOW_BYTES // 2:
+                self._link.write(self._number, Kind.CREDIT, self._consumed)
+                self._consumed = 0
+        return frame
+
+    async def send(self, message: Message) -> None:
+        """Send an ASGI message once there is room. Raises OSError if the channel is closed."""
+        size = _size(message)
+        if size > WINDOW_BYTES + _MESSAGE_BYTES and "body" in message:
+            body = memoryview(message["body"])
+            for start in range(0, len(body), WINDOW_BYTES):
+                end = start + WINDOW_BYTES
+                has_more = end < len(body) or message.get("more_body", False)
+                await self.send({**message, "body": body[start:end], "more_body": has_more})
+            return
+        while self._window <= 0 and self.last is None:
+            await self._changed()
+        if self.last is not None:
+            raise ConnectionResetError("the forwarded request was closed")
+        self._window -= size
+        self._link.write(self._number, Kind.MESSAGE, message)
+
+    def request_messages(self) -> None:
+        """Ask the forwarding worker to start reading from its client."""
+        self._link.write(self._number, Kind.READ, None)
+
+    def close(self, kind: Kind, reason: str = "") -> None:
+        """Close both sides, unless the channel is already closed."""
+        if self.last is None:
+            self._link.write(self._number, kind, reason)
+            self.deliver(kind, reason)
+
+    def deliver(self, kind: Kind, payload: Any) -> None:
+        """Accept a frame from the link."""
+        if kind >= Kind.END:
+            self.last = kind, payload
+            del self._link.channels[self._number]
+        elif kind is Kind.CREDIT:
+            self._window += payload
+        else:
+            self._frames.append((kind, payload))
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def _changed(self) -> None:
+        waiter = self._link.loop.create_future()
+        self._waiters.append(waiter)
+        try:
+            await waiter
+        finally:
+            self._waiters.remove(waiter)
+
+
+def _size(message: Message) -> int:
+    data = message.get("body") or message.get("bytes") or message.get("text") or b""
+    return _MESSAGE_BYTES + len(data)
+
+
+class Link:
+    """One side of a connection. The forwarding worker opens channels, and the owner serves them."""
+
+    def __init__(
+        self,
+        socket: "aiohttp.ClientWebSocketResponse | web.WebSocketResponse",
+        on_open: Callable[[Channel, Any], None] | None = None,
+    ) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        self.channels: Final[dict[int, Channel]] = {}
+        self.is_open = True
+        self._socket: Final = socket
+        self._on_open: Final = on_open
+        self._unsent: list[msgspec.Raw] = []
+        self._has_unsent: Final = asyncio.Event()
+        self._opened = 0
+
+    def open(self, request: object) -> Channel:
+        """Send a new request. The link must be open."""
+        self._opened += 1
+        self.write(self._opened, Kind.OPEN, request)
+        channel = self.channels[self._opened] = Channel(self, self._opened)
+        return channel
+
+    def write(self, number: int, kind: Kind, payload: object) -> None:
+        """Queue a frame. The frames of one event loop iteration are sent together."""
+        self._unsent.append(msgspec.Raw(_encode((number, kind, payload))))
+        self._has_unsent.set()
+
+    def say_goodbye(self) -> None:
+        """Stop accepting requests, and tell the other worker to retry those still on their way."""
+        for channel in list(self.channels.values()):
+            channel.close(Kind.ABORT, "the owner exited")
+        self.is_open = False
+        self.write(0, Kind.GOODBYE, None)
+
+    async def run(self) -> None:
+        """Exchange frames until the connection ends."""
+        writer = asyncio.create_task(self._write_batches())
+        outcome = Kind.ABORT
+        try:
+            while (batch := await self._socket.receive()).type is aiohttp.WSMsgType.BINARY:
+                for number, kind, payload in _decode(batch.data):
+                    if (channel := self.channels.get(number)) is not None:
+                        channel.deliver(kind, payload)
+                    elif kind is Kind.OPEN and self.is_open and self._on_open is not None:
+                        channel = self.channels[number] = Channel(self, number)
+                        self._on_open(channel, payload)
+                    elif kind is Kind.GOODBYE:
+                        outcome = Kind.REJECT
+                        return
+        finally:
+            self.is_open = False
+            writer.cancel()
+            for channel in list(self.channels.values()):
+                channel.deliver(outcome, "the connection between the workers ended")
+
+    async def _write_batches(self) -> None:
+        with contextlib.suppress(OSError, aiohttp.ClientError):  # `run` notices the failure too
+            while await self._has_unsent.wait():
+                self._has_unsent.clear()
+                batch, self._unsent = self._unsent, []
+                await self._socket.send_bytes(_encode(batch))

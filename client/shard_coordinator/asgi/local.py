@@ -1,0 +1,196 @@
+"""Runs the application on this worker's shards, and ends their requests before a handoff."""
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from typing import Any, Final
+
+from shard_coordinator._support.callbacks import run_callback
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.messages import (
+    SERVICE_RESTART,
+    App,
+    Message,
+    Receive,
+    Scope,
+    Send,
+    respond,
+)
+from shard_coordinator.load import Busy, LoadRecorder
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.asgi")
+
+StateGenerator = Callable[[Shard], AsyncIterator[Any] | Iterator[Any]]
+
+STREAM_GRACE_S: Final = 5.0  # for a response of unknown length, which may be endless
+_CLOSE_GRACE_S: Final = 1.0  # for a handler to notice that its WebSocket was closed
+_SAVE_S: Final = 0.5  # the end of the lease is kept for the state generator
+_POLL_S: Final = 0.01
+_THREAD_SHARE_MIN: Final = 0.1  # of the process's CPU
+
+
+class LocalShards:
+    """The shards that run in this worker, with their state."""
+
+    def __init__(
+        self,
+        app: App,
+        state: StateGenerator | None,
+        finish_timeout_s: float,
+        recorder: LoadRecorder,
+    ) -> None:
+        self.recorder: Final = recorder
+        self._app: Final = app
+        self._open_state: Final = _as_context_manager(state)
+        self._finish_timeout_s: Final = finish_timeout_s
+        self._states: Final[dict[Shard, object]] = {}
+        self._uses_threads = False
+        self._cpu_s = (0.0, 0.0)
+
+    async def run(self, shard: Shard) -> AsyncGenerator[None, None]:
+        """The executor's shard generator."""
+        async with self._open_state(shard) as self._states[shard]:
+            try:
+                yield
+                await self._finish_requests(shard)
+            finally:
+                del self._states[shard]
+
+    def observe_threads(self) -> None:
+        """Note whether handlers have been running in threads. Call this periodically.
+
+        A thread's CPU cannot be traced to its request, so it is split by response time. That would
+        misjudge an async application, whose requests mostly wait.
+        """
+        now = time.process_time(), time.thread_time()
+        total_s, loop_s = now[0] - self._cpu_s[0], now[1] - self._cpu_s[1]
+        if total_s > 0.05:  # enough work to tell
+            self._cpu_s, self._uses_threads = now, total_s - loop_s > total_s * _THREAD_SHARE_MIN
+
+    async def serve(self, shard: Shard, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application. The caller must not suspend after checking `may_act()`."""
+        if shard not in self._states:  # a task of the state generator failed, which was logged
+            await respond(scope, send, 503, "The shard has failed.")
+            return
+        scope["state"] = state = scope.get("state") or {}
+        state["shard"], state["shard_state"] = shard, self._states[shard]
+        exchange = _Exchange(send, self.recorder.busy(shard) if self._uses_threads else None)
+        shard.activity.begin(exchange)
+        try:
+            await self.recorder.measure(shard, self._app(scope, receive, exchange.send))
+        except asyncio.CancelledError:
+            if not exchange.is_cancelled or exchange.task.uncancel():
+                raise
+        except Exception:
+            if exchange.closing is None:
+                raise
+            _log.debug("closed_websocket_failed shard=%r", shard.key, exc_info=True)
+        finally:
+            shard.activity.end(exchange)
+            if exchange.busy is not None:
+                exchange.end_busy()
+        # The shard is already free to move, however slowly the client reads.
+        if exchange.closing is not None:
+            await exchange.closing
+        elif exchange.is_cancelled:
+            await exchange.end_response(scope)
+
+    async def _finish_requests(self, shard: Shard) -> None:
+        began_at = lease_now_s()
+        while requests := shard.activity.requests():
+            waited_s = lease_now_s() - began_at
+            is_overdue = waited_s >= self._finish_timeout_s or shard.lease_left_s <= _SAVE_S
+            for request in requests:
+                if isinstance(request, _Exchange):
+                    request.wind_down(waited_s, is_overdue=is_overdue)
+            await asyncio.sleep(_POLL_S)
+
+
+class _Exchange:
+    """One request in progress, and how far its response has come."""
+
+    closing: asyncio.Task[None] | None = None
+    is_cancelled = False
+    _first: Message | None = None
+    _last: Message | None = None
+
+    def __init__(self, send: Send, busy: Busy | None) -> None:
+        self.task: Any = asyncio.current_task()
+        self.busy = busy
+        self._send = send
+        if busy is not None:
+            busy.__enter__()
+
+    async def send(self, message: Message) -> None:
+        if self._first is None:
+            self._first = message
+            if self.busy is not None:
+                self.end_busy()
+        elif self.closing is not None:
+            raise ConnectionResetError("the WebSocket was closed because its shard is moving")
+        await self._send(message)
+        self._last = message
+
+    def end_busy(self) -> None:
+        busy, self.busy = self.busy, None
+        if busy is not None:
+            busy.__exit__(None, None, None)
+
+    def wind_down(self, waited_s: float, *, is_overdue: bool) -> None:
+        """Take the step that is due after the shard has been stopping for `waited_s`."""
+        if self._last is not None and self._last["type"] in {"websocket.accept", "websocket.send"}:
+            self.closing = self.closing or asyncio.create_task(self._close_websocket())
+            is_overdue |= waited_s >= _CLOSE_GRACE_S
+        elif self._is_streaming() and not self._header(b"content-length"):
+            is_overdue |= self._is_event_stream() or waited_s >= STREAM_GRACE_S
+        if is_overdue and not self.is_cancelled:
+            self.is_cancelled = True
+            self.task.cancel()
+
+    async def end_response(self, scope: Scope) -> None:
+        """End a cancelled handler's response. The server breaks off any other partial body."""
+        if self._is_streaming() and self._is_event_stream():
+            await self._send({"type": "http.response.body", "body": b""})
+            return
+        _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
+        if self._first is None:
+            await respond(scope, self._send, 504, "The shard stopped during the request.")
+
+    async def _close_websocket(self) -> None:
+        with contextlib.suppress(OSError, RuntimeError):  # the client closed it first
+            await self._send({"type": "websocket.close", "code": SERVICE_RESTART})
+
+    def _is_streaming(self) -> bool:
+        last = self._last or {}
+        return last.get("type") == "http.response.start" or bool(last.get("more_body"))
+
+    def _is_event_stream(self) -> bool:
+        return self._header(b"content-type").startswith(b"text/event-stream")
+
+    def _header(self, wanted: bytes) -> bytes:
+        headers = (self._first or {}).get("headers", ())
+        return next((value for name, value in headers if name.lower() == wanted), b"")
+
+
+def _as_context_manager(
+    state: Any,
+) -> Callable[[Shard], contextlib.AbstractAsyncContextManager[Any]]:
+    if state is None:
+        return lambda _: contextlib.nullcontext()
+    if inspect.isasyncgenfunction(state):
+        return contextlib.asynccontextmanager(state)
+    if not inspect.isgeneratorfunction(state):
+        raise TypeError(f"state must be an undecorated generator function, got {state!r}")
+
+    @contextlib.asynccontextmanager
+    async def in_threads(shard: Shard) -> AsyncIterator[object]:
+        manager = contextlib.contextmanager(state)(shard)
+        (value,) = await run_callback(lambda: [manager.__enter__()])  # the value may be awaitable
+        yield value
+        await run_callback(manager.__exit__, None, None, None)
+
+    return in_threads

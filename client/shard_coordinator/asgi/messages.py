@@ -1,0 +1,42 @@
+"""ASGI types, and the responses that the middleware sends itself."""
+
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import Any, Final
+
+Scope = MutableMapping[str, Any]
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+App = Callable[[Scope, Receive, Send], Any]
+
+SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
+_TRY_AGAIN_LATER: Final = 1013
+
+
+async def respond(scope: Scope, send: Send, status: int, text: str) -> None:
+    """Send a plain text response to an HTTP request or a WebSocket handshake."""
+    kind = "http.response"
+    if scope["type"] == "websocket":
+        kind = "websocket.http.response"
+        if kind not in (scope.get("extensions") or ()):
+            await send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
+            return
+    body = f"{text}\n".encode()
+    headers = [
+        (b"content-type", b"text/plain; charset=utf-8"),
+        (b"content-length", b"%d" % len(body)),
+    ]
+    if status == 503:
+        headers.append((b"retry-after", b"1"))
+    await send({"type": f"{kind}.start", "status": status, "headers": headers})
+    await send({"type": f"{kind}.body", "body": body})
+
+
+def prepend(message: Message, receive: Receive) -> Receive:
+    """Return a `receive` that first returns a message which was already read."""
+    unread = [message]
+
+    async def receive_next() -> Message:
+        return unread.pop() if unread else await receive()
+
+    return receive_next

@@ -1,0 +1,248 @@
+"""`ShardMiddleware`, which decides where each request runs."""
+
+import asyncio
+import functools
+import inspect
+import logging
+import math
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.forwarding import forward, has_small_body
+from shard_coordinator.asgi.keys import KeyFunction, is_valid_key, key_reader, route_path
+from shard_coordinator.asgi.lifespan import Lifespan
+from shard_coordinator.asgi.local import LocalShards, StateGenerator
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend, respond
+from shard_coordinator.asgi.worker import Worker, WorkerSettings
+from shard_coordinator.connection import Access
+from shard_coordinator.executor.executor import Executor
+from shard_coordinator.hashing import shard_for
+from shard_coordinator.load import LoadRecorder
+from shard_coordinator.shard import Shard
+from shard_coordinator.table import Owner
+
+_log: Final = logging.getLogger("client.asgi")
+
+TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
+FINISH_TIMEOUT_S: Final = 20.0  # within the executor's time limit for leaving
+REQUESTS_WAITING_MAX: Final = 10_000
+_ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
+_RETRY_S: Final = 0.02
+_RETRY_MAX_S: Final = 0.25
+_LOG_INTERVAL_S: Final = 1.0
+_EXECUTOR_OPTIONS: Final = {*inspect.signature(Executor).parameters, *Access.__annotations__} - {
+    *("access", "address", "on_start", "on_stop")
+}
+_INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control characters."
+
+
+class ShardMiddleware:
+    """Serves each request in the worker that owns its key, whichever worker receives it.
+
+    Handlers find the `Shard` in `request.state.shard`, and what the `state` generator yielded in
+    `request.state.shard_state`. Both are entries of `scope["state"]`.
+
+    Args:
+        app: The ASGI application.
+        namespace: The namespace, which only this service may join.
+        key: A path prefix such as "/rooms/{room}", or a function from `Request` to key. A request
+            that does not match, or whose key is None, runs in the worker that received it.
+        state: A generator function that takes the `Shard`, yields its state and then saves it.
+        shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
+        ready_path: A path at which to answer readiness checks.
+        endpoints: The coordinator's nodes. See `Access` for the default.
+        name: Replaces the hostname in the executor names, `HOSTNAME-0`, `HOSTNAME-1` and so on.
+        peer_host: The local address at which other workers reach this one. Defaults to the one
+            from which this machine reaches the coordinator.
+        peer_port: The private port of worker 0. Worker n adds n. Defaults to any free port.
+        router_token_file: The token with the router role. Without `endpoints`, it defaults to
+            `SHARDCTL_ROUTER_TOKEN_FILE`. Otherwise the executor's token is used.
+        timeout_s: How long a request waits for its shard to run before it gets a 503.
+        finish_timeout_s: How long a stopping shard waits for a request before cancelling it.
+        **executor_options: Passed to `Executor`: `token_file`, `tls`, `version`, `lock_dir`, ...
+
+    """
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        namespace: str,
+        key: str | KeyFunction,
+        state: StateGenerator | None = None,
+        shard_count: int | None = None,
+        ready_path: str | None = None,
+        endpoints: str | Sequence[str] | None = None,
+        name: str | None = None,
+        peer_host: str | None = None,
+        peer_port: int = 0,
+        router_token_file: str | os.PathLike[str] | None = None,
+        timeout_s: float = TIMEOUT_S,
+        finish_timeout_s: float = FINISH_TIMEOUT_S,
+        **executor_options: Any,
+    ) -> None:
+        if shard_count is not None and shard_count < 1:
+            raise ValueError(f"shard_count must be at least 1, got {shard_count}")
+        if peer_host in {"0.0.0.0", "::"}:  # noqa: S104 - rejects it
+            raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
+        if unknown := executor_options.keys() - _EXECUTOR_OPTIONS:
+            raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+        self.app: Final = app
+        self._read_key: Final = key_reader(key)
+        self._shard_count: Final = shard_count
+        self._ready_path: Final = ready_path
+        self._timeout_s: Final = timeout_s
+        recorder = executor_options.pop("recorder", None) or LoadRecorder()
+        self._shards: Final = LocalShards(app, state, finish_timeout_s, recorder)
+        self._settings: Final = WorkerSettings(
+            endpoints, namespace, name, peer_host, peer_port, router_token_file, executor_options
+        )
+        self._worker: Worker | None = None
+        self._waiting = 0
+        self._looked_up: Final[set[str]] = set()
+        self._logged_at = -math.inf
+        self._has_checked_order = False
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this worker has a lease and a routing table, and is not exiting."""
+        return self._worker is not None and self._worker.is_ready
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one ASGI connection."""
+        if scope["type"] == "lifespan":
+            start = functools.partial(self._start, scope)
+            await Lifespan(receive, send, start=start, stop=self._stop).run(self.app, scope)
+            return
+        worker = self._worker or await self._start_without_lifespan(scope)
+        if self._ready_path is not None and route_path(scope) == self._ready_path:
+            await respond(scope, send, *((200, "ready") if self.is_ready else (503, "not ready")))
+            return
+        try:
+            key = self._read_key(scope)
+        except (LookupError, ValueError) as error:
+            self._warn("shard_key_not_found path=%r error=%r", scope["path"], error)
+            await respond(scope, send, 400, "The request has no valid shard key.")
+            return
+        if key is None:
+            await self.app(scope, receive, send)
+            return
+        if self._shard_count is not None:
+            key = shard_for(key, self._shard_count)
+        if worker.executor is not None and (shard := worker.executor.owned(key)) is not None:
+            await self._shards.serve(shard, scope, receive, send)
+        elif is_valid_key(key):
+            await self._route(worker, key, scope, receive, send)
+        else:
+            await respond(scope, send, 400, _INVALID_KEY)
+
+    async def _start(self, lifespan: Scope) -> Worker:
+        worker = self._worker = Worker(self._settings, self._shards, lifespan)
+        try:
+            await worker.started()
+        except Exception:
+            self._worker = None
+            raise
+        return worker
+
+    async def _start_without_lifespan(self, scope: Scope) -> Worker:
+        _log.warning(
+            "server_has_no_lifespan hint=%s", "shards will not be saved or handed off on exit"
+        )
+        return await self._start({"app": scope["app"]} if "app" in scope else {})
+
+    async def _stop(self) -> None:
+        if self._worker is not None:
+            await self._worker.stop()
+
+    async def _route(
+        self, worker: Worker, key: str, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        if not self._has_checked_order:
+            self._check_order(scope, worker.lifespan)
+        first = await receive() if has_small_body(scope) else None
+
+        async def there(owner: Owner) -> None:
+            link = await worker.peers.link(owner.address, worker.name)
+            await forward(link, key, scope, receive, send, first=first)
+
+        try:
+            shard = await self._deliver(worker, key, there)
+        except errors.ShardCoordinatorError as error:
+            # The details name internal addresses, so only the log gets them.
+            self._warn("request_not_served shard=%r error=%s", key, error)
+            await respond(scope, send, *_response_for(error))
+            return
+        if shard is not None:
+            receive = receive if first is None else prepend(first, receive)
+            await self._shards.serve(shard, scope, receive, send)
+
+    async def _deliver(
+        self, worker: Worker, key: str, there: Callable[[Owner], Awaitable[None]]
+    ) -> Shard | None:
+        """Forward the request, or return its shard once that runs in this worker."""
+        deadline = lease_now_s() + self._timeout_s
+        delay_s = _RETRY_S
+        while True:
+            # Even during an outage one attempt is made: the owner may still have its lease.
+            wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
+            try:
+                return await self._attempt(worker, key, there, wait_s)
+            except errors.Unavailable:
+                is_full = self._waiting >= REQUESTS_WAITING_MAX
+                if is_full or worker.is_in_outage or lease_now_s() >= deadline:
+                    raise
+            self._waiting += 1
+            try:
+                await asyncio.sleep(delay_s)
+            finally:
+                self._waiting -= 1
+            delay_s = min(delay_s * 2, _RETRY_MAX_S)
+
+    async def _attempt(
+        self, worker: Worker, key: str, there: Callable[[Owner], Awaitable[None]], wait_s: float
+    ) -> Shard | None:
+        if worker.router.is_parked(key):
+            raise errors.ShardParked("the shard is parked")
+        if worker.switchboard is None:
+            raise errors.Unreachable("this worker is not a member of its namespace")
+        if worker.router.owner(key) is None and worker.switchboard.find(key) is None:
+            # One lookup puts the owner into the table for all the requests that wait for it.
+            if key in self._looked_up:
+                raise errors.Unassigned("the shard has no owner")
+            self._looked_up.add(key)
+            asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
+        return await worker.switchboard.call(key, _local, there, timeout_s=wait_s)
+
+    def _check_order(self, scope: Scope, lifespan: Scope) -> None:
+        self._has_checked_order = True
+        added = scope.get("state", {}).keys() - lifespan.get("state", {}).keys()
+        if lost := added | (scope.keys() & {"user", "auth", "session"}):
+            _log.warning(
+                "scope_values_not_forwarded names=%s hint=%s",
+                ",".join(sorted(lost)),
+                "add ShardMiddleware after the middleware that sets them",
+            )
+
+    def _warn(self, template: str, *values: object) -> None:
+        if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
+            self._logged_at = now
+            _log.warning(template, *values)
+
+
+async def _local(shard: Shard) -> Shard:
+    """The application runs outside the retry loop, which must not catch its exceptions."""
+    return shard
+
+
+def _response_for(error: errors.ShardCoordinatorError) -> tuple[int, str]:
+    if isinstance(error, errors.Invalid):
+        return 400, _INVALID_KEY
+    if error.reason == "shard_not_found":
+        return 404, "The shard does not exist."
+    if isinstance(error, errors.ShardParked):
+        return 503, "The shard is parked."
+    return 503, "The shard is unavailable."

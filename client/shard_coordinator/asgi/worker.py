@@ -1,0 +1,236 @@
+"""Keeps one worker process registered as an executor."""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import os
+import signal
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.endpoints import parse_endpoints
+from shard_coordinator._support.environment import read_endpoints
+from shard_coordinator.asgi.forwarding import ForwardedRequest
+from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
+from shard_coordinator.asgi.link import Channel, Kind
+from shard_coordinator.asgi.local import LocalShards
+from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.peers import PeerClient, PeerServer
+from shard_coordinator.executor.executor import Executor
+from shard_coordinator.lease import LeaseState
+from shard_coordinator.router import Router
+from shard_coordinator.switchboard import Switchboard
+
+_log: Final = logging.getLogger("client.asgi")
+
+OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an election
+_TICK_S: Final = 0.25
+_RETRY_S: Final = 1.0
+_ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
+_MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """The arguments of `ShardMiddleware` that concern joining."""
+
+    endpoints: str | Sequence[str] | None
+    namespace: str
+    name: str | None
+    peer_host: str | None
+    peer_port: int
+    router_token_file: str | os.PathLike[str] | None
+    executor_options: Mapping[str, Any]
+
+
+class Worker:
+    """One process's executor, router and private port."""
+
+    def __init__(self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope) -> None:
+        self._settings: Final = settings
+        self._shards: Final = shards
+        self.lifespan: Final = lifespan
+        self._prefix: Final = settings.name or socket.gethostname()
+        self._credentials: Final = Credentials()
+        self.router: Final = _create_router(settings)
+        self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
+        self.peers: Final = PeerClient(self._credentials)
+        self.executor: Executor | None = None  # the last one that joined
+        self.switchboard: Switchboard | None = None  # set while it is a member
+        self._connected_at = lease_now_s()
+        self._is_starting = True
+        self._should_stop: Final = asyncio.Event()
+        # Forwarded requests inherit this context, so it must not be that of another request.
+        self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
+
+    @property
+    def name(self) -> str:
+        """The executor name."""
+        return f"{self._prefix}-{self._number.value}"
+
+    @property
+    def is_in_outage(self) -> bool:
+        """Whether the coordinator has been unavailable for longer than an election takes."""
+        if self.executor is not None and self.executor.lease_state is LeaseState.CONNECTED:
+            return False
+        return lease_now_s() - self._connected_at >= OUTAGE_S
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the worker has a lease and a routing table, and is not exiting."""
+        return (
+            self.executor is not None
+            and self.executor.lease_state is not LeaseState.LOST
+            and self.router.is_ready
+            and not self._should_stop.is_set()
+        )
+
+    async def started(self) -> None:
+        """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
+        while not (self.is_in_outage or self._task.done() or self._has_responses()):
+            await asyncio.wait({self._task}, timeout=0.01)
+        if self._task.done():
+            self._task.result()
+        if isinstance(error := self.router.last_error, _MISCONFIGURED):
+            await self.stop()
+            raise PermissionError(
+                f"cannot read the routing table ({error}); set `router_token_file` or"
+                " SHARDCTL_ROUTER_TOKEN_FILE to a token with the router role"
+            )
+        self._is_starting = False
+
+    def _has_responses(self) -> bool:
+        has_polled = self.router.is_ready or self.router.last_error is not None
+        return has_polled and self.switchboard is not None
+
+    async def stop(self) -> None:
+        """Hand off the shards and leave."""
+        if self.switchboard is None and not self._should_stop.is_set():
+            self._task.cancel()
+        self._should_stop.set()
+        await asyncio.wait({self._task})
+
+    async def _run(self) -> None:
+        server = PeerServer(self._credentials, self.router, self._serve_forwarded)
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                stack.callback(self._number.close)
+                stack.push_async_callback(self.peers.close)
+                await stack.enter_async_context(self.router)
+                stack.push_async_callback(server.close)
+                port = self._settings.peer_port and self._settings.peer_port + self._number.value
+                await self._stay_joined(await server.listen(await self._find_host(), port))
+        except Exception as error:
+            if self._is_starting:
+                raise
+            # Other workers no longer trust this one, so it must not keep accepting requests.
+            _log.error("worker_exits executor=%s error=%r", self.name, error)
+            if not self._should_stop.is_set():
+                signal.raise_signal(signal.SIGTERM)
+
+    async def _find_host(self) -> str:
+        if self._settings.peer_host:
+            return self._settings.peer_host
+        if self._settings.endpoints is None:
+            urls = read_endpoints(os.environ, has_tls=False)
+        else:
+            urls = parse_endpoints(self._settings.endpoints, has_tls=False)
+        while True:
+            try:
+                return await asyncio.to_thread(local_ip, urls)
+            except OSError as error:
+                _log.warning("join_failed executor=%s error=%s", self.name, error)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _stay_joined(self, address: str) -> None:
+        while not self._should_stop.is_set():
+            try:
+                await self._join(address)
+            except errors.IncarnationClosed as closed:
+                if closed.cause != "superseded":
+                    raise
+                # Containers can share a hostname without sharing the lock files.
+                _log.warning("worker_name_taken executor=%s hint=%s", self.name, "set `name`")
+                self._number.advance()
+            except errors.ShardCoordinatorError as error:
+                if isinstance(error, _MISCONFIGURED) and self._is_starting:
+                    raise
+                _log.warning("join_failed executor=%s error=%s", self.name, error)
+                await asyncio.sleep(_RETRY_S)
+
+    async def _join(self, address: str) -> None:
+        executor = Executor(
+            self._settings.endpoints,
+            namespace=self._settings.namespace,
+            name=self.name,
+            address=address,
+            recorder=self._shards.recorder,
+            **self._settings.executor_options,
+        )
+        executor.shard(self._shards.run)
+        try:
+            async with executor:
+                self.executor, self.switchboard = executor, Switchboard(executor, self.router)
+                while not self._should_stop.is_set():
+                    if executor.lease_state is LeaseState.CONNECTED:
+                        self._connected_at = lease_now_s()
+                    self._shards.observe_threads()
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(_TICK_S):
+                            await self._should_stop.wait()
+                if self._is_alone():  # no handoff can begin, so stop the shards without waiting
+                    reserve_s = self._settings.executor_options.get("back_within_s") or 0.0
+                    await executor.leave(back_within_s=reserve_s)
+        finally:
+            self.switchboard = None
+
+    def _is_alone(self) -> bool:
+        executors = self.router.executors()
+        return all(name == self.name or row.status != "active" for name, row in executors.items())
+
+    async def _serve_forwarded(self, channel: Channel, payload: object) -> None:
+        outcome, reason = Kind.REJECT, "the shard is not running there"
+        try:
+            request = ForwardedRequest(channel, payload, self.lifespan)
+            if self.switchboard is None:
+                return
+            try:
+                shard = await self.switchboard.owned(request.key, timeout_s=_ARRIVAL_S)
+            except errors.Misdirected:
+                return
+            outcome, reason = Kind.ABORT, "the owner exited"
+            await self._shards.serve(shard, request.scope, request.receive, channel.send)
+            outcome, reason = Kind.END, ""
+        except Exception as error:  # noqa: BLE001 - user code
+            outcome, reason = Kind.FAIL, f"{type(error).__name__} in {self.name}; see its log"
+            if channel.last is None or not _is_disconnect(error):
+                _log.exception("forwarded_request_failed executor=%s", self.name)
+        finally:
+            channel.close(outcome, reason)
+
+
+def _is_disconnect(error: Exception) -> bool:
+    """Whether the error came from a closed channel. Frameworks convert it to their own type."""
+    return any(isinstance(one, ConnectionResetError) for one in (error, error.__context__))
+
+
+def _create_router(settings: WorkerSettings) -> Router:
+    options = settings.executor_options
+    access = {name: options.get(name) for name in ("token", "token_file", "tls")}
+    token_file = settings.router_token_file
+    if token_file is None and settings.endpoints is None:
+        token_file = os.environ.get("SHARDCTL_ROUTER_TOKEN_FILE")
+    if token_file:
+        access |= {"token": None, "token_file": token_file}
+    return Router(
+        settings.endpoints,
+        namespace=settings.namespace,
+        token=access["token"],
+        token_file=access["token_file"],
+        tls=access["tls"],
+    )

@@ -1,0 +1,107 @@
+"""Workers under real uvicorn servers in the test's process, with a real node."""
+
+import asyncio
+import contextlib
+import tempfile
+
+import aiohttp
+import pytest
+import uvicorn
+
+from shard_coordinator import Operator
+from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi.service import build_app
+from tests.client.conftest import NAMESPACE, Cluster
+from tests.ports import free_port
+from tests.waiting import until
+
+
+class Server(uvicorn.Server):
+    capture_signals = staticmethod(contextlib.nullcontext)
+
+
+class Fleet:
+    """Workers by name. Worker "a" is the executor "a-0"."""
+
+    def __init__(self, cluster, operator, http):
+        self.cluster, self.operator, self.http = cluster, operator, http
+        self.endpoints = cluster.endpoints
+        self.events, self.servers = [], {}
+        self.gate = asyncio.Event()
+
+    async def state(self, shard):
+        self.events.append("start")
+        yield f"state of {shard.key}"
+        self.events.append("stop")
+
+    async def start(self, worker, lifespan="on", **options):
+        app = build_app(worker, self.events, self.gate)
+        defaults = {"key": "/k/{key}", "state": self.state, "ready_path": "/readyz", "name": worker}
+        defaults |= {"namespace": NAMESPACE, "endpoints": self.endpoints}
+        app.add_middleware(ShardMiddleware, **defaults | options)
+        config = uvicorn.Config(
+            app, port=free_port(), log_config=None, ws="websockets-sansio", lifespan=lifespan
+        )
+        server = Server(config)
+        self.servers[worker] = server, asyncio.create_task(server.serve())
+        await until(lambda: server.started)
+
+    def worker(self, name):
+        layer = self.servers[name][0].config.app.middleware_stack
+        while not isinstance(layer, ShardMiddleware):
+            layer = layer.app
+        return layer._worker
+
+    async def stop(self, name):
+        worker = self.worker(name)
+        server, task = self.servers.pop(name)
+        server.should_exit = True
+        await task
+        await worker.stop()  # needed without a lifespan
+
+    def url(self, name, path):
+        return f"http://127.0.0.1:{self.servers[name][0].config.port}{path}"
+
+    async def get(self, name, path="/k/x", **options):
+        async with self.http.get(self.url(name, path), **options) as response:
+            await response.read()
+            return response
+
+    async def json(self, name, path="/k/x", **options):
+        response = await self.get(name, path, **options)
+        assert response.status == 200
+        return await response.json()
+
+    async def move(self, to):
+        await self.operator.move_shard(NAMESPACE, "x", to=f"{to}-0", reason="test")
+
+
+@pytest.fixture(autouse=True)
+def own_worker_numbers(tmp_path_factory, monkeypatch):
+    folder = str(tmp_path_factory.mktemp("t"))
+    monkeypatch.setattr(tempfile, "tempdir", folder)
+    monkeypatch.setenv("TMPDIR", folder)
+
+
+@pytest.fixture
+async def fleet():
+    cluster = Cluster(1)
+    await cluster.start()
+    async with Operator(cluster.endpoints) as operator, aiohttp.ClientSession() as http:
+        policy = {"lease_ttl_s": 10.0, "handoff": {"release_timeout_s": 30.0}}
+        await operator.change_policy(NAMESPACE, policy)
+        fleet = Fleet(cluster, operator, http)
+        yield fleet
+    fleet.gate.set()
+    for name in list(fleet.servers):
+        await fleet.stop(name)
+    await cluster.stop()
+
+
+@pytest.fixture
+async def pair(fleet):
+    """Workers "a" and "b", of which "a" owns the key "x"."""
+    await fleet.start("a")
+    await fleet.json("a")
+    await fleet.start("b")
+    return fleet

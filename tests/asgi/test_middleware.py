@@ -1,0 +1,247 @@
+"""The middleware over real sockets. `via` is the owner, or a worker that has to forward."""
+
+import asyncio
+import hashlib
+import random
+import signal
+
+import aiohttp
+import pytest
+
+from shard_coordinator import Executor, Misdirected, shard_for
+from shard_coordinator.asgi import local, worker
+from shard_coordinator.asgi.identity import Credentials
+from shard_coordinator.asgi.peers import PeerClient
+from tests.client.conftest import NAMESPACE, POLICY, Cluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.long
+both_ways = pytest.mark.parametrize("via", ["a", "b"])
+
+
+@both_ways
+async def test_the_owner_sees_the_original_request(pair, via):
+    headers = [
+        ("x-tag", "1"),
+        ("x-tag", "2"),
+        ("x-forwarded-for", "192.0.2.7"),
+        ("x-worker", "a-0"),
+    ]
+    assert await pair.json(via, "/k/x?q=%26", headers=headers) == {
+        "worker": "a",
+        "shard": "x",
+        "state": "state of x",
+        "app": ["a", "a"],
+        "client": "192.0.2.7",
+        "url": pair.url(via, "/k/x?q=%26"),
+        "tags": ["1", "2"],
+    }
+    assert await pair.json(via, "/plain") == via
+    assert (await pair.json(via, "/k/caf%C3%A9%20%3F"))["shard"] == "café ?"
+    for key in ("x" * 257, "a%00b"):
+        assert (await pair.get(via, f"/k/{key}")).status == 400
+
+
+async def test_bodies_of_any_size_arrive_whole(pair):
+    for size, options in [(0, {}), (9, {}), (9, {"expect100": True}), (10**6, {"chunked": True})]:
+        body = random.randbytes(size)
+        async with pair.http.post(pair.url("b", "/k/x/digest"), data=body, **options) as response:
+            assert await response.json() == hashlib.sha256(body).hexdigest()
+    async with pair.http.get(pair.url("b", "/k/x/bytes?count=20001")) as response:
+        assert await response.read() == bytes(range(250)) * 20001
+
+
+async def test_a_stalled_client_pauses_only_its_own_stream(pair):
+    activity = pair.worker("a").executor.owned("x").activity
+    async with pair.http.get(pair.url("b", "/k/x/stream?size=100000&pause_s=0")):
+        chunks = -1
+        while chunks != (chunks := pair.events.count("chunk")):
+            assert chunks < 500
+            await asyncio.sleep(0.2)
+        assert (await pair.json("b"))["worker"] == "a"
+        assert activity.idle_s == 0
+    await until(lambda: activity.idle_s > 0)  # the disconnect reaches the owner
+
+
+@both_ways
+async def test_what_the_application_saw_is_not_retried(pair, via, caplog):
+    assert (await pair.get(via, "/k/x/bytes?count=1&status=421")).status == 421
+    assert (await pair.get(via, "/k/x/fail")).status == 500
+    assert pair.events == ["start", "bytes", "fail"]
+    assert "raised by the application" in caplog.text
+
+
+async def test_a_lost_link_gives_502_without_a_retry(pair):
+    slow = asyncio.create_task(pair.get("b", "/k/x/slow"))
+    await until(lambda: "begun" in pair.events)
+    (link,) = pair.worker("b").peers._links.values()
+    await link.result()._socket.close()
+    assert (await slow).status == 502
+    assert (await pair.json("b"))["worker"] == "a"
+    assert pair.events == ["start", "begun"]
+
+
+@both_ways
+async def test_a_handoff_finishes_requests_and_holds_new_ones(pair, via):
+    slow = asyncio.create_task(pair.json(via, "/k/x/slow"))
+    await until(lambda: "begun" in pair.events)
+    await pair.move("b")
+    await until(lambda: not pair.worker("a").executor.owned("x"))
+    bodies = [b"small", b"large" * 100_000]
+    posts = asyncio.gather(*(pair.http.post(pair.url(via, "/k/x/digest"), data=b) for b in bodies))
+    await asyncio.sleep(0.4)
+    pair.gate.set()
+    assert await slow == "a"
+    for body, response in zip(bodies, await posts, strict=True):
+        assert await response.json() == hashlib.sha256(body).hexdigest()
+    assert pair.events == ["start", "begun", "ended", "stop", "start", "digest", "digest"]
+
+
+@both_ways
+async def test_a_handoff_ends_streams_and_websockets(pair, via, monkeypatch):
+    monkeypatch.setattr(local, "STREAM_GRACE_S", 0.1)
+    async with (
+        pair.http.get(pair.url(via, "/k/x/stream")) as events,
+        pair.http.get(pair.url(via, "/k/x/stream?kind=text/csv")) as download,
+        pair.http.ws_connect(pair.url(via, "/k/x/ws"), protocols=["chat"]) as socket,
+    ):
+        assert await events.content.readline() == b"data: a\n"
+        await socket.send_str("é")
+        assert (socket.protocol, await socket.receive_bytes()) == ("chat", "a:é".encode())
+        await pair.move("b")
+        assert (await socket.receive()).data == 1012
+        assert await events.read() == b"\n"
+        with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
+            await download.read()
+    assert (await pair.json(via))["worker"] == "b"
+    assert pair.events[-3:] == [1012, "stop", "start"]
+
+
+async def test_a_clients_close_code_reaches_the_owner(pair):
+    socket = await pair.http.ws_connect(pair.url("b", "/k/x/ws"))
+    await socket.close(code=4001)
+    await until(lambda: 4001 in pair.events)
+
+
+async def test_a_request_that_never_ends_is_cancelled_before_the_stop(fleet):
+    await fleet.start("a", finish_timeout_s=0.1)
+    slow = asyncio.create_task(fleet.get("a", "/k/x/slow"))
+    await until(lambda: "begun" in fleet.events)
+    await fleet.operator.drain_shard(NAMESPACE, "x", reason="test")
+    assert (await slow).status == 504
+    await until(lambda: fleet.events == ["start", "begun", "ended", "stop"])
+
+
+async def test_a_parked_shard_gets_503_without_waiting(fleet):
+    await fleet.start("a", timeout_s=600)
+    await fleet.json("a")
+    await fleet.operator.drain_shard(NAMESPACE, "x", reason="test")
+    await until(lambda: "stop" in fleet.events)
+    response = await fleet.get("a")
+    assert (response.status, response.headers["Retry-After"]) == (503, "1")
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
+        await fleet.http.ws_connect(fleet.url("a", "/k/x/ws"))
+
+
+@both_ways
+async def test_a_shard_that_is_being_retired_is_created_again(pair, via):
+    slow = asyncio.create_task(pair.json("a", "/k/x/slow"))
+    await until(lambda: "begun" in pair.events)
+    await pair.operator.retire_shard(NAMESPACE, "x")
+    await until(lambda: not pair.worker("a").executor.owned("x"))
+    asyncio.get_running_loop().call_later(0.3, pair.gate.set)
+    await asyncio.gather(slow, pair.json(via))
+    assert pair.events == ["start", "begun", "ended", "stop", "start"]
+
+
+async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(fleet, monkeypatch):
+    await fleet.operator.change_policy(NAMESPACE, {"lease_ttl_s": 2.0})
+    await fleet.start("a", timeout_s=600)
+    slow = asyncio.create_task(fleet.get("a", "/k/x/slow"))
+    await until(lambda: "begun" in fleet.events)
+    monkeypatch.setattr(worker, "OUTAGE_S", 0.2)
+    await fleet.cluster.stop()
+    assert (await slow).status == 504
+    for path in ("/k/x", "/k/new", "/readyz"):
+        response = await fleet.get("a", path)
+        assert (response.status, response.headers["Retry-After"]) == (503, "1")
+
+
+async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch, caplog):
+    await fleet.cluster.stop()
+    late = Cluster(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(worker, "OUTAGE_S", 0.2)
+        await fleet.start("a", endpoints=late.endpoints, join_timeout_s=0.5, timeout_s=600)
+        statuses = [(await fleet.get("a", path)).status for path in ("/plain", "/readyz", "/k/x")]
+    assert statuses == [200, 503, 503]
+    await until(lambda: "join_failed" in caplog.text)
+    await late.start()
+    fleet.cluster.nodes, fleet.cluster.urls = late.nodes, late.urls
+    await until(lambda: fleet.worker("a").is_ready)
+    assert (await fleet.get("a", "/readyz")).status == 200
+    await fleet.json("a")
+
+
+async def test_an_evicted_worker_asks_its_server_to_exit(pair, monkeypatch):
+    raised = []
+    monkeypatch.setattr(signal, "raise_signal", raised.append)
+    await pair.operator.evict_executor(NAMESPACE, "a-0", reason="test")
+    await until(lambda: raised == [signal.SIGTERM])
+    assert (await pair.get("a", "/readyz")).status == 503
+    assert (await pair.json("b"))["worker"] == "b"
+    assert (await pair.get("a")).status in {200, 503}
+
+
+async def test_a_superseded_worker_takes_another_name(pair):
+    async with Executor(pair.endpoints, namespace=NAMESPACE, name="b-0", on_start=id, on_stop=id):
+        await until(lambda: pair.worker("b").executor.name == "b-1")
+        assert (await pair.json("b"))["worker"] == "a"
+
+
+async def test_the_private_port_needs_registered_keys_on_both_sides(pair):
+    address = (await pair.operator.executor(NAMESPACE, "a-0")).address
+    assert address.startswith("wss://127.0.0.1:")
+    unregistered = PeerClient(Credentials())
+    for name in ("b-0", "c-0"):
+        with pytest.raises(Misdirected, match="403"):
+            await unregistered.link(address, name)
+    await unregistered.close()
+    reused_port = Credentials().address("127.0.0.1", address.partition("#")[0].rpartition(":")[2])
+    with pytest.raises(Misdirected, match="FingerprintMismatch"):
+        await pair.worker("b").peers.link(reused_port, "b-0")
+
+
+async def test_a_fixed_namespace_with_a_key_function_and_a_plain_generator(fleet):
+    def state(shard):
+        yield int(shard.key)
+        fleet.events.append("stop")
+
+    policy = POLICY | {"lease_ttl_s": 10.0}
+    await fleet.operator.create_namespace("few", kind="fixed", shard_count=3, policy=policy)
+    await fleet.cluster.close_window("few")
+    options = {"namespace": "few", "shard_count": 3, "state": state}
+    await fleet.start("a", key=lambda request: int(request.headers["X-User"]), **options)
+    assert (await fleet.json("a", headers={"x-user": "042"}))["state"] == int(shard_for("42", 3))
+    assert (await fleet.get("a")).status == 400
+    await fleet.stop("a")
+    assert fleet.events == ["stop", "stop", "stop", "shutdown"]
+
+
+async def test_a_server_without_a_lifespan_joins_at_the_first_request(fleet):
+    await fleet.start("a", lifespan="off")
+    await asyncio.gather(fleet.json("a"), fleet.json("a"))
+    assert fleet.events == ["start"]
+
+
+@pytest.mark.parametrize("route", ["loop", "thread"])
+async def test_cpu_is_charged_to_the_shard_that_used_it(fleet, route):
+    await fleet.start("a")
+
+    async def has_measured():
+        await fleet.json("a", f"/k/hot/{route}?cpu_s=0.05")
+        await fleet.json("a", f"/k/cold/{route}?cpu_s=0")
+        hot, cold = [(await fleet.operator.shard(NAMESPACE, key)).load for key in ("hot", "cold")]
+        return hot and cold and hot > 3 * cold
+
+    await until(has_measured)

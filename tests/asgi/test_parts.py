@@ -1,0 +1,104 @@
+"""Keys, identities, settings and the lifespan."""
+
+import asyncio
+import tempfile
+import uuid
+from pathlib import Path
+
+import pytest
+
+from shard_coordinator.asgi import ShardMiddleware, identity
+from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
+from shard_coordinator.asgi.keys import key_reader
+from shard_coordinator.asgi.lifespan import Lifespan
+
+
+@pytest.mark.parametrize(
+    ("template", "path", "root", "key"),
+    [
+        ("/rooms/{room}", "/rooms/a", "", "a"),
+        ("/rooms/{room}/", "/rooms/a/users/b", "", "a"),
+        ("/rooms/{room}", "/api/rooms/a", "/api", "a"),
+        ("/rooms/{room}", "/rooms/a", "/room", "a"),
+        ("/rooms/{room}", "/rooms/", "", None),
+        ("/v1.0/{room}", "/v1x0/a", "", None),
+        ("/{room}/live", "/a/lively", "", None),
+    ],
+)
+def test_path_templates(template, path, root, key):
+    assert key_reader(template)({"path": path, "root_path": root}) == key
+
+
+def test_key_functions():
+    headers = [(b"x-t", b"1"), (b"x-t", b"2"), (b"cookie", b'a=1; t="c=d"')]
+    scope = {"headers": headers, "query_string": b"t=1&t=%C3%A9"}
+    assert key_reader(lambda request: request.headers["X-T"])(scope) == "1"
+    assert key_reader(lambda request: request.query_params["t"])(scope) == "é"
+    assert key_reader(lambda request: request.cookies["t"])(scope) == "c=d"
+    assert key_reader(lambda _: uuid.UUID(int=1))(scope) == str(uuid.UUID(int=1))
+    with pytest.raises(TypeError):
+        key_reader(lambda _: ["a"])(scope)
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"key": "room"},
+        {"key": "/{a}/{b}"},
+        {"key": asyncio.sleep},
+        {"state": dict},
+        {"shard_count": 0},
+        {"peer_host": "0.0.0.0"},
+        {"sate": None},
+    ],
+)
+def test_a_wrong_option_is_named(option):
+    with pytest.raises((TypeError, ValueError), match=next(iter(option))):
+        ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+def test_a_replacement_gets_the_number_of_the_worker_that_exited():
+    first, second, other = WorkerNumber("a"), WorkerNumber("a"), WorkerNumber("b")
+    first.close()
+    numbers = [first, second, other, WorkerNumber("a")]
+    assert [number.value for number in numbers] == [0, 1, 0, 0]
+    for number in numbers:
+        number.close()
+    next(Path(tempfile.gettempdir()).iterdir()).chmod(0o777)
+    with pytest.raises(PermissionError, match="TMPDIR"):
+        WorkerNumber("a")
+
+
+def test_a_proof_is_valid_for_one_pair_of_workers():
+    a, b, c = Credentials(), Credentials(), Credentials()
+    proof = a.proof_for(b.address("::1", 2))
+    assert b.accepts(proof, a.address("::1", 1))
+    assert not c.accepts(proof, a.address("::1", 1))
+    assert not b.accepts(proof, c.address("::1", 3))
+    assert not any(b.accepts(bad, a.address("::1", 1)) for bad in ("", "é", proof[1:]))
+
+
+def test_the_private_address_is_on_loopback_only_if_all_nodes_are(monkeypatch):
+    assert local_ip(["http://localhost:7070"]) == "127.0.0.1"
+
+    def source_ip(host):
+        if host == "unresolved":
+            raise OSError("unknown name")
+        return {"here": "127.0.0.1", "there": "192.0.2.1"}[host]
+
+    monkeypatch.setattr(identity, "_source_ip", source_ip)
+    assert local_ip(["http://here", "http://unresolved", "http://there"]) == "192.0.2.1"
+    with pytest.raises(OSError, match="unresolved"):
+        local_ip(["http://here", "http://unresolved"])
+
+
+async def test_a_failed_application_startup_joins_nothing():
+    async def app(_scope, receive, send):
+        await receive()
+        await send({"type": "lifespan.startup.failed"})
+
+    inbox, outbox = asyncio.Queue(), asyncio.Queue()
+    inbox.put_nowait({"type": "lifespan.startup"})
+    lifespan = Lifespan(inbox.get, outbox.put, start=pytest.fail, stop=lambda: asyncio.sleep(0))
+    await lifespan.run(app, {})
+    assert (outbox.get_nowait(), outbox.empty()) == ({"type": "lifespan.startup.failed"}, True)
