@@ -287,9 +287,6 @@ class Router(_Facade[shard_coordinator.Router]):
         """Return a new dictionary of all owned shards."""
         return self._loop_thread.run(_call(self._inner.owners))
 
-<<<<<<< Updated upstream
-    def is_parked(self, key: Key) -> bool:
-=======
     def executors(self) -> dict[str, RoutedExecutor]:
         """Return the known executors by name, including some that have left."""
         return dict(self._checked_inner.executors())
@@ -299,8 +296,7 @@ class Router(_Facade[shard_coordinator.Router]):
         """Why the last poll failed, or None if it did not."""
         return self._checked_inner.last_error
 
-    def is_parked(self, key: str) -> bool:
->>>>>>> Stashed changes
+    def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._checked_inner.is_parked(key)
 

@@ -140,15 +140,11 @@ class Router:
         """Return a new dictionary of all owned shards."""
         return self._table.owners()
 
-<<<<<<< Updated upstream
-    def is_parked(self, key: Key) -> bool:
-=======
     def executors(self) -> Mapping[str, RoutedExecutor]:
         """Return the known executors by name, including some that have left."""
         return self._table.executors()
 
-    def is_parked(self, key: str) -> bool:
->>>>>>> Stashed changes
+    def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._table.is_parked(key)
 

@@ -90,13 +90,8 @@ class Switchboard:
         `timeout_s` passes, and then `TimedOut` is raised. Other errors propagate. In an open
         namespace, an unknown shard is created.
         """
-<<<<<<< Updated upstream
         key = key_text(key)
-        deadline, delay_s = self._clock() + timeout_s, _RETRY_S
-        rejected_by: Owner | None = None
-=======
         attempts = Attempts(self._executor, self._router, key, timeout_s, self._clock)
->>>>>>> Stashed changes
         while True:
             target = self._executor.owned(key) or await attempts.next()
             if isinstance(target, Shard):
