@@ -10,6 +10,7 @@ from typing import Final
 from coordinator.consensus import ConsensusConfig, ConsensusError, force_new_cluster
 from coordinator.core.commands import Applied, ForceNewCluster, RecoverCluster, Refused
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
+from coordinator.core.state.claims import recovery_base
 from coordinator.runtime.clock import Clock
 from coordinator.store.codec import Formats
 from coordinator.store.store import StateMachine
@@ -43,17 +44,23 @@ def recover_from_journal(
         )
     if not Path(config.storage_dir).is_dir():
         raise ConsensusError(f"--force-new-cluster: there is no journal in {config.storage_dir}")
-    command = ForceNewCluster(
-        cluster_id=f"{rng.getrandbits(ID_BITS):032x}",
-        former_id=former_id,
-        epoch_base=clock.wall_ms() // 1000 << EPOCH_SHIFT_BITS,
-        at_ms=clock.wall_ms(),
-    )
+    machine = StateMachine(formats)
+
+    def payload() -> bytes:
+        clock_base = clock.wall_ms() // 1000 << EPOCH_SHIFT_BITS
+        command = ForceNewCluster(
+            cluster_id=f"{rng.getrandbits(ID_BITS):032x}",
+            former_id=former_id,
+            epoch_base=recovery_base(clock_base, machine.state.next_epoch),
+            at_ms=clock.wall_ms(),
+        )
+        return formats.encode(command, formats.newest)
+
     return force_new_cluster(
         config,
-        StateMachine(formats),
+        machine,
         former_id=former_id,
-        payload=formats.encode(command, formats.newest),
+        payload=payload,
         cluster_id_of=_cluster_id_of,
         rng=rng,
     )

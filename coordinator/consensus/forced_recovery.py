@@ -43,14 +43,14 @@ def force_new_cluster(
     machine: StateMachine | SlicedMachine,
     *,
     former_id: str,
-    payload: bytes,
+    payload: Callable[[], bytes],
     cluster_id_of: Callable[[object], str],
     rng: random.Random,
     open_disk: Callable[[], Disk] | None = None,
 ) -> str | None:
     """Convert this node's journal and return the new cluster id, or None if already converted.
 
-    The journal must belong to cluster `former_id`. `payload` is the entry that changes the id;
+    The journal must belong to cluster `former_id`. `payload` builds the entry with the new id;
     `cluster_id_of` extracts the new id from its result or raises. `machine` must not be reused
     afterwards. Raises ConsensusError if the journal cannot be converted.
     """
@@ -150,11 +150,11 @@ def _step_until(raft: RaftMember, clock: _VirtualClock, condition: Callable[[], 
     raise ConsensusError(f"forcing a new cluster did not finish in {STEPS_MAX} steps")
 
 
-def _commit_alone(raft: RaftMember, clock: _VirtualClock, payload: bytes) -> object:
+def _commit_alone(raft: RaftMember, clock: _VirtualClock, payload: Callable[[], bytes]) -> object:
     """Commit the existing log and then `payload`, and return its result."""
     results: list[tuple[Any, int]] = []
     _step_until(raft, clock, lambda: raft.is_ready_leader)
-    raft.propose(payload, lambda outcome, error: results.append((outcome, error)), 0)
+    raft.propose(payload(), lambda outcome, error: results.append((outcome, error)), 0)
     _step_until(raft, clock, lambda: bool(results))
     outcome, error = results[0]
     if error != SUCCESS:

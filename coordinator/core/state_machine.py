@@ -34,6 +34,7 @@ from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
 from coordinator.core.rules.epochs import check_floor, record_floor
 from coordinator.core.rules.transfer import begin_restore, creation_for
+from coordinator.core.state.claims import recovery_base
 from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state.transaction import Transaction
@@ -47,8 +48,7 @@ balancing passes."""
 
 
 RECOVERY_GAP: Final = 1 << 20
-"""Epochs and revisions that a recovery skips, because the lost entries may have used them. For
-epochs this matters only if the clock went back."""
+"""Revisions that a recovery skips, because the lost entries may have used them."""
 
 MEMBERS_MAX: Final = 32
 """Limit on members with a changed address. A cluster normally has three to seven members."""
@@ -245,8 +245,8 @@ class ClusterState:
         current = self.cluster_id or ""
         return ForceNewCluster(
             cluster_id=f"{current.partition('.')[0]}.{command.cluster_id}",
-            former_id=current,
-            epoch_base=max(command.epoch_base, min(self.next_epoch + RECOVERY_GAP, EPOCH_MAX)),
+            former_id=command.outdated_id or current,
+            epoch_base=recovery_base(command.epoch_base, self.next_epoch),
             at_ms=command.at_ms,
         )
 
@@ -257,11 +257,12 @@ class ClusterState:
             return outcome
         if isinstance(request, RecoverCluster):
             self.next_revision += RECOVERY_GAP  # running nodes order member moves by revision
+        needs_seal = isinstance(request, RecoverCluster) and bool(request.outdated_id)
         self.former_id, self.cluster_id = command.former_id, command.cluster_id
         self.next_epoch = max(self.next_epoch, command.epoch_base)
         for namespace in self.namespaces.values():
             txn = Transaction(namespace, self.next_epoch, at_ms=command.at_ms)
-            open_window(txn, command.former_id, command.at_ms)
+            open_window(txn, command.former_id, command.at_ms, needs_seal=needs_seal)
             namespace.commit(txn, self._take_revision())
         return outcome
 

@@ -24,6 +24,7 @@ from coordinator.core.commands import (
     Outcome,
     RaiseMassFailure,
     RecordLoads,
+    RecoverCluster,
 )
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
@@ -187,6 +188,27 @@ class LeaderLoop:
                 if isinstance(outcome, Applied):
                     configured.forget(command.namespace)
 
+    def wake(self) -> None:
+        """Run the next step now."""
+        self._state_changed.set()
+
+    async def _recover_from_old_journals(self) -> None:
+        """Rebuild ownership from claims if a request has shown that the state is outdated."""
+        state, at_ms = self._store.state, self._clock.wall_ms()
+        evidence = self.restart.evidence(state)
+        if not evidence:
+            return
+        command = RecoverCluster(
+            cluster_id=self._generate_id()[:16],
+            epoch_base=at_ms // 1000 << EPOCH_SHIFT_BITS,
+            at_ms=at_ms,
+            outdated_id=state.cluster_id or "",
+        )
+        with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
+            outcome = await self._store.execute(command)
+            result = "started" if isinstance(outcome, Applied) else outcome.detail
+            log.error("journals_outdated evidence=%s recovery=%s", evidence, result)
+
     async def _execute_until_known(self, command: Command) -> Outcome:
         """Retry an idempotent command until its outcome is known."""
         while True:
@@ -201,6 +223,7 @@ class LeaderLoop:
         try:
             while True:
                 await self._complete_policies(configured)
+                await self._recover_from_old_journals()
                 await self._recover_from_stall(controller)
                 # Clear first, so that a change during this step triggers the next one.
                 self._state_changed.clear()

@@ -122,6 +122,8 @@ class LeaderService:
         state = self._store.state.namespaces.get(namespace)
         if state is None or not self._loop.is_current(controller):
             return None
+        if not self._fits_journal(state, heartbeat):
+            return None
         soft = controller.soft_state(state, self._clock.monotonic())
         if soft.validate_heartbeat(state, heartbeat) is not None:
             return None
@@ -141,6 +143,29 @@ class LeaderService:
         self._count(result.reason if isinstance(result, Refused) else "ok")
         return result
 
+    def _fits_journal(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+        """After a restart of all nodes, whether the state accounts for the executor's lease."""
+        guard, state = self._loop.restart, self._store.state
+        if not guard.is_checking(state, heartbeat.received_at):
+            return True
+        had_evidence = guard.evidence(state)
+        fits = guard.check_heartbeat(namespace, heartbeat)
+        if guard.evidence(state) and not had_evidence:
+            self._loop.wake()
+        return fits
+
+    def withholds_assignments(self, namespace: str) -> bool:
+        """Whether leases from before a restart of all nodes may be valid. Works on any node."""
+        return self._loop.restart.holds(namespace, self._clock.monotonic())
+
+    async def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
+        """Take a cursor ahead of the leader as a sign of old journals. Works on any node."""
+        guard = self._loop.restart
+        if self.is_leading and guard.is_checking(self._store.state, self._clock.monotonic()):
+            await self.confirmed()
+            guard.check_cursor(namespace, revision)
+            self._loop.wake()
+
     def _count(self, outcome: str) -> None:
         self.heartbeats_total[outcome] = self.heartbeats_total.get(outcome, 0) + 1
 
@@ -152,6 +177,12 @@ class LeaderService:
             state = self._store.state.namespaces.get(namespace)
             if state is None:
                 return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
+            if not self._fits_journal(state, heartbeat):
+                return Refused(
+                    Reason.RECOVERING,
+                    "the cluster restarted and is comparing its journals with the executors;"
+                    " retry, and include `shards` in the heartbeat",
+                )
             soft = controller.soft_state(state, self._clock.monotonic())
             outcome: Outcome
             match soft.validate_heartbeat(state, heartbeat):

@@ -64,7 +64,7 @@ def force(made, folder):
         made.config("n1", storage_dir=str(folder)),
         Register(),
         former_id="old",
-        payload=b"force",
+        payload=lambda: b"force",
         cluster_id_of=lambda outcome: "new" if outcome == 21 else "",
         rng=random.Random(1),
     )

@@ -345,7 +345,7 @@ def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back(
     )
     state.apply(c.Bootstrap(cluster_id="first", epoch_base=1 << 30))
     state.apply(c.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1))
-    assert (state.cluster_id, state.next_epoch) == ("first.a", (1 << 30) + (1 << 20))
+    assert (state.cluster_id, state.next_epoch) == ("first.a", (1 << 30) + (1 << 26))
     assert state.next_revision > 1 << 20
     state.apply(c.RecoverCluster(cluster_id="b", epoch_base=1 << 40, at_ms=1))
     assert (state.cluster_id, state.next_epoch) == ("first.b", 1 << 40)

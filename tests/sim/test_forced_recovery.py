@@ -65,7 +65,7 @@ def force(cluster, name, former_id=OLD, cluster_id=NEW):
         cluster.config(name),
         Books(),
         former_id=former_id,
-        payload=encode_entry(command),
+        payload=lambda: encode_entry(command),
         cluster_id_of=named,
         rng=random.Random(1),
         open_disk=lambda: cluster.disks[name],

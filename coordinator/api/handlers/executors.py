@@ -234,6 +234,12 @@ def assignments(ctx: BaseContext) -> Result:
         if seen > namespace.revision:
             return catch_up(cursor)
     _check_incarnation(namespace, executor, incarnation)
+    if ctx.app.leader.withholds_assignments(namespace.info.name):
+        raise ApiError(
+            "recovering",
+            "assignments resume one lease after a restart of all nodes; keep running your shards",
+            retry_after_s=min(1.0, namespace.info.lease_bound_s / 4),
+        )
     if seen is not None and namespace.assignments_revision(executor) <= seen:
         return Wait((namespace.info.name, executor), seen, ctx.wait_s, namespace)
     if len(namespace.owned(executor)) > FAST_SHARDS_MAX:

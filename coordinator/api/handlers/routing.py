@@ -150,6 +150,7 @@ async def wait_for_revision(ctx: RequestContext[Any], name: str, cursor: Cursor)
     namespace = ctx.namespace_of(name)
     if cursor.position(ctx.app.cluster_id, namespace.revision) is not CursorPosition.AHEAD:
         return namespace
+    await ctx.app.leader.check_cursor(namespace, cursor.revision)
     await ctx.app.polls.caught_up(name, cursor)
     namespace = ctx.namespace_of(name)
     if cursor.position(ctx.app.cluster_id, namespace.revision) is CursorPosition.AHEAD:

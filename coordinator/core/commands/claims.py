@@ -1,7 +1,8 @@
 """Commands that recover ownership from executors after the cluster has lost state."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.types import Claim
 
 
@@ -30,3 +31,5 @@ class CloseWindow:
     created_revision: int
     """The revision that created the namespace, so that a recreated one keeps its window."""
     at_ms: int
+    only_seals: bool = field(default=False, metadata=since_format(2))
+    """Keep the window open, but accept no more claims."""

@@ -36,6 +36,9 @@ class RecoverCluster:
     """The new id is the current one up to its first dot, then a dot and this text."""
     epoch_base: int
     at_ms: int
+    outdated_id: str = ""
+    """Set if the cluster has been serving from old journals under this id. The command then applies
+    only once, and its claim windows have `needs_seal`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

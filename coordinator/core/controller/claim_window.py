@@ -4,6 +4,7 @@ The window lasts one lease from when this node saw it open. Until then, an uncla
 still be running under an earlier lease.
 """
 
+from dataclasses import replace
 from math import inf
 
 from coordinator.core.commands import AdoptClaims, CloseWindow, Command, RaiseEpochFloor
@@ -26,6 +27,9 @@ def plan_window(
     info = namespace.info
     if info.window is None or ends_at is None or now < ends_at:
         return []
+    close = CloseWindow(namespace=info.name, created_revision=info.created_revision, at_ms=at_ms)
+    if info.window.is_sealed:
+        return [close]
     highest = soft.claims.highest
     if highest >= info.window.epoch_floor and not soft.claims.has_raised_floor:
         # The clock went back, so unclaimed shards may also have had epochs above the counter.
@@ -48,8 +52,7 @@ def plan_window(
         for executor, batch in waiting.items()
         for chunk in chunk_claims(batch)
     ]
-    close = CloseWindow(namespace=info.name, created_revision=info.created_revision, at_ms=at_ms)
-    return [*claims] or [close]
+    return [*claims] or [replace(close, only_seals=info.window.needs_seal)]
 
 
 def _claims_for_released(

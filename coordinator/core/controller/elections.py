@@ -7,7 +7,7 @@ from coordinator.core.commands import Command, MarkSilent, Outcome
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.timers import NamespaceTimers, Wait, marked_silent
+from coordinator.core.tracking.timers import NamespaceTimers, Wait, marked_silent, window_timer
 
 SHORT_TERM_LEASES: Final = 2.0
 """A leader marks silent executors only after a term shorter than this. A stable cluster needs no
@@ -30,7 +30,7 @@ def resume_timers(
     if info.window is not None:
         # Leave time for the claims that only the previous leader received.
         earliest = now + _report_s(namespace) - info.window.lease_s
-        opened_at = timers.since(Wait.WINDOW, info.window.epoch_floor, now)
+        opened_at = timers.since(*window_timer(info.window), now)
         soft.claims.backdate(max(earliest, opened_at))
     soft.track_handoffs(namespace, now)
     for handoff, (state, _) in soft.handoffs.open.items():

@@ -161,6 +161,15 @@ class ClaimWindow:
     """The longest lease that may remain from a previous cluster. The window outlasts it."""
     epoch_floor: int
     """Epochs at or above this were issued during the window."""
+    needs_seal: bool = field(default=False, metadata=since_format(2))
+    """The stored owners may be running shards that others claim. The window is therefore sealed,
+    and then lasts another lease, in which the losers stop."""
+    is_sealed: bool = field(default=False, metadata=since_format(2))
+
+    @property
+    def phase(self) -> tuple[int, bool]:
+        """Changes whenever the window's timer must start again."""
+        return self.epoch_floor, self.is_sealed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

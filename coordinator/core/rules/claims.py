@@ -31,7 +31,7 @@ def adopt(txn: Transaction, command: AdoptClaims) -> Outcome:
         cause = txn.base.closed.get((command.executor, command.incarnation), CloseCause.EXPIRED)
         return incarnation_closed(command.executor, command.incarnation, cause)
     window = txn.base.info.window
-    if window is None:
+    if window is None or window.is_sealed:
         return Refused(Reason.CONFLICT, f"namespace {command.namespace!r} no longer accepts claims")
     if record.predecessor is not None:  # A waiting successor has never held a shard.
         return Applied(resource=record.id)
@@ -103,16 +103,21 @@ def _grant_above(txn: Transaction, shard: Shard, owner: str, claimed: int, at_ms
         release_for(txn, granted, granted.fate)
 
 
-def open_window(txn: Transaction, lost_id: str, at_ms: int) -> None:
+def open_window(txn: Transaction, lost_id: str, at_ms: int, *, needs_seal: bool = False) -> None:
     """Open a claim window, since only executors know the lost members' last assignments."""
     info = txn.base.info
     window_s = 0.0 if info.window is None else info.window.lease_s
-    window = ClaimWindow(lease_s=max(info.lease_bound_s, window_s), epoch_floor=txn.next_epoch)
+    window = ClaimWindow(
+        lease_s=max(info.lease_bound_s, window_s),
+        epoch_floor=txn.next_epoch,
+        needs_seal=needs_seal or (info.window is not None and info.window.needs_seal),
+    )
     txn.info = replace(info, window=window)
     for executor in sorted(txn.base.reservations):
         # The lost members may have assigned the reserved shards to other executors.
         cancel(txn, executor, at_ms)
-    txn.emit(EventKind.CLAIMS_OPENED, at_ms, detail=f"cluster {lost_id} is lost")
+    what = "started from old journals" if needs_seal else "is lost"
+    txn.emit(EventKind.CLAIMS_OPENED, at_ms, detail=f"cluster {lost_id} {what}")
 
 
 def close_window(txn: Transaction, command: CloseWindow) -> Outcome:
@@ -122,7 +127,9 @@ def close_window(txn: Transaction, command: CloseWindow) -> Outcome:
         return Refused(Reason.CONFLICT, f"namespace {info.name!r} was deleted and recreated")
     if info.is_restoring:
         return Refused(Reason.CONFLICT, f"namespace {info.name!r} is being restored")
-    if info.window is not None:
+    if info.window is not None and command.only_seals:
+        txn.info = replace(info, window=replace(info.window, is_sealed=True))
+    elif info.window is not None and (info.window.is_sealed or not info.window.needs_seal):
         txn.info = replace(info, window=None)
         held = len(txn.base.shards) - txn.base.unassigned_count
         if held:  # A new namespace needs no event.

@@ -49,8 +49,10 @@ def join(txn: Transaction, command: JoinExecutor) -> Outcome:
         # The bounded `closed` table may already have dropped the predecessor.
         return incarnation_closed(command.executor, command.incarnation, CloseCause.SUPERSEDED)
     if command.claimed is not None and not _may_claim(txn, record, command):
-        is_open = txn.base.info.window is not None
-        cause = CloseCause.SUPERSEDED if is_open else CloseCause.EXPIRED
+        # An old journal may name an earlier incarnation. `EXPIRED` lets the claimant rejoin.
+        window = txn.base.info.window
+        is_superseded = window is not None and not window.needs_seal
+        cause = CloseCause.SUPERSEDED if is_superseded else CloseCause.EXPIRED
         return incarnation_closed(command.executor, command.incarnation, cause)
     if record is None:
         if len(txn.base.executors) >= EXECUTORS_MAX:
@@ -105,7 +107,7 @@ def _may_claim(txn: Transaction, record: Executor | None, command: JoinExecutor)
     which proves that the other had already ended.
     """
     window = txn.base.info.window
-    if window is None:
+    if window is None or window.is_sealed:
         return record is not None and record.incarnation == command.incarnation
     if record is None or record.incarnation == command.incarnation:
         return True

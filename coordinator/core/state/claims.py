@@ -54,6 +54,17 @@ def epoch_ceiling(at_ms: int) -> int:
     return min(((at_ms // 1000) + EPOCH_SLACK_S) << EPOCH_SHIFT_BITS, EPOCH_MAX - 1)
 
 
+def recovery_base(clock_base: int, next_epoch: int) -> int:
+    """Return the first epoch after a loss of entries, given the clock's and the surviving counter.
+
+    The large margin is only for a clock that went back: a counter that is ahead of the clock would
+    go back in a total loss.
+    """
+    gap = 1 << EPOCH_SHIFT_BITS
+    went_back = clock_base + 2 * gap < next_epoch
+    return max(clock_base, min(next_epoch + (EPOCH_MARGIN if went_back else gap), EPOCH_MAX))
+
+
 def resolve_claim(
     info: Namespace,
     shard: Shard | None,

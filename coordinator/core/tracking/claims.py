@@ -37,7 +37,7 @@ class ClaimTracker:
         self.totals: dict[ClaimResult, int] = dict.fromkeys(ClaimResult, 0)
         """The number of committed claims by result."""
         self._since: float | None = now
-        self._epoch_floor = None if window is None else window.epoch_floor
+        self._phase = None if window is None else window.phase
         self.highest = 0
         """The highest claimed epoch."""
         self.has_raised_floor = False
@@ -49,8 +49,8 @@ class ClaimTracker:
 
     def open(self, window: ClaimWindow, now: float) -> None:
         """Start the timer, unless it is running for this window."""
-        if self._since is None or window.epoch_floor != self._epoch_floor:
-            self._since, self._epoch_floor = now, window.epoch_floor
+        if self._since is None or window.phase != self._phase:
+            self._since, self._phase = now, window.phase
             self.has_raised_floor = False
 
     def backdate(self, since: float) -> None:
@@ -91,7 +91,7 @@ class ClaimTracker:
         A rejected claim is included once, so that it produces an event.
         """
         record = namespace.executors.get(heartbeat.executor)
-        if namespace.info.window is None or record is None or record.predecessor is not None:
+        if not _accepts_claims(namespace) or record is None or record.predecessor is not None:
             return []  # a successor cannot claim its predecessor's shards
         return [
             claim
@@ -147,6 +147,8 @@ def rejected_claims(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str
     """
     if namespace.info.window is None:
         return []
+    if namespace.info.window.is_sealed:
+        return sorted((heartbeat.shards or {}).keys() - namespace.owned(heartbeat.executor).keys())
     return sorted(
         claim.key for claim, resolution in _held(namespace, heartbeat) if resolution in _REJECTED
     )
@@ -159,7 +161,12 @@ def has_longer_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
     """
     window, record = namespace.info.window, namespace.executors.get(heartbeat.executor)
     is_own = record is not None and record.predecessor is None and not heartbeat.joining
-    return window is not None and is_own and heartbeat.lease_s > window.lease_s
+    return (
+        window is not None
+        and not window.is_sealed
+        and is_own
+        and heartbeat.lease_s > window.lease_s
+    )
 
 
 def is_claim(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -194,6 +201,10 @@ def epoch_error(namespace: NamespaceState, heartbeat: Heartbeat) -> Refused | No
                 f"epoch {shard.epoch} of shard {key!r}: higher than any epoch issued so far",
             )
     return None
+
+
+def _accepts_claims(namespace: NamespaceState) -> bool:
+    return namespace.info.window is not None and not namespace.info.window.is_sealed
 
 
 def _changes(resolution: ClaimResult) -> bool:

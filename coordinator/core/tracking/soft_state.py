@@ -194,7 +194,15 @@ class SoftState:
             return Refused(
                 Reason.STALE_SEQUENCE, f"sequence {heartbeat.sequence} after {seen} was seen"
             )
-        if namespace.info.window is not None and self.reports.lacks_shard_list(heartbeat):
+        window, omits_list = (
+            namespace.info.window,
+            heartbeat.shards is None and not heartbeat.joining,
+        )
+        if (
+            window
+            and omits_list
+            and (window.needs_seal or self.reports.lacks_shard_list(heartbeat))
+        ):
             return Refused(
                 Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
             )

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
 
+from coordinator.core.model.types import ClaimWindow
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 
@@ -25,12 +26,13 @@ class Wait(Enum):
     OVERDUE = auto()
     SHORTENED_LEASE = auto()
     WINDOW = auto()
+    SEALED_WINDOW = auto()
     RESERVATION = auto()
     FIRST_ASSIGNMENT = auto()
     PARK = auto()
 
 
-_AFTER_ELECTION = (Wait.CLOSED, Wait.OVERDUE, Wait.SHORTENED_LEASE)
+_AFTER_ELECTION = (Wait.CLOSED, Wait.OVERDUE, Wait.SHORTENED_LEASE, Wait.SEALED_WINDOW)
 """These timers start at the next election. A follower can apply an entry before the leader does,
 and the leader may renew leases until then."""
 
@@ -89,12 +91,17 @@ def marked_silent(namespace: NamespaceState) -> frozenset[str]:
     return frozenset(name for name, record in namespace.executors.items() if record.silence)
 
 
+def window_timer(window: ClaimWindow) -> Timer:
+    """The timer of a claim window's current phase."""
+    return Wait.SEALED_WINDOW if window.is_sealed else Wait.WINDOW, window.epoch_floor
+
+
 def _running(namespace: NamespaceState) -> Iterator[Timer]:
     info = namespace.info
     yield Wait.SHORTENED_LEASE, info.policy_version
     yield Wait.SAME_SILENT, marked_silent(namespace)
     if info.window is not None:
-        yield Wait.WINDOW, info.window.epoch_floor
+        yield window_timer(info.window)
     for name, record in namespace.executors.items():
         if record.silence is not None:
             yield Wait.SILENT, (name, record.silence)

@@ -2,7 +2,7 @@
 
 from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind
-from coordinator.core.state.claims import epoch_ceiling
+from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling, recovery_base
 from tests.core.builders import NS, applied, epoch, fleet, owners, refused, space, start
 
 FLOOR = 1 << 30
@@ -36,3 +36,8 @@ def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
     assert applied(state, reissue("0", "1", "1", "missing")).count == 1
     assert epoch(state, "0") < FLOOR < epoch(state, "1")
     assert owners(state) == before
+
+
+def test_a_recovery_skips_lost_epochs_even_if_the_clock_went_back():
+    assert recovery_base(FLOOR - (600 << 20), FLOOR) == FLOOR + EPOCH_MARGIN
+    assert recovery_base(FLOOR + (5 << 20), FLOOR) == FLOOR + (5 << 20)

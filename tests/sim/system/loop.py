@@ -33,7 +33,7 @@ class Machine:
         self, world: World, name: str, rate: float, offset_s: float, *, wall_off_s: float
     ) -> None:
         self.world = world
-        self._wall_off_s = wall_off_s
+        self.wall_off_s = wall_off_s
         self.name = name
         self.rate = rate
         self.offset_s = offset_s
@@ -47,8 +47,8 @@ class Machine:
         return (local_s - self.offset_s) / self.rate
 
     def wall_ms(self) -> int:
-        """Return Unix time in milliseconds, with an error of up to half a second."""
-        return WALL_MS + int((self.world.now + self._wall_off_s) * 1000)
+        """Return Unix time in milliseconds, as this machine's clock shows it."""
+        return WALL_MS + int((self.world.now + self.wall_off_s) * 1000)
 
 
 class Network(Protocol):

@@ -36,6 +36,7 @@ class Mix:
     has_locks: bool
     poison_threshold: int
     mass_failure_ratio: float
+    nodes: int
     faults_s: float = FAULTS_S
 
     @property
@@ -96,6 +97,7 @@ def draw_mix(seed: int) -> Mix:
         has_locks=rng.random() < 0.5,
         poison_threshold=rng.choice([3, 20]),
         mass_failure_ratio=rng.choice([0.5, 1.0]),
+        nodes=rng.choice([3, 3, 5]),
     )
 
 

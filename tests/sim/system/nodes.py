@@ -116,10 +116,12 @@ class NodePlace:
         self.process: Process | None = None
         self.has_broken_disk = False
         self.lives = 0
+        self.bootstrap = False
+        """Whether the next process starts with `--bootstrap`."""
         self.past: list[tuple[Process, Node]] = []
         """Every process started so far, with its node."""
         self._wires = wires
-        self._settings = settings
+        self.settings = settings
         self._seed = seed
         self._make = make
         self._failed = failed
@@ -158,11 +160,13 @@ class NodePlace:
 
     async def _live(self, process: Process) -> None:
         node = self._make(self.disk)(
-            self._settings,
+            self.settings,
+            bootstrap=self.bootstrap,
             clock=NodeClock(self.machine),
             rng=random.Random(f"{self._seed} {process.name}"),
         )
         self.node = node
+        self.bootstrap = False
         self.past.append((process, node))
         await node.start()
         assert node.fatal is not None

@@ -35,7 +35,7 @@ WHY: Final = "sim"
 def order_of(event: Event, keys: Sequence[str], lease_s: float, *, may_lengthen: bool) -> Order:
     """Return a script line's action, on one of its executors or a shard chosen by `share`."""
     name, to = event.names or ("", "")
-    key = keys[int(event.share * len(keys))]
+    key = key_of(event, keys)
     if event.kind == "lease":
         is_longer = may_lengthen and event.share > 0.6
         changed_s = lease_s * (1.5 if is_longer else 0.5)
@@ -52,13 +52,13 @@ def order_of(event: Event, keys: Sequence[str], lease_s: float, *, may_lengthen:
         "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=WHY),
         "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
         "park": lambda o: o.drain_shard(NAMESPACE, key, reason=WHY),
-        "unpark": unpark(key),
+        "unpark": lambda o: o.undrain_shard(NAMESPACE, key),
         "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=WHY),
         "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=WHY),
     }
     return orders[event.kind]
 
 
-def unpark(key: str) -> Order:
-    """Let a parked shard run again."""
-    return lambda o: o.undrain_shard(NAMESPACE, key)
+def key_of(event: Event, keys: Sequence[str]) -> str:
+    """Return the shard that a line acts on."""
+    return keys[int(event.share * len(keys))]

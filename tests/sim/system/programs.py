@@ -293,7 +293,6 @@ class OperatorProgram(Program):
             for key in keys:
                 for verb in (operator.unpin_shard, operator.undrain_shard):
                     await until_done(one(verb, key))
-            await until_done(lambda: operator.resume_balance(NAMESPACE))
             await until_done(lambda: operator.change_policy(NAMESPACE, policy))
             self.is_undone = True
 

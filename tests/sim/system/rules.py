@@ -17,6 +17,7 @@ from coordinator.core.model.types import Claim, Executor
 from coordinator.core.rules import executors, handoffs
 from coordinator.core.state.transaction import Transaction
 from coordinator.core.tracking.leases import LeaseTracker
+from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import service
 from shard_coordinator import lease
@@ -194,6 +195,12 @@ RULES: Final[Mapping[str, Rule]] = {
         claim_window,
         "window_ends_at",
         _closed_at_once,
+    ),
+    "restart-hold": Rule(
+        "after a restart of all nodes, no assignments are delivered for one lease",
+        RestartGuard,
+        "holds",
+        lambda _: lambda _self, _namespace, _now: False,
     ),
     "adopted-unknown": Rule(
         "an incarnation on record that this leader never heard has a lease all the same",

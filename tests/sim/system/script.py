@@ -5,7 +5,9 @@ A script depends only on its seed, not on the run, so removing a line leaves the
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from tests.sim.disk import Fault
@@ -31,9 +33,26 @@ WIRES: Final = {
     "slow_one_way": 4,
     "swallow_answers": 4,
 }
-NODES: Final = {"pause_node": 4, "transfer": 3, "compact": 1, "restart_node": 2}
-MEMORY: Final = {"forget": 4, "lose_all": 1}
-DISKS: Final = {"crash": 3, "crash_all": 2, "power_cut": 3, "disk_breaks": 1, "disk_full": 1}
+NODES: Final = {
+    "pause_node": 4,
+    "transfer": 3,
+    "compact": 1,
+    "restart_node": 2,
+    "close_leader_api": 2,
+    "freeze_follower": 1,
+    "flap": 1,
+}
+MEMORY: Final = {"forget": 4, "lose_all": 1, "forget_two": 2, "clocks_back": 0.3}
+DISKS: Final = {
+    "crash": 3,
+    "crash_all": 2,
+    "power_cut": 3,
+    "disk_breaks": 1,
+    "disk_full": 1,
+    "old_journals": 1.5,
+}
+EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
+"""Other lines of a random script may remove every executor that knows the highest epoch."""
 PROGRAMS: Final = {
     "pause_executor": 5,
     "suspend_executor": 2,
@@ -114,7 +133,7 @@ class Cast:
 class Injector:
     """Runs a script's lines, skipping faults outside the supported fault model.
 
-    It never wipes a second node before the first has caught up.
+    It wipes nodes only when all have caught up.
     """
 
     def __init__(self, cast: Cast) -> None:
@@ -247,6 +266,68 @@ class Injector:
         if all(place.is_up and place.is_admitted for place in self.cast.nodes.values()):
             for name in self.cast.nodes:
                 self._down(name, event.span_s)
+
+    def _forget_two(self, event: Event) -> None:
+        """Restart two nodes empty. With a high `share`, they are followers with `--bootstrap`."""
+        if not self._may_forget(event.names[0]):
+            return
+        nodes, has_flag = self.cast.nodes, event.share > 0.7 and self._is_calm()
+        others = self._followers() if has_flag else [n for n in nodes if n != event.names[0]]
+        for name in others[:2]:
+            nodes[name].bootstrap = has_flag
+            self._down(name, event.span_s)
+
+    def _is_calm(self) -> bool:
+        """Whether all nodes can reach each other, which `--bootstrap` needs to be harmless."""
+        wires, places = self.cast.wires, self.cast.nodes.values()
+        is_paused = any(place.process and place.process.is_paused for place in places)
+        return not (is_paused or wires.blocked or wires.slow or wires.losses or wires.swallowed)
+
+    def _clocks_back(self, event: Event) -> None:
+        """Wipe all nodes, and restart them with their clocks ten minutes back."""
+        self._lose_all(event)
+        for place in self.cast.nodes.values():
+            place.machine.wall_off_s -= 600.0
+
+    def _old_journals(self, event: Event) -> None:
+        """Copy all journals now. Later, kill all nodes and restart them from the copies."""
+        nodes = self.cast.nodes
+        copies = {name: deepcopy(place.disk) for name, place in nodes.items()}
+
+        def restore() -> None:
+            for name, disk in copies.items():
+                self._down(name, event.share * 4 * self.cast.lease_s)
+                assert disk is not None
+                nodes[name].disk, disk.is_full = disk, False
+
+        if all(place.remembers for place in nodes.values()):
+            self._later(event.span_s * self.cast.lease_s, restore)
+
+    def _followers(self) -> list[str]:
+        places = self.cast.nodes.values()
+        return [place.name for place in places if not (place.node and place.node.leader.is_leading)]
+
+    def _close_leader_api(self, event: Event) -> None:
+        wires = self.cast.wires
+        for name in sorted(self.cast.nodes.keys() - self._followers()):
+            address = self.cast.nodes[name].settings.api_address
+            wires.close_port(address)
+            reopen = partial(wires.closed_ports.discard, address)
+            self._later(event.span_s * self.cast.lease_s, reopen)
+
+    def _freeze_follower(self, event: Event) -> None:
+        followers = self._followers()
+        name = followers[int(event.share * len(followers))]
+        self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.cast.lease_s))
+
+    def _flap(self, event: Event) -> None:
+        """Change the leader six times, every 0.7 leases."""
+
+        def change() -> None:
+            self._transfer(replace(event, names=tuple(self._followers())))
+
+        for turn in range(6):
+            self._later(0.7 * turn * self.cast.lease_s, change)
 
     def _crash(self, event: Event) -> None:
         self._down(event.names[0], event.span_s)

@@ -1,7 +1,8 @@
 """One seed of the system simulation: nodes, executors, routers and an operator under faults.
 
 After the faults, every shard must be owned and running within a time limit, no handoff may remain
-open, and nodes and routers must agree with the executors.
+open, and nodes and routers must agree with the executors. The operator only reverts its own
+actions, and repairs nothing.
 """
 
 import contextlib
@@ -14,7 +15,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
+from coordinator.core.tracking.failures.parks import FIRST_DELAY_S
 from coordinator.node import Node
 from shard_coordinator.transport import Response
 from tests.sim.disk import SimDisk
@@ -24,14 +27,14 @@ from tests.sim.system.calm import Calm
 from tests.sim.system.loop import Machine
 from tests.sim.system.mix import BOOT_S, Mix, draw_mix, namespace_table
 from tests.sim.system.nodes import API_PORT, NodePlace, SimPort, consensus_of, settings_of
-from tests.sim.system.orders import unpark
+from tests.sim.system.orders import key_of
 from tests.sim.system.programs import (
     ExecutorProgram,
     OperatorProgram,
     RouterProgram,
     Surroundings,
 )
-from tests.sim.system.script import Cast, Injector, draw
+from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, Cast, Injector, draw
 from tests.sim.system.wires import Wires
 from tests.sim.system.witness import Witness
 from tests.sim.world import World
@@ -40,6 +43,8 @@ LOOK_S: Final = 0.1
 """The interval between convergence checks."""
 EXPECTED: Final = ("callback_failed", "failed to load full dump")
 """Expected errors: scripted callback failures, and PySyncObj errors that a patch causes."""
+PARK_RETRY_S: Final = dict.fromkeys(FIRST_DELAY_S, 2.0)
+"""Shortened like the policy's timeouts, so that a parked shard is retried within a run."""
 STAYS_LEASES: Final = 1.5
 """How long the system must stay converged."""
 
@@ -79,8 +84,8 @@ class Scenario:
         self.settled_s = 0.0
         self._lock_dir = Path(tempfile.mkdtemp(prefix="sim-")) if mix.has_locks else None
         self.keys = [str(number) for number in range(mix.shards)]
-        addresses = [f"127.0.0.{number}" for number in (1, 2, 3)]
-        self.nodes = self._make_nodes(["n1", "n2", "n3"], addresses)
+        addresses = [f"127.0.0.{number}" for number in range(1, mix.nodes + 1)]
+        self.nodes = self._make_nodes([f"n{number + 1}" for number in range(mix.nodes)], addresses)
         self.around = Surroundings(
             wires=self.wires,
             witness=self.witness,
@@ -121,6 +126,7 @@ class Scenario:
             between_s=(BOOT_S, BOOT_S + mix.faults_s),
         )
         self.script: list[Event] = [e for e in drawn if only is None or e.number in only]
+        self.witness.epochs_may_drop = any(e.kind in EPOCHS_NEED_SURVIVORS for e in self.script)
 
     def _machine(self, name: str) -> Machine:
         rng, skew = self.world.rng, self.mix.skew
@@ -177,7 +183,7 @@ class Scenario:
         """Run the fault and recovery phases, stopping at the first violation."""
         terms = 0
         try:
-            with errors_told(self.witness.fail):
+            with errors_told(self.witness.fail), patch.dict(FIRST_DELAY_S, PARK_RETRY_S):
                 self._run()
             terms = self.calm.highest_term()
         finally:
@@ -212,7 +218,8 @@ class Scenario:
         if self._is_broken():
             return
         self.injector.end()
-        self.operator.undo(list(self.executors), self.keys, self.mix.policy)
+        marked = {key_of(e, self.keys) for e in self.script if e.kind in ("pin", "park")}
+        self.operator.undo(list(self.executors), sorted(marked), self.mix.policy)
         self._settle()
         if not self._is_broken():
             self.calm.judge(event.kind for event in self.script)
@@ -227,7 +234,6 @@ class Scenario:
             lacking = self.calm.lacks()
             if lacking is not None:
                 settled_at_s = None
-                self._unpark()
                 if world.now > calm_from_s + self.mix.bound_s:
                     self.witness.fail(f"not settled after {self.mix.bound_s:.1f} s: {lacking}")
             elif settled_at_s is None:
@@ -236,15 +242,6 @@ class Scenario:
                 self.settled_s = settled_at_s - calm_from_s
                 return
             world.run_until(world.now + LOOK_S, self._is_broken)
-
-    def _unpark(self) -> None:
-        """Unpark shards that the last faults caused to be parked as poison."""
-        namespace = self.calm.namespace()
-        if namespace is None or not self.operator.is_undone:
-            return
-        for key, shard in sorted(namespace.shards.items()):
-            if shard.fate is not None:
-                self.operator.order(unpark(key))
 
     def _carry_out(self, event: Event) -> None:
         self.witness.note(str(event))

@@ -25,6 +25,7 @@ CALM = replace(
     draw_mix(0),
     delay_s=(0.0002, 0.002),
     executors=3,
+    nodes=3,
     shards=8,
     lease_s=2.0,
     skew=0.0,
@@ -130,6 +131,17 @@ SEEN = {
     "claim-window": Sight(
         [line(10.0, "isolate_executor", "e1 e2", 3.0), line(10.1, "lose_all", span_s=0.2)]
     ),
+    "restart-hold": Sight(
+        [
+            line(8.0, "old_journals", span_s=2.0),
+            line(8.1, "drain", "e1 e2"),
+            # Only a new process of the former owner can reach the restored nodes.
+            line(11.5, "crash_executor", "e1 e2"),
+            *(line(11.99, "isolate_executor", name, 3.0) for name in ("e2", "e3", "r1", "r2")),
+        ],
+        seeds=range(1, 12),
+        mix={"has_disks": True, "has_locks": True},
+    ),
     "adopted-unknown": Sight(
         [
             line(7.0, "transfer", "n1"),
@@ -152,17 +164,23 @@ DIRECTED: Mapping[str, str] = {
 """Rule -> its unit test, for rules whose absence another rule masks in the whole system."""
 
 
+def scenario_of(sight: Sight, seed: int) -> Scenario:
+    scenario = Scenario(seed, only=(), mix=replace(CALM, **sight.mix))
+    scenario.script = [
+        Event(number, at_s, kind, names, span_s, share)
+        for number, (at_s, kind, names, span_s, share) in enumerate(sight.script)
+    ]
+    for place in scenario.nodes.values():
+        place.machine.rate = sight.rates.get(place.name, 1.0)
+    for program in scenario.executors.values():
+        program.machine.rate = sight.rates.get(program.name, 1.0)
+    return scenario
+
+
 def play(sight: Sight, seed: int, without: Sequence[str] = ()) -> str | None:
     with rules.left_out(without):
-        scenario = Scenario(seed, only=(), mix=replace(CALM, **sight.mix))
-        scenario.script = [
-            Event(number, at_s, kind, names, span_s, share)
-            for number, (at_s, kind, names, span_s, share) in enumerate(sight.script)
-        ]
-        for place in scenario.nodes.values():
-            place.machine.rate = sight.rates.get(place.name, 1.0)
-        for program in scenario.executors.values():
-            program.machine.rate = sight.rates.get(program.name, 1.0)
+        scenario = scenario_of(sight, seed)
+        scenario.witness.epochs_may_drop = any(e.kind == "old_journals" for e in scenario.script)
         return scenario.run().what
 
 

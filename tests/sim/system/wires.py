@@ -48,6 +48,8 @@ class End(asyncio.Transport):
         self._wires = wires
         self.process = process
         self.peer_machine = peer
+        self.address: tuple[str, int] | None = None
+        """The listening address, on the accepting side."""
         self.other: End
         self.protocol: asyncio.Protocol | None = None
         self.is_over = False
@@ -171,6 +173,8 @@ class Wires:
         """(from, to) -> the longest additional delay."""
         self.swallowed: set[tuple[str, str]] = set()
         """(from, to) pairs on which sending loses the data and breaks the connection."""
+        self.closed_ports: set[tuple[str, int]] = set()
+        """Addresses to which a firewall drops connection attempts."""
         self.listening: dict[tuple[str, int], tuple[_Listening, Callable[[End], None]]] = {}
         self._ends: dict[Process, dict[End, None]] = {}
 
@@ -199,7 +203,8 @@ class Wires:
         if future.done() or not process.is_alive:
             return
         here, there = process.machine.name, self.hosts[address[0]].name
-        if (here, there) in self.blocked or (there, here) in self.blocked:
+        is_cut = (here, there) in self.blocked or (there, here) in self.blocked
+        if is_cut or address in self.closed_ports:
             self.world.after(SYN_AGAIN_S, self._knock, process, address, future)
         else:
             self.world.after(self._transit_s(here, there), self._knocked, process, address, future)
@@ -217,6 +222,7 @@ class Wires:
         server, came = found
         mine, theirs = End(self, process, machine), End(self, server.process, process.machine)
         mine.other, theirs.other = theirs, mine
+        theirs.address = address
         for end in (mine, theirs):
             if end.process not in self._ends:
                 self._ends[end.process] = {}
@@ -309,6 +315,12 @@ class Wires:
 
     # Faults.
 
+    def close_port(self, address: tuple[str, int]) -> None:
+        """Break the connections to one port, and drop attempts to make new ones."""
+        self.closed_ports.add(address)
+        for end in [end for ends in self._ends.values() for end in ends if end.address == address]:
+            self.sever(end)
+
     def block(self, here: str, there: str) -> None:
         """Hold back all data from one machine to the other, as TCP does during a partition."""
         self.blocked[here, there] = self.blocked.get((here, there), 0) + 1
@@ -337,6 +349,7 @@ class Wires:
         self.losses.clear()
         self.slow.clear()
         self.swallowed.clear()
+        self.closed_ports.clear()
 
 
 def _settle(future: "asyncio.Future[Any]", end: End | None, error: Exception | None) -> None:

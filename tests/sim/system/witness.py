@@ -39,6 +39,8 @@ class Witness:
         self.violation: str | None = None
         self.starts = 0
         self.moves = 0
+        self.epochs_may_drop = False
+        """Set by faults after which epochs rise only if an executor survives to report them."""
         self.lines: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
         self._lives: dict[str, dict[Life, None]] = {}
@@ -59,6 +61,11 @@ class Witness:
         if self.violation is None:
             self.violation = f"{self.world.now:.3f} s: {what}"
             self.note(f"VIOLATION {what}")
+
+    def went_back(self, what: str) -> None:
+        """Record that an epoch decreased or was used twice."""
+        if not self.epochs_may_drop:
+            self.fail(what)
 
     def note(self, line: str) -> None:
         """Append a line to the history."""
@@ -88,7 +95,9 @@ class Witness:
                 )
         highest, where = self._epochs.get(key, (0, process))
         if epoch < highest or (epoch == highest and where is not process):
-            self.fail(f"{process.name} starts {key} under {epoch} after {highest} on {where.name}")
+            self.went_back(
+                f"{process.name} starts {key} under {epoch} after {highest} on {where.name}"
+            )
         self._epochs[key] = (max(epoch, highest), process)
         if self._owner.setdefault(key, executor) != executor:
             self.moves += 1
@@ -140,7 +149,9 @@ class Witness:
             self._check_alone(life)
             fence = self._fences.get(shard.key, 0)
             if shard.epoch < fence:
-                self.fail(f"{process.name} acts on {shard.key} under {shard.epoch} after {fence}")
+                self.went_back(
+                    f"{process.name} acts on {shard.key} under {shard.epoch} after {fence}"
+                )
             self._fences[shard.key] = max(fence, shard.epoch)
 
     def _check_alone(self, life: Life) -> None:
@@ -186,7 +197,7 @@ class TableWatch:
         for key, owner in router.owners().items():
             known = self._epochs.get(key, 0)
             if owner.epoch < known:
-                self._witness.fail(
+                self._witness.went_back(
                     f"{self._name} is told epoch {owner.epoch} of {key} after {known}"
                 )
             self._epochs[key] = owner.epoch

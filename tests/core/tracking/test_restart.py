@@ -1,0 +1,131 @@
+"""Detecting old journals after a restart of all nodes, and recovering from them."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.controller import Controller
+from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
+from coordinator.core.tracking.claims import rejected_claims
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.restart import CHECK_S, IGNORED_HEARTBEATS, RestartGuard
+from tests.core.builders import NS, applied, epoch, fleet, join, profile, refused, space
+from tests.core.controller_world import WALL_MS, Held, World, settled
+from tests.core.rules.test_force_new_cluster import claim
+
+RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
+CLOSE = c.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
+
+
+def restarted():
+    state, guard = fleet(2, 2), RestartGuard(has_journal=True)
+    guard.begin(state, 0.0)
+    return state, guard
+
+
+def beat(state, **changes):
+    usual = Heartbeat(
+        executor="e1",
+        incarnation="e1-1",
+        sequence=1,
+        joining=False,
+        profile=profile(),
+        shards={"0": Held(epoch(state), None)},
+        received_at=1.0,
+        at_ms=WALL_MS,
+    )
+    return replace(usual, **changes)
+
+
+def test_assignments_and_planning_wait_for_one_lease():
+    state, guard = restarted()
+    assert RestartGuard(has_journal=True).holds(NS, 1e6)
+    assert [guard.holds(NS, 10.09), guard.holds_any(10.09)] == [True, True]
+    assert [guard.holds(NS, 10.11), guard.holds_any(10.11)] == [False, False]
+    controller = Controller(state, -5.0, paused_until=guard.hold_ends)
+    assert not controller.step(state, 10.0, 0).commands
+    assert controller.step(state, 10.2, 0).commands
+    guard.trust()
+    assert not guard.holds(NS, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("changes", "evidence"),
+    [
+        ({}, ""),
+        ({"executor": "new", "joining": True, "shards": None}, ""),
+        ({"last_held": {"1": 2**53 - 1}}, ""),
+        ({"last_held": {"1": 9_999}}, "reports epoch 9999 of shard '1'"),
+        ({"shards": {"new": Held(5, None)}}, "reports epoch 5 of shard 'new'"),
+        ({"shards": {"1": Held(5, None)}}, "runs shard '1' without owning it"),
+        ({"incarnation": "later"}, "has an unknown incarnation"),
+        ({"lease_s": 60.0}, "has a lease of 60 s"),
+    ],
+)
+def test_a_heartbeat_from_a_later_history_is_not_renewed(changes, evidence):
+    state, guard = restarted()
+    for _ in range(2):
+        assert guard.check_heartbeat(space(state), beat(state, **changes)) == (not evidence)
+    assert guard.evidence(state).removeprefix(f"executor e1 of {NS} ") == evidence
+
+
+def test_an_executor_must_list_its_shards_once():
+    state, guard = restarted()
+    beats = [beat(state, shards=None), beat(state), beat(state, shards=None)]
+    assert [guard.check_heartbeat(space(state), one) for one in beats] == [False, True, True]
+
+
+def test_an_assignment_that_never_starts_is_evidence():
+    state, guard = restarted()
+    for _ in range(IGNORED_HEARTBEATS):
+        assert not guard.evidence(state)
+        assert guard.check_heartbeat(space(state), beat(state, shards={}, received_at=11.0))
+    assert "does not start shard '0'" in guard.evidence(state)
+
+
+def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
+    state, guard = restarted()
+    for ahead in (0, 1):
+        guard.check_cursor(space(state), space(state).revision + ahead)
+        assert bool(guard.evidence(state)) == bool(ahead)
+    assert guard.is_checking(state, CHECK_S)
+    assert not guard.is_checking(state, CHECK_S + 11.0)
+    assert applied(state, RECOVER).created
+    assert not applied(state, replace(RECOVER, cluster_id="3")).created
+    assert not guard.evidence(state)
+    assert not guard.is_checking(state, 1.0)
+
+
+def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
+    state = fleet(2, 2)
+    for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
+        applied(state, command)
+        assert space(state).info.window
+    refused(state, claim("e1", "1", 9_999))
+    assert refused(state, replace(join("e9"), claimed=9_999)).cause == "expired"
+    late = beat(state, shards={"0": Held(epoch(state), None), "1": Held(9_999, None)})
+    soft = Controller(state, 0.0).soft_state(space(state), 0.0)
+    assert soft.validate_heartbeat(space(state), late) is None
+    assert rejected_claims(space(state), late) == ["1"]
+
+
+def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
+    world = settled(World())
+    key = min(world.space.owned("e1"))
+    world.order(RECOVER)
+    world.members["e2"].last_held[key] = 9_999
+    world.run(9.0).members["e1"].is_cut_off = True
+    assert world.run_until(lambda w: w.runs(key) == ["e2"], 12.0) > 10.0
+
+
+def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
+    world = settled(World())
+    world.order(RECOVER)
+    for _ in range(21):
+        ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
+        world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
+        world.run(1.0)
+    assert world.space.info.window is None
+    assert len(world.sent(c.RaiseEpochFloor)) == 1
+    assert world.state.next_epoch < ceiling + EPOCH_MARGIN

@@ -1,0 +1,91 @@
+"""The system recovers by itself from each fault, and epochs never go back."""
+
+import pytest
+
+from coordinator.core.model.events import EventKind
+from tests.sim.system.test_rules import Sight, line, scenario_of
+
+pytestmark = pytest.mark.long
+
+FAULT_S = 12.0
+
+
+def run(*script, **mix):
+    """Run a script that must violate no invariant."""
+    scenario = scenario_of(Sight(script, mix={"faults_s": 16.0, **mix}), 1)
+    assert scenario.run().what is None
+    return scenario
+
+
+def times(scenario, verb, since=FAULT_S, until=18.0):
+    """When shards started or stopped in a period."""
+    assert float(scenario.witness.lines[0].split()[0]) < since, "the history was truncated"
+    lines = (text.split() for text in scenario.witness.lines)
+    return [float(at) for at, *words in lines if verb in words and since < float(at) < until]
+
+
+def state_of(scenario):
+    return scenario.nodes["n1"].past[-1][1].store.state
+
+
+def recoveries(scenario):
+    events = state_of(scenario).namespaces["jobs"].events
+    return sum(event.kind is EventKind.CLAIMS_OPENED for event in events)
+
+
+def old_journals(down_leases=0.0):
+    return line(FAULT_S - 6.0, "old_journals", span_s=3.0, share=down_leases / 2)
+
+
+@pytest.mark.parametrize("down_leases", [0.0, 2.0])
+@pytest.mark.parametrize("lost", ["drain", "crash_executor", "park", "cordon"])
+def test_old_journals_cause_one_recovery(lost, down_leases):
+    scenario = run(old_journals(down_leases), line(7.0, lost, "e1 e2"), has_disks=True)
+    assert recoveries(scenario) == 1
+    if not down_leases:
+        assert not times(scenario, "stops", until=FAULT_S + 4.0)
+
+
+def test_a_restart_from_current_journals_changes_nothing():
+    scenario = run(line(FAULT_S, "crash_all", span_s=0.1), has_disks=True)
+    assert (recoveries(scenario), state_of(scenario).format) == (0, 1)
+    assert not times(scenario, "stops")
+
+
+def test_a_rolling_restart_withholds_no_assignments():
+    restarts = [line(8.0 + 1.5 * n, "restart_node", f"n{n}", 0.1) for n in (1, 2, 3)]
+    scenario = run(*restarts, has_disks=True)
+    for place in scenario.nodes.values():
+        assert (place.lives, place.past[-1][1].leader.restart.hold_ends) == (2, {})
+
+
+def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards():
+    # The highest epochs go to e2, which does not survive.
+    moves = [line(7.0 + n / 4, "pin", "e1 e2", share=n % 4 / 8) for n in range(4)]
+    crashes = [line(FAULT_S, "crash_executor", name) for name in ("e2", "e3")]
+    scenario = run(*moves, *crashes, line(FAULT_S, "clocks_back", span_s=0.1))
+    events = state_of(scenario).namespaces["jobs"].events
+    assert EventKind.EPOCH_FLOOR_RAISED in {event.kind for event in events}
+
+
+def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
+    scenario = run(line(10.0, "flap"), line(FAULT_S, "isolate_executor", "e1 e2", 6.0))
+    term_s, lease_s = 1.4, 2.02
+    assert times(scenario, "starts", until=FAULT_S + term_s + lease_s + 0.5)
+
+
+@pytest.mark.parametrize(
+    ("fault", "nodes"),
+    [
+        (line(FAULT_S, "forget_two", "n1", 0.1, share=1.0), 5),
+        (line(FAULT_S, "forget_two", "n1", 0.1), 3),
+        (line(FAULT_S, "forget_two", "n1", 0.1, share=1.0), 3),
+        (line(FAULT_S, "close_leader_api", span_s=3.0), 3),
+        (line(FAULT_S, "freeze_follower", span_s=3.0), 3),
+    ],
+)
+def test_node_faults_stop_no_shard_and_lose_no_action(fault, nodes):
+    scenario = run(line(9.0, "cordon", "e1 e2"), fault, nodes=nodes, lease_s=4.0)
+    assert not times(scenario, "stops")
+    events = state_of(scenario).namespaces["jobs"].events
+    assert EventKind.CORDON_STARTED in {event.kind for event in events}
