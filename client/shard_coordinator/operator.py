@@ -10,8 +10,9 @@ from typing import Final, Literal, Self, TypeVar, Unpack
 
 from shard_coordinator import calls, errors, views
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key
+from shard_coordinator._support.keys import Key, as_list
 from shard_coordinator._support.retry import full_jitter_s, poll_wait_s
+from shard_coordinator._support.values import expand_home
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.transfer import backup_file, operations
@@ -495,7 +496,9 @@ class Operator:
         Without `force`, raises `BadFile` if the file exists and is not a backup of this cluster.
         """
         backup = await operations.fetch_backup(self._send)
-        return await asyncio.to_thread(backup_file.write_backup, Path(path), backup, force=force)
+        return await asyncio.to_thread(
+            backup_file.write_backup, Path(expand_home(path)), backup, force=force
+        )
 
     async def restore_backup(
         self, path: str | os.PathLike[str], *, namespaces: Sequence[str] = (), dry_run: bool = False
@@ -504,8 +507,10 @@ class Operator:
 
         Raises `BadFile` before any change if the file is damaged.
         """
-        only = [namespaces] if isinstance(namespaces, str) else namespaces
-        backup, summary = await asyncio.to_thread(backup_file.read_backup, Path(path), only)
+        only = as_list(namespaces, "namespaces")
+        backup, summary = await asyncio.to_thread(
+            backup_file.read_backup, Path(expand_home(path)), only
+        )
         await operations.restore(self._send, backup, dry_run=dry_run)
         return summary
 

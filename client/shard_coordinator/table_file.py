@@ -1,14 +1,13 @@
 """Saves a routing table to disk, so that a router can start during a coordinator outage."""
 
-import contextlib
 import logging
 import os
-import tempfile
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator._support.values import (
     expand_home,
 )
@@ -61,15 +60,4 @@ def _decode(body: bytes, namespace: str) -> RoutingAnswer:
 def write_table(path: str | os.PathLike[str], namespace: str, table: RoutingAnswer) -> None:
     """Replace the file atomically. After an OSError or a crash, the previous file is intact."""
     body = msgspec.json.encode(_SavedTable(_FORMAT, namespace, table))
-    target = Path(expand_home(path))
-    handle, temporary = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)  # mode 0600
-    try:
-        with os.fdopen(handle, "wb") as file:
-            file.write(body)
-            file.flush()
-            os.fsync(file.fileno())  # otherwise a power loss could leave an empty file
-        Path(temporary).replace(target)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            Path(temporary).unlink()
-        raise
+    replace_file(expand_home(path), [body])

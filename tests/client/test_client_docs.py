@@ -224,13 +224,16 @@ async def shell(cluster):
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_the_commands_do_what_the_guide_says(shell, operator):
+async def test_the_commands_do_what_the_guide_says(shell, operator, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "placement.csv").write_text("key,executor\nacme,worker-1\n")
     await shell("create")
     assert (await operator.namespace("jobs")).kind == "open"
     assert (await operator.namespace("sessions")).shard_count == 256
     await shell("first-day")
     policy = (await operator.namespace("tenants")).policy
-    assert (policy.initial_placement, policy.balancer.mode) == ("hash", "dry_run")
+    assert policy.balancer.mode == "dry_run"
+    assert [one.executor for one in await operator.export_shards("tenants")] == ["worker-1"]
     assert "spread" in (await shell("look")).lower()
     await shell("switch-on")
     policy = (await operator.namespace("tenants")).policy

@@ -1,7 +1,6 @@
 """Runs the commands in docs/deployment.md."""
 
 import asyncio
-import json
 import os
 import re
 import shutil
@@ -14,6 +13,7 @@ import pytest
 
 from bench.cluster import Nodes
 from bench.processes import Processes
+from shard_coordinator import Operator
 from tests.ports import free_ports
 from tests.waiting import until
 
@@ -65,17 +65,16 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
                 url = f"{api}/v1/namespaces/orders/{path}"
                 status, answer = await nodes.ask("POST", url, body=body, timeout_s=10)
                 assert status in {200, 202}, answer
-            (tmp_path / "backup").mkdir()
-            await typed(block("Back up", "shardctl"), tmp_path, SHARDCTL_ENDPOINTS=api)
+            await typed(block("Back up", "backup save"), tmp_path, SHARDCTL_ENDPOINTS=api)
+            lose = "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
+            await typed(lose + block("Back up", "backup restore"), tmp_path, SHARDCTL_ENDPOINTS=api)
+            async with Operator([api]) as operator:
+                assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
+                for name, reason in (("orders", "it crashes"), ("mail", None)):
+                    shards = await operator.export_shards(name)
+                    assert [shard.parked for shard in shards] == [None, reason, None]
         finally:
             await nodes.close()
-    kept = {path.name: path.read_text() for path in (tmp_path / "backup").iterdir()}
-    assert json.loads(kept["orders.json"])["kind"] == "fixed"
-    (drain,) = json.loads(kept["orders-drains.json"])["drains"]
-    assert drain["target"] == "host/h2"
-    (parked,) = [json.loads(line) for line in kept["orders-parked.jsonl"].splitlines()]
-    assert parked["key"] == "1"
-    assert kept["mail-parked.jsonl"].strip() == ""
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

@@ -11,6 +11,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from shard_coordinator import calls, errors
+from shard_coordinator._support.keys import key_text
 from shard_coordinator.calls import Call
 from shard_coordinator.protocol import encoded
 from shard_coordinator.transfer.records import Backup, ImportReport, Page, ShardRecord
@@ -129,7 +130,8 @@ def _batches(shards: Iterable[ShardRecord]) -> Iterator[list[msgspec.Raw]]:
         if len(batch) == BATCH_RECORDS or size >= BATCH_BYTES:
             yield batch
             batch, size = [], 0
-        batch.append(msgspec.Raw(encoded(shard)))
+        record = msgspec.structs.replace(shard, key=key_text(shard.key))
+        batch.append(msgspec.Raw(encoded(record)))
         size += len(batch[-1])
     yield batch
 

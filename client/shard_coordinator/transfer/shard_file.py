@@ -45,7 +45,7 @@ _Fields = Mapping[str, Any]
 def parse_shards(text: str, name: str) -> tuple[list[ShardRecord], list[str]]:
     """Return the shards of a file, and notes on what was skipped. Raises `BadFile`."""
     notes: list[str] = []
-    is_json = re.match(r"\s*(\{|\[\s*[{\]]|$)", text)
+    is_json = re.match(r"\s*((#|//|```).*\n\s*)?(\{|\[\s*[{\]]|$)", text)
     records: dict[str, ShardRecord] = {}
     unknown: set[str] = set()
     for place, fields in _json_rows(text, name) if is_json else _csv_rows(text, name, notes):

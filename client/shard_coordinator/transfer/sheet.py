@@ -129,7 +129,9 @@ def parse_sheet(text: str, name: str, required: tuple[str, ...] = ()) -> Sheet:
             raise sheet.error(row, f"more cells than the header has; {advice}")
         key = sheet.cell(row, "key").strip()
         is_apart = row.number > previous + 1 or len(row.cells) < len(header.cells)
-        if filled == 1 and (key.startswith("#") or (is_apart and re.search(r"[\s,;]", key))):
+        if filled == 1 and (
+            key.startswith(("#", "```")) or (is_apart and re.search(r"[\s,;]", key))
+        ):
             raise sheet.error(row, f"{key!r:.60} looks like a note, not a shard; delete the row")
         sheet.rows.append(row)
         previous = row.number

@@ -67,7 +67,7 @@ _REMEDIES: Final = {
     "no_relief": "Add executors or split the heaviest shards: see `{ctl} balance capacity`.",
     "restoring": "If `shardctl backup restore` was interrupted, run it again."
     " To continue without the rest of the backup, run `{ctl} backup abandon`.",
-    "not_joined": "Start those executors, or import again with `--join-timeout 0`.",
+    "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
 

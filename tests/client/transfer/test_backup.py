@@ -41,7 +41,7 @@ def sender(operator, before):
 
 
 def many(count):
-    return [ShardRecord(str(number)) for number in range(count)]
+    return [ShardRecord(number) for number in range(count)]
 
 
 async def test_frozen_backup_restores():

@@ -59,6 +59,8 @@ def test_equivalent_files(data):
         ("key,load\n,1\n", "row 2: the key is empty"),
         ("key,load\na,1\nTotal,7\n", "row 3: Total looks like a total"),
         ("key,load\na,1\n,\nExported on Monday,\n", "row 4: .* looks like a note"),
+        ("```\nkey\na\n```\n", "row 4: .* looks like a note"),
+        ('# shards\n{"key": "a"}', "line 1: .* one JSON object per line"),
         ("key\n1.23457E+11\n", "row 2: a spreadsheet rounded"),
         ('key\na\n"b\nc\n', "row 3: .* check the quotes"),
         ("key,pinned\na,yes\n", "row 2: .* needs an executor"),
