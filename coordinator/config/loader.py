@@ -4,9 +4,7 @@ Collects every error with its path, whereas msgspec alone stops at the first.
 """
 
 import difflib
-import re
 import tomllib
-import unicodedata
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -24,11 +22,6 @@ from shard_coordinator._support.values import (
 )
 
 ENVIRONMENT_PREFIX: Final = "SHARD_COORDINATOR__"
-_BARE_VALUE: Final = re.compile(
-    r"^([\w. \t-]+=[ \t]*)(True|False|TRUE|FALSE|[0-9][0-9.dhms]{0,30}[dhms])(?=[ \t]*(?:#|$))",
-    re.MULTILINE,
-)
-"""A boolean or duration that TOML allows only in quotes."""
 
 
 class ErrorCollector:
@@ -48,33 +41,6 @@ class ErrorCollector:
         self._paths.add(path)
         variable = self.variables.get(path)
         self.messages.append(f"{path}{f' ({variable})' if variable else ''}: {message}")
-
-
-def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML with any line endings and an optional byte order mark. Raises ValueError."""
-    text = re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff"))
-    try:
-        with suppress(tomllib.TOMLDecodeError):
-            return tomllib.loads(text)
-        text = _BARE_VALUE.sub(r'\1"\2"', text)
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # includes huge numbers and deep nesting
-        raise ValueError(f"is not TOML: {_describe_syntax_error(text, str(error))}") from None
-
-
-def _describe_syntax_error(text: str, message: str) -> str:
-    """Name the cause and position, without keys from the file: they may be misplaced secrets."""
-    message = re.sub(r""" \(['"].*['"],?\)|(?<=key) ['"].*['"]""", "", message)
-    if position := re.search(r"\(at line (\d+), column (\d+)\)$", message):
-        rest = text.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :]
-        if rest.startswith("```"):
-            return f"{message}; remove the Markdown code fence"
-        if not rest[:1].isascii():
-            name = unicodedata.name(rest[0], "non-ASCII character").lower()
-            return f"{message}; unexpected {name}"
-        if rest[:1].isalpha() or rest.startswith(("~", "/")):
-            return f"{message}; put text in double quotes"
-    return message
 
 
 def override(tree: dict[str, Any], environ: Mapping[str, str], errors: ErrorCollector) -> None:

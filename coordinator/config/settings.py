@@ -14,11 +14,12 @@ from urllib.parse import urlsplit
 from msgspec import Meta, Struct, field
 from msgspec.structs import asdict, replace
 
-from coordinator.config.loader import ErrorCollector, build, override, parse_toml
+from coordinator.config.loader import ErrorCollector, build, override
 from coordinator.config.policy import PolicyFields, ShardCount, contradictions, merged
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.runtime.addresses import is_loopback, split_address
+from shard_coordinator._support.toml import parse_toml
 from shard_coordinator._support.values import (
     expand_home,
 )

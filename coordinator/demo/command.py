@@ -1,6 +1,6 @@
-"""Runs and checks the whole system on one machine.
+"""Run and check the whole system on one machine.
 
-Runs three nodes with real load and the default balancer policy. Starts from hash placement on eight
+Uses three nodes with real load and the default balancer policy. Starts from hash placement on eight
 executors, balances, adds two executors, drains a host, and kills the leader and an executor, while
 routers check every owner. The exit status is 0 only if the fleet is balanced and nothing was lost.
 """

@@ -5,7 +5,6 @@ Precedence, highest first: flag, environment variable, profile, default.
 
 import os
 import tempfile
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +13,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from shard_coordinator._support.toml import parse_toml
 from shard_coordinator._support.values import (
     expand_home,
 )
@@ -47,7 +47,7 @@ def read_profiles() -> Mapping[str, Mapping[str, Any]]:
             text = file.read(FILE_BYTES_MAX + 1)
         if len(text) > FILE_BYTES_MAX:
             raise click.UsageError(f"{path} is longer than {FILE_BYTES_MAX} bytes")
-        document = tomllib.loads(text.decode("utf-8-sig"))
+        document = parse_toml(text.decode("utf-8"))
     except FileNotFoundError:
         return {}
     except UnicodeDecodeError:

@@ -138,3 +138,11 @@ def test_nested_records_are_shown():
         "blocked  key=a, reason=pinned; key=b, reason=no_target",
         "labels   -",
     ]
+
+
+def test_a_profile_is_read_like_a_settings_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path))
+    text = '[profiles.a]\rrequest-timeout = 1m\rno_header = True\routput = "JSON"'
+    (tmp_path / "config.toml").write_text(text)
+    shown = run("profile", "show", "--profile", "a").json
+    assert (shown["request_timeout"]["value"], shown["no_header"]["value"]) == (60, True)
