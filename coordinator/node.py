@@ -30,6 +30,7 @@ from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
 from coordinator.leader.standby import Standby
+from coordinator.runtime.addresses import is_loopback
 from coordinator.runtime.clock import Clock, SystemClock
 from coordinator.store.codec import FORMATS, Formats
 from coordinator.store.stats import NodeStats
@@ -110,6 +111,7 @@ class Node:
             self.app[ROUTE_INDEX].bypass_router,
             self.app[FAST_PATH],
             self.port_type,
+            trusted_proxies=settings.api.trusted_proxies,
         )
         stats.connections = machine.connections = lambda: self._listener.count
         stats.throttled = lambda: self._listener.held_back
@@ -130,6 +132,12 @@ class Node:
             await self.stop()
             raise StartError(f"cannot start: {error}") from error
         log.info("node_started node=%s api=%s", self.settings.node.name, self.settings.api_url)
+        is_local = len(self.settings.node.peers) == 1 and is_loopback(self.settings.api_address[0])
+        if not self.settings.storage.dir and not is_local:
+            log.warning(
+                "state_in_memory advice=%s",
+                "set storage.dir, or a restart of all nodes loses namespaces, pins and drains",
+            )
 
     def _fail(self, reason: str) -> None:
         log.critical("node_failed why=%s", reason)

@@ -372,6 +372,8 @@ class ClusterView(Struct, frozen=True):
     format: int = 0
     nodes: list[NodeView] = []
     alarms: list[AlarmView] = []  # the alarms of all namespaces
+    storage_fault: str | None = None
+    missing_namespaces: list[str] = []  # recently requested by executors or routers
 
 
 # Balancing and previews

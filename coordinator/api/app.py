@@ -74,12 +74,11 @@ def make_app(
     app.router.register_resource(index)
     for route in ROUTES:
         handler = pipeline.bind(route)
-        if route.path.startswith(f"{NAMESPACES}/"):
-            index.register(route.method, route.pattern, handler)
-        else:
-            app.router.add_route(route.method, route.pattern, to_aiohttp_handler(handler))
-        if route.audience == "service":  # some load balancers probe with HEAD
-            app.router.add_route("HEAD", route.pattern, to_aiohttp_handler(handler))
+        for method in route.methods:
+            if route.path.startswith(f"{NAMESPACES}/"):
+                index.register(method, route.pattern, handler)
+            else:
+                app.router.add_route(method, route.pattern, to_aiohttp_handler(handler))
     app.router.add_route(
         "*",
         "/{path:.*}",

@@ -4,6 +4,7 @@ All invalid and unknown keys are reported together. Validation opens no sockets 
 names, so it gives the same result on every machine.
 """
 
+import ipaddress
 import re
 from collections.abc import Callable, Mapping
 from enum import StrEnum
@@ -69,6 +70,8 @@ class ApiSettings(Struct, frozen=True, kw_only=True):
     advertised_url: str = ""
     """The URL at which clients and other nodes reach this API. Defaults to `http(s)://<bind>`.
     Required if `bind` is a wildcard address."""
+    trusted_proxies: tuple[str, ...] = ()
+    """Addresses or networks of reverse proxies whose `X-Forwarded-For` header is trusted."""
 
 
 class StorageSettings(Struct, frozen=True, kw_only=True):
@@ -117,7 +120,7 @@ class LimitSettings(Struct, frozen=True, kw_only=True):
     """Open connections. The default is twice `watch_waiters`, to leave room beside long polls. Each
     uses about 40 KiB, 65 KiB with TLS, and 200 KiB with TLS during a flood of rejected requests."""
     connections_per_address: Annotated[int, Meta(ge=1, le=1_000_000)] = 10_000
-    """Open connections from one address; a proxy counts as one. The default is half of
+    """Open connections from one address; trusted proxies are exempt. The default is half of
     `connections`, so that one machine cannot use them all."""
     suspects_per_s: Annotated[float, Meta(gt=0, le=1_000_000)] = 100.0
     """New connections accepted per second, newest first, from all throttled addresses together. An
@@ -265,6 +268,14 @@ def _check_node(settings: Settings, errors: ErrorCollector) -> None:
 
 
 def _check_api(settings: Settings, errors: ErrorCollector) -> None:
+    for network in settings.api.trusted_proxies:
+        try:
+            ipaddress.ip_network(network, strict=False)
+        except ValueError:
+            errors.add(
+                "api.trusted_proxies",
+                f"{network!r} is not an IP address or a network like 10.0.0.0/24",
+            )
     try:
         host, _ = split_address(settings.api.bind)
     except ValueError as error:

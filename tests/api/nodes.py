@@ -196,8 +196,7 @@ def route_of(method: str, path: str) -> Route | None:
     """The route that a request goes to."""
     parts = path.partition("?")[0].split("/")
     for route in ROUTES:
-        is_head = method == "HEAD" and route.audience == "service"
-        if (route.method == method or is_head) and route.matches(parts):
+        if method in route.methods and route.matches(parts):
             return route
     return None
 

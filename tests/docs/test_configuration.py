@@ -75,6 +75,8 @@ def format_type(schema):
             return " or ".join(format_type(t) for t in schema.types if t != inspect.NoneType())
         case inspect.EnumType(cls=values) | inspect.LiteralType(values=values):
             return ", ".join(map(format_value, values))
+        case inspect.VarTupleType():
+            return f"list of {format_type(schema.item_type)}s"
         case inspect.IntType() | inspect.FloatType():
             bounds = {">": schema.gt, "≥": schema.ge, "<": schema.lt, "≤": schema.le}
             limits = [f"{sign} {n:,.15g}" for sign, n in bounds.items() if n is not None]

@@ -146,6 +146,11 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         snapshot_age_s=status.snapshot_age_s,
         digest=digest,
         format=status.format_in_force,
+        missing_namespaces=[
+            name
+            for name in ctx.app.missing_namespaces.recent(ctx.received_at)
+            if name not in state.namespaces and ctx.caller.namespaces.admits(name)
+        ],
         alarms=[
             alarm
             for name, namespace in sorted(state.namespaces.items())

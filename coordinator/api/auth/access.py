@@ -18,6 +18,7 @@ from coordinator.api.auth.permissions import (
     Requirement,
     permission_error,
 )
+from coordinator.api.auth.proxies import PROXIED
 from coordinator.api.auth.rate_limit import FAILURES_MAX, FailureCounter, RateLimiter, network_of
 from coordinator.api.auth.tokens import Credential, TokenStore
 from coordinator.api.http.problems import ApiError
@@ -176,7 +177,7 @@ class AccessControl:
             "rate_limited",
             "too many failed authentication attempts from this address",
             retry_after_s=self._failures.wait_s(network, now),
-            close_connection=True,
+            close_connection=PROXIED not in request,  # other clients share a proxy's connection
         )
 
     def _check_permission(

@@ -24,6 +24,7 @@ from coordinator.api.http.cursor import Cursor, parse
 from coordinator.api.http.encoding import JSON, MSGPACK, Decode, encode
 from coordinator.api.http.forward import CALLER_HEADER, Forwarder
 from coordinator.api.http.long_poll import LongPolls
+from coordinator.api.http.missing_namespaces import MissingNamespaces
 from coordinator.api.http.paged_reads import PagedReads
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import executor_id, namespace_name, raw_segment, shard_key, wait_s
@@ -76,6 +77,7 @@ class AppContext:
     has_joined: bool = False
     """Whether the node has been ready since it started."""
     paged_reads: PagedReads = field(default_factory=PagedReads)
+    missing_namespaces: MissingNamespaces = field(default_factory=MissingNamespaces)
     _status: Status | None = None
     _status_at: float = 0.0
 

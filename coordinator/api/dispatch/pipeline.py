@@ -139,6 +139,7 @@ class Pipeline:
             try:
                 return await handler(ctx)
             except ApiError as error:
+                self._record_missing_namespace(route, ctx, error)
                 forwarded = await self._retry_on_leader(request, error)
                 if forwarded is None:
                     raise
@@ -152,6 +153,12 @@ class Pipeline:
         if app.leader_url in {None, app.settings.api_url}:
             return False
         return bool(await app.store.consensus.confirm_current())
+
+    def _record_missing_namespace(
+        self, route: Route, ctx: RequestContext[Any], error: ApiError
+    ) -> None:
+        if error.reason == "namespace_not_found" and route.audience in {"executor", "router"}:
+            self._app.missing_namespaces.record(ctx.path["namespace"], ctx.received_at)
 
     def _add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Add the request id, CORS headers and, for authenticated callers, the cluster headers."""
@@ -238,7 +245,7 @@ class Pipeline:
         self, request: web.Request, error: ApiError
     ) -> web.StreamResponse | None:
         """Retry a failed read on the leader, because this follower's copy may be lagging."""
-        if request.method != "GET" or error.kind.status not in {404, 503}:
+        if request.method not in {"GET", "HEAD"} or error.kind.status not in {404, 503}:
             return None
         if error.reason in {"shutting_down", "no_leader"} or self._app.leader.is_leading:
             return None
@@ -294,7 +301,9 @@ def fallback_handler(routes: Sequence[Route], app: AppContext) -> PathHandler:
         if response is not None:
             return response
         parts = request.rel_url.raw_path.split("/")
-        allowed = sorted({route.method for route in routes if route.matches(parts)})
+        allowed = sorted(
+            {name for route in routes if route.matches(parts) for name in route.methods}
+        )
         if not allowed:
             hint = ": the shard key is empty" if parts[4:6] == ["shards", ""] else ""
             raise ApiError("route_not_found", f"no path {request.path[:200]!r}{hint}")

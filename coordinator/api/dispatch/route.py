@@ -141,6 +141,11 @@ class Route:
         """Return whether both the route and the client support msgpack."""
         return self.has_msgpack and MSGPACK in headers.get(hdrs.ACCEPT, "")
 
+    @property
+    def methods(self) -> tuple[str, ...]:
+        """The methods served. Every GET route also serves HEAD."""
+        return ("GET", "HEAD") if self.method == "GET" else (self.method,)
+
     def matches(self, parts: list[str]) -> bool:
         """Return whether the segments of a path match this route, ignoring the method."""
         pattern = self.path.split("/")

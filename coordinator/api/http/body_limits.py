@@ -77,7 +77,7 @@ class ResponseBudget:
         self, request: web.Request, body: bytes, status: int, headers: Mapping[str, str]
     ) -> web.Response:
         """Build a response, or raise `rate_limited` if a large body does not fit."""
-        if len(body) <= LARGE_BYTES:
+        if len(body) <= LARGE_BYTES or request.method == "HEAD":
             return web.Response(body=body, status=status, headers=headers)
         is_known = id(body) in self._readers
         if not is_known and self.bytes and self.bytes + len(body) > self._bytes_max:

@@ -58,5 +58,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     snapshot_age_s: float | None  #: Seconds since the latest snapshot.
     digest: str | None  #: State hash, if requested. Equal on nodes with the same `applied_index`.
     format: int  #: The newest log format in use. A format is used only once all nodes read it.
+    missing_namespaces: list[str]
+    """Nonexistent namespaces that executors or routers requested here in the last minute."""
     alarms: list[AlarmView]  #: Active alarms, sorted by namespace.
     nodes: list[NodeView]  #: All members, sorted by name.

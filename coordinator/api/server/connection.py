@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 import msgspec
 from aiohttp import StreamReader, hdrs, web
 
+from coordinator.api.auth.proxies import TrustedProxies
 from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
 from coordinator.api.server.slot import ConnectionEvents
 from coordinator.config.settings import LimitSettings
@@ -31,14 +32,14 @@ _STRIKE_STATUSES: Final = frozenset({400, 401, 413, 429})
 """Statuses that count toward throttling an address. Well-behaved clients rarely get them."""
 
 
-def install_hooks(server: web.Server) -> None:
+def install_hooks(server: web.Server, proxies: TrustedProxies) -> None:
     """Make a server report each request to its `HttpConnection`, and validate `Expect`."""
     make_request, handle = server.request_factory, server.request_handler
 
     def request_factory(*args: Any, **kwargs: Any) -> web.BaseRequest:
         request = make_request(*args, **kwargs)
         cast("HttpConnection", request.protocol).request_started()
-        return request
+        return proxies.resolve(request)
 
     async def reject(request: web.BaseRequest) -> web.StreamResponse:
         return request.protocol.handle_error(request, 400)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from coordinator.api.auth.proxies import TrustedProxies
 from coordinator.api.auth.rate_limit import RateLimiter, network_of
 from coordinator.api.dispatch.router import RawHandler
 from coordinator.api.http import peer_http
@@ -33,6 +34,8 @@ default size 2,000 clients can use 1 GB. The largest body still arrives in 10 s 
 LOG_LINES_PER_S: Final = 0.2
 """Rate limit for log lines about throttled addresses, of which there may be thousands."""
 _LOG: Final = "log"
+_PROXY: Final = "proxy"
+"""The network of connections from trusted proxies. Limiting it would affect all their clients."""
 _FULL: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\n"
     b"Connection: close\r\nContent-Length: 0\r\n\r\n"
@@ -51,9 +54,12 @@ class Listener:
         wrap_handler: HandlerWrapper | None = None,
         fast_path: FastPath | None = None,
         acceptor_type: Callable[[OnAccept], Acceptor] = Acceptor,
+        *,
+        trusted_proxies: tuple[str, ...] = (),
     ) -> None:
         """Requests go to `fast_path`, then to `wrap_handler`, then to the application's router."""
         self._limits = limits
+        self._proxies = TrustedProxies(trusted_proxies)
         self._wrap_handler = wrap_handler
         self._fast_path = fast_path
         self._runner = web.AppRunner(
@@ -84,7 +90,7 @@ class Listener:
         server = self._server
         if self._wrap_handler is not None:
             server.request_handler = self._wrap_handler(server.request_handler)
-        install_hooks(server)
+        install_hooks(server, self._proxies)
         if self._fast_path is not None and not check_internals(server):
             self._fast_path = None
         await self._acceptor.open(host, port, TLS_RECEIVE_BYTES if tls else None)
@@ -125,9 +131,10 @@ class Listener:
 
     def _on_accept(self, connection: socket.socket, peer: Any) -> None:
         """Give a new connection a slot, or reject it."""
-        network = network_of(peer[0] if isinstance(peer, tuple) else "")
+        host = peer[0] if isinstance(peer, tuple) else ""
+        network = _PROXY if host in self._proxies else network_of(host)
         is_over_limit = self._by_network[network] >= self._limits.connections_per_address
-        if is_over_limit or not self._make_room():
+        if (is_over_limit and network != _PROXY) or not self._make_room():
             send_and_close(connection, b"" if self._tls else _FULL)
             return
         slot = ConnectionSlot(connection, network, self._limits.header_timeout_s, self)
@@ -194,7 +201,9 @@ class Listener:
 
     def on_strike(self, slot: ConnectionSlot) -> None:
         """Count a rejection or timeout against the connection's address."""
-        if slot not in self._slots or not self._throttle.strike(slot.network, _now()):
+        if slot not in self._slots or slot.network == _PROXY:
+            return
+        if not self._throttle.strike(slot.network, _now()):
             return
         if self._log_limiter.take(_LOG, LOG_LINES_PER_S, _now()) == 0.0:
             log.warning("address_suspect address=%s", slot.network)

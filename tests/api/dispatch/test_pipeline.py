@@ -54,7 +54,7 @@ async def test_an_unknown_path_is_a_problem(api: Caller):
 async def test_wrong_method_lists_the_allowed_ones(api: Caller):
     answer = await api.ask("POST", "/v1/namespaces/n")
     assert (answer.status, answer.reason) == (405, "method_not_allowed")
-    assert answer.headers["Allow"] == "DELETE, GET, PATCH, PUT"
+    assert answer.headers["Allow"] == "DELETE, GET, HEAD, PATCH, PUT"
 
 
 @pytest.mark.parametrize("query", ["?x=1", "?consistency=local&consistency=local", "?=1"])

@@ -323,7 +323,9 @@ def first_words(lines: list[str]) -> set[str]:
     return {line.split()[0] for line in lines if line.strip()}
 
 
-async def test_the_cluster_is_shown_and_checked(shardctl):
+async def test_the_cluster_is_shown_and_checked(shardctl, monkeypatch):
+    # Other tests have requested missing namespaces from the shared node.
+    monkeypatch.setattr("coordinator.api.http.missing_namespaces.REMEMBER_S", 0.0)
     status = await shardctl("cluster", "status")
     assert ["leader", "n1"] in [line.split() for line in status.lines]
     assert ["NODE", "ROLE", "API", "REACHABLE", "HEARD"] in [line.split() for line in status.lines]

@@ -6,6 +6,7 @@ from shard_coordinator import calls, errors, views
 from shard_coordinator.cli import output
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command, print_data
+from shard_coordinator.cli.survey import Survey
 
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
@@ -61,19 +62,31 @@ async def move_member(session: Session, node: str, api: str, raft: str | None) -
 async def check(session: Session) -> int:
     """Check cluster health, for use by monitoring systems.
 
-    Exits with 0 if healthy, 1 if a node is unreachable or a namespace needs attention, and 2 if
-    there is no quorum or the request fails.
+    Asks every node. Exits with 0 if healthy, 1 if a node is unreachable or faulty or a namespace is
+    missing or needs attention, and 2 if there is no quorum or no node responds.
     """
-    try:
-        view = await session.operator.cluster()
-    except errors.ShardCoordinatorError as error:
-        print_data(printable(f"CRITICAL: {error}"))
-        return _CRITICAL
-    if not view.has_quorum or view.leader is None:
-        print_data(f"CRITICAL: node {view.node} reports no quorum")
+    survey = Survey(session.operator.connection, session.settings.timeout_s)
+    await survey.run()
+    view = survey.quorum_view
+    if view is None:
+        problems = [*survey.node_warnings(), *sorted(set(map(str, survey.failures.values())))]
+        print_data(printable(f"CRITICAL: {'; '.join(problems)}"))
         return _CRITICAL
     missing = [node.node for node in view.nodes if not node.is_reachable]
     warnings = [f"not reachable: {', '.join(missing)}"] if missing else []
+    warnings += [
+        f"no status from {node.node} at {node.api}"
+        for node in survey.unanswered()
+        if node.node not in missing
+    ]
+    warnings += survey.node_warnings()
+    lost = {name for status in survey.views.values() for name in status.missing_namespaces}
+    if lost and view.storage == "memory":
+        warnings.append(
+            f"clients use missing namespaces: {', '.join(sorted(lost))} (state in memory is lost"
+            " when all nodes restart: run `shardctl namespace create` or restore a backup, and set"
+            " storage.dir)"
+        )
     warnings += [_describe_alarm(alarm) for alarm in view.alarms]
     try:
         holds = [hold for hold in await session.operator.holds() if hold.needs_attention]

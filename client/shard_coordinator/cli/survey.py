@@ -1,0 +1,83 @@
+"""Asks every node for its status, because only a node itself knows some of its faults."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+
+from shard_coordinator import calls, errors
+from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, Connection
+from shard_coordinator.views import ClusterView, NodeView
+
+_ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for a leader
+_RETRY_S: Final = 0.25
+# Requests per member through a load balancer. A random one misses a node once in 20,000 checks.
+_ROUNDS_PER_NODE: Final = 10
+
+
+class Survey:
+    """The responses of a cluster's nodes."""
+
+    def __init__(self, connection: Connection, timeout_s: float) -> None:
+        self._connection = connection
+        self._timeout_s = min(timeout_s, ATTEMPT_TIMEOUT_S)
+        self.views: dict[str, ClusterView] = {}  # by node name
+        self.failures: dict[str, errors.ShardCoordinatorError] = {}  # by URL
+
+    @property
+    def quorum_view(self) -> ClusterView | None:
+        """The status from a healthy node that has a quorum, preferably the leader."""
+        healthy = [
+            view
+            for view in self.views.values()
+            if view.has_quorum and view.leader is not None and view.storage_fault is None
+        ]
+        return max(healthy, key=lambda view: (view.term, view.node == view.leader), default=None)
+
+    async def run(self) -> None:
+        """Ask all nodes, repeating briefly while none has a quorum."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + min(self._timeout_s, _ELECTION_S)
+        await self._ask_all()
+        while self.quorum_view is None and self._may_recover() and now() + _RETRY_S < deadline:
+            await asyncio.sleep(_RETRY_S)
+            await self._ask_all()
+
+    def node_warnings(self) -> list[str]:
+        """Describe the faults that nodes report about themselves."""
+        warnings = []
+        for name, view in sorted(self.views.items()):
+            if view.storage_fault is not None:
+                warnings.append(f"{name} cannot write its journal: {view.storage_fault}")
+            elif not view.has_quorum or view.leader is None:
+                warnings.append(f"node {name} reports no quorum")
+        return warnings
+
+    def unanswered(self) -> list[NodeView]:
+        """Return the members that have not responded."""
+        members = {node.node: node for view in self.views.values() for node in view.nodes}
+        return [node for name, node in sorted(members.items()) if name not in self.views]
+
+    def _may_recover(self) -> bool:
+        return not any(isinstance(error, errors.Refused) for error in self.failures.values())
+
+    async def _ask_all(self) -> None:
+        self.views, self.failures = {}, {}
+        await self._ask(self._connection.endpoints)
+        await self._ask(node.api for node in self.unanswered() if node.api)
+        # An endpoint that no member advertises may be a load balancer.
+        advertised = {node.api for view in self.views.values() for node in view.nodes}
+        for _ in range(_ROUNDS_PER_NODE * len(advertised)):
+            if not any(node.is_reachable for node in self.unanswered()):
+                break
+            await self._ask(url for url in self._connection.endpoints if url not in advertised)
+
+    async def _ask(self, urls: Iterable[str]) -> None:
+        await asyncio.gather(*(self._ask_one(url) for url in urls if url not in self.failures))
+
+    async def _ask_one(self, url: str) -> None:
+        try:
+            view = await self._connection.send_to(url, calls.cluster(), timeout_s=self._timeout_s)
+        except errors.ShardCoordinatorError as error:
+            self.failures[url] = error
+        else:
+            self.views[view.node] = view

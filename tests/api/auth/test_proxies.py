@@ -1,0 +1,38 @@
+"""Client addresses behind trusted proxies."""
+
+import pytest
+
+from coordinator.api.auth.proxies import TrustedProxies
+from coordinator.api.auth.rate_limit import FAILURES_MAX
+from coordinator.config.settings import SettingsError
+from tests.api.keys import Keys
+from tests.api.nodes import calling, running, settings_of
+
+
+@pytest.mark.parametrize(
+    ("peer", "header", "client"),
+    [
+        ("10.0.0.1", "192.0.2.1", "192.0.2.1"),
+        ("10.0.0.1", "192.0.2.9, 192.0.2.1, 10.0.0.2", "192.0.2.1"),
+        ("192.0.2.1", "192.0.2.9", "192.0.2.1"),
+        ("10.0.0.1", "192.0.2.9, unknown", "10.0.0.1"),
+        ("::1", "::ffff:192.0.2.1", "192.0.2.1"),
+        ("::1", "", "::1"),
+    ],
+)
+def test_the_client_is_the_nearest_untrusted_address(peer, header, client):
+    assert TrustedProxies(["10.0.0.0/24", "::1"]).client_of(peer, header) == client
+
+
+def test_a_host_name_is_rejected():
+    with pytest.raises(SettingsError, match=r"api.trusted_proxies: 'nginx' is not an IP address"):
+        settings_of(extra='trusted_proxies = ["nginx"]')
+
+
+@pytest.mark.parametrize(("trusted", "status"), [("127.0.0.1", 401), ("127.0.0.2", 429)])
+async def test_only_a_trusted_proxy_can_name_the_client(tmp_path, trusted, status):
+    settings = settings_of(extra=f'trusted_proxies = ["{trusted}"]\n{Keys(tmp_path).settings}')
+    async with running(*settings) as (node,), calling(node) as api:
+        for number in range(FAILURES_MAX + 1):
+            response = await api.get("/v1/cluster", **{"X-Forwarded-For": f"192.0.2.{number}"})
+        assert response.status == status

@@ -1,0 +1,21 @@
+"""HEAD returns the status of GET, without a body."""
+
+import asyncio
+
+from tests.api.nodes import calling, ready, running, settings_of
+
+
+async def test_leader_and_followers_serve_head(monkeypatch):
+    monkeypatch.setattr("coordinator.api.http.body_limits.LARGE_BYTES", 10)
+    async with running(*settings_of(3)) as nodes, calling(nodes[0]) as api:
+        await ready(api)
+        ns = await api.namespace()
+        found = ["/", "/assets/main.js", "/metrics", "/v1/cluster/holds", ns, f"{ns}/routing"]
+        for node in nodes:
+            for path in [*found, "/v1/namespaces/none"]:
+                reader, writer = await asyncio.open_connection(*node.settings.api_address)
+                request = f"HEAD {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+                writer.write(request.encode())
+                head, _, body = (await asyncio.wait_for(reader.read(), 5)).partition(b"\r\n\r\n")
+                writer.close()
+                assert (int(head.split()[1]), body) == (200 if path in found else 404, b""), path

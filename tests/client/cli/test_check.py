@@ -1,0 +1,69 @@
+"""`cluster check` gives the same result through every node."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.config.settings import StorageSettings
+from shard_coordinator import Executor, Operator, errors
+from tests.api.nodes import running, settings_of
+from tests.client.cli_run import run
+from tests.client.scripted import ok, serving
+from tests.ports import free_port
+from tests.waiting import until
+
+
+async def check(url):
+    return await asyncio.to_thread(run, "--endpoints", url, "cluster", "check")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_leader", [False, True])
+async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
+    settings = [
+        replace(one, storage=StorageSettings(dir=str(tmp_path / one.node.name)))
+        for one in settings_of(3)
+    ]
+    urls = [one.api_url for one in settings]
+    async with running(*settings) as nodes, Operator(urls) as operator:
+        await operator.create_namespace("before")
+        faulty = next(node for node in nodes if node.leader.is_leading == is_leader)
+        faulty.consensus._raft.engine.log._disk._db.execute("pragma query_only = on")
+        await operator.create_namespace("after")
+        await until(lambda: faulty.consensus.status().disk_fault)
+        for url in urls:
+            result = await check(url)
+            assert result.status == 1, result.out
+            assert f"{faulty.settings.node.name} cannot write its journal" in result.out
+    assert "state_in_memory" not in caplog.text
+
+
+@pytest.mark.long
+async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog):
+    settings = settings_of(3)
+    urls = [one.api_url for one in settings]
+    async with running(*settings), Operator(urls) as operator:
+        await operator.create_namespace("jobs")
+    assert caplog.text.count("state_in_memory") == 3
+    async with running(*settings), Operator(urls) as operator:
+        with pytest.raises(errors.NotFound):
+            async with Executor(urls, namespace="jobs", name="e", on_start=print, on_stop=print):
+                pass
+        for url in urls:
+            result = await check(url)
+            assert result.status == 1
+            for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
+                assert text in result.out
+        await operator.create_namespace("jobs")
+        assert (await check(urls[0])).status == 0
+
+
+@pytest.mark.parametrize(
+    ("responders", "expected"), [("aabac", "OK: 3 nodes"), ("ab", "WARNING: no status from c")]
+)
+async def test_nodes_behind_a_load_balancer_are_asked_through_it(responders, expected):
+    nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
+    responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
+    async with serving(*responses) as balancer:
+        assert (await check(balancer.url)).out.startswith(expected)

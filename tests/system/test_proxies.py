@@ -1,0 +1,160 @@
+"""The files in configs/proxy, run by nginx and HAProxy with only addresses and paths replaced."""
+
+import asyncio
+import os
+import re
+import shutil
+import ssl
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import urljoin
+
+import aiohttp
+import pytest
+
+from coordinator.api.dispatch.pipeline import Pipeline
+from coordinator.api.server.throttle import STRIKES_MAX
+from shard_coordinator import Executor, LeaseState, Operator, Router, errors
+from tests.api.keys import Keys
+from tests.api.nodes import running, settings_of
+from tests.client.cli_run import run
+from tests.ports import free_port
+from tests.waiting import until
+from tests.windows import close_window
+
+pytestmark = pytest.mark.long
+
+EXAMPLES = Path(__file__).parents[2] / "configs" / "proxy"
+POLICY = {"lease_ttl_s": 4, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
+EXECUTOR = {"namespace": "jobs", "name": "e", "on_start": id, "on_stop": id, "leave_timeout_s": 0.2}
+
+
+def make_certificate(folder):
+    """One self-signed certificate serves the proxy and the nodes, and is their CA."""
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
+        " -keyout proxy.pem.key -out proxy.pem -addext keyUsage=keyCertSign,digitalSignature"
+        " -addext subjectAltName=IP:127.0.0.1,DNS:n1.example,DNS:n2.example,DNS:n3.example"
+    )
+    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+    return str(shutil.copy(folder / "proxy.pem", folder / "api-ca.pem"))
+
+
+def proxy_arguments(name, folder, address, settings):
+    (example,) = EXAMPLES.glob(f"{name}.*")
+    text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
+    addresses = {f"{one.node.name}.example:7070": one.api.bind for one in settings}
+    for old, new in (addresses | {"*:443": address}).items():
+        assert old in text
+        text = text.replace(old, new)
+    path = folder / example.name
+    path.write_text(text)
+    if name == "haproxy":
+        return ["-db", "-n", "200", "-f", path]
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    temporary = "".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    (folder / "main.conf").write_text(
+        f"daemon off; master_process off; pid {folder}/pid; events {{}}"
+        f" http {{ access_log off; {temporary} include {path}; }}"
+    )
+    return ["-e", "stderr", "-c", folder / "main.conf"]
+
+
+@pytest.fixture(params=["nginx", "haproxy"])
+async def site(request, tmp_path, monkeypatch):
+    """Three nodes behind a proxy. Clients find it through the environment."""
+    program = shutil.which(request.param, path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        pytest.skip(f"{request.param} is not installed")
+    ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
+    settings = settings_of(
+        3,
+        f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
+        f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"',
+    )
+    address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca)
+    url = f"https://{address}/shards"
+    monkeypatch.setenv("SHARDCTL_ENDPOINTS", url)
+    monkeypatch.setenv("SHARDCTL_CA_FILE", ca)
+    monkeypatch.setenv("SHARDCTL_TOKEN", keys["admin"])
+    monkeypatch.delenv("SHARDCTL_TOKEN_FILE", raising=False)
+
+    def browser(source="127.0.0.1"):
+        connector = aiohttp.TCPConnector(ssl=tls, local_addr=(source, 0))
+        return aiohttp.ClientSession(connector=connector)
+
+    async def is_ready():
+        with suppress(aiohttp.ClientError):
+            async with browser() as session, session.get(f"{url}/readyz") as response:
+                return response.ok
+
+    async with running(*settings) as nodes:
+        await until(lambda: all(node.store.state.cluster_id for node in nodes))
+        arguments = proxy_arguments(request.param, tmp_path, address, settings)
+        with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once
+            try:
+                await until(is_ready)
+                async with Operator() as operator:
+                    await operator.create_namespace(
+                        "jobs", policy=POLICY | {"on_lease_loss": "continue"}
+                    )
+                await close_window(nodes, "jobs")
+                yield SimpleNamespace(url=url, nodes=nodes, browser=browser)
+            finally:
+                process.kill()
+
+
+async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
+    async with Executor(**EXECUTOR) as executor, Router(namespace="jobs") as router:
+        for key in ("plain", "a/b//c", "50% ü?#"):
+            assert (await router.lookup(key)).key == key
+        await until(lambda: len(router) == len(executor.running()) == 3)
+        assert (await asyncio.to_thread(run, "cluster", "check")).out.startswith("OK: 3 nodes")
+    async with site.browser() as session, session.get(site.url) as page:
+        assets = re.findall(r'(?:src|href)="([^"]*assets/[^"]+)"', await page.text())
+        assert assets
+        for asset in assets:
+            async with session.head(urljoin(str(page.url), asset)) as response:
+                assert response.status == 200
+
+
+async def test_one_client_without_a_token_does_not_throttle_the_others(site, caplog):
+    async with site.browser("127.0.0.2") as session:
+        for _ in range(3 * (STRIKES_MAX + 10)):
+            async with session.get(f"{site.url}/v1/cluster") as response:
+                await response.read()
+        assert response.status == 429
+    async with site.browser("127.0.0.3") as other, other.get(f"{site.url}/v1/cluster") as response:
+        assert response.status == 401
+    assert "who=127.0.0.2" in caplog.text
+    assert "address_suspect" not in caplog.text
+
+
+async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monkeypatch):
+    add_headers = Pipeline._add_common_headers
+
+    def drop_response(self, request, response):
+        add_headers(self, request, response)
+        if request.method == "PUT" and "X-Forwarded-For" in request.headers:
+            request.transport.abort()
+
+    monkeypatch.setattr(Pipeline, "_add_common_headers", drop_response)
+    async with Operator(timeout_s=1.5) as operator:
+        with pytest.raises(errors.OutcomeUnknown):
+            await operator.create_namespace("applied")
+    await until(lambda: "applied" in site.nodes[0].store.state.namespaces)
+
+
+@pytest.mark.parametrize("survivor", ["leader", "follower", None])
+async def test_shards_continue_without_a_quorum(site, survivor):
+    async with Executor(**EXECUTOR) as executor, Router(namespace="jobs") as router:
+        await router.lookup("a")
+        await until(executor.running)
+        kept = next((node for node in site.nodes if node.consensus.status().role == survivor), None)
+        await asyncio.gather(*(node.stop() for node in site.nodes if node is not kept))
+        await until(lambda: executor.lease_state in {LeaseState.CONTINUED, LeaseState.LOST})
+        assert executor.lease_state is LeaseState.CONTINUED
+        assert "a" in executor.running()
+        await until(lambda: router.is_stale)
