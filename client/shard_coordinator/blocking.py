@@ -29,7 +29,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 import shard_coordinator
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.keys import Key
+from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.executor.generators import ShardGenerator
 from shard_coordinator.protocol import RoutedExecutor
 from shard_coordinator.shard import Shard
@@ -445,19 +445,20 @@ class Switchboard(_Facade[shard_coordinator.Switchboard]):
     owned = _blocking(shard_coordinator.Switchboard.owned)
     finish_requests = _blocking(shard_coordinator.Switchboard.finish_requests)
 
-    def find(self, key: str) -> Shard | Owner | None:
+    def find(self, key: Key) -> Shard | Owner | None:
         """Return the handle of a locally owned shard, otherwise its remote owner or None."""
         return self._checked_inner.find(key)
 
     def call(
         self,
-        key: str,
+        key: Key,
         here: Callable[[Shard], R],
         there: Callable[[Owner], R],
         *,
         timeout_s: float = CALL_TIMEOUT_S,
     ) -> R:
         """Return `here(shard)` or `there(owner)`. Both run in the calling thread."""
+        key = key_text(key)
         attempts = Attempts(*self._parts, key, timeout_s, lease_now_s)
         target = self.find(key)
         while True:
@@ -473,8 +474,9 @@ class Switchboard(_Facade[shard_coordinator.Switchboard]):
             target = self._loop_thread.run(attempts.next())
 
     @contextlib.contextmanager
-    def serving(self, key: str, *, timeout_s: float = 0.0) -> Iterator[Shard]:
+    def serving(self, key: Key, *, timeout_s: float = 0.0) -> Iterator[Shard]:
         """Like `owned`, and count the block as a request in progress, as `call` does for `here`."""
+        key = key_text(key)
         found = self.find(key)
         shard = found if isinstance(found, Shard) else self.owned(key, timeout_s=timeout_s)
         with _in_progress(shard) as is_owned:
