@@ -219,3 +219,22 @@ def test_the_image_holds_what_is_built_and_runs_as_a_number() -> None:
     assert set(arguments_in(CONTAINERFILE.partition("HEALTHCHECK")[2])) >= {"--ping"}
     versions = re.findall(r"python:(\d+\.\d+)-slim", CONTAINERFILE)
     assert len(set(versions)) == 1
+
+
+def test_deployments_keep_a_journal_in_their_persistent_folder() -> None:
+    production = parse_settings((CONFIGS / "production.toml").read_text(), {})
+    assert production.storage.dir == settings_of(PODS[0]).storage.dir
+    folder = Path(production.storage.dir).parent
+    assert f"VOLUME {folder}\n" in CONTAINERFILE
+    assert f"StateDirectory={folder.relative_to('/var/lib')}\n" in UNIT.read_text()
+
+
+def test_pods_are_scraped_with_a_token_and_keep_their_labels() -> None:
+    assert "prometheus.io/" not in KUBERNETES.read_text()
+    monitor = yaml.safe_load(KUBERNETES.with_name("pod-monitor.yaml").read_text())["spec"]
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    assert monitor["selector"]["matchLabels"].items() <= LABELS.items()
+    assert endpoint["port"] in {port["name"] for port in CONTAINER["ports"]}
+    assert settings_of(PODS[0]).api_url.startswith(f"{endpoint['scheme']}://")
+    assert endpoint["authorization"]["credentials"]["key"] == "metrics.token"
+    assert endpoint["honorLabels"]

@@ -119,6 +119,5 @@ def test_configuration_reference_is_current():
 
 
 def test_deployment_example_is_valid_and_secure():
-    page = (ROOT / "docs" / "deployment.md").read_text()
-    (example,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    example = (ROOT / "configs" / "production.toml").read_text()
     assert not parse_settings(example, {}).security.insecure

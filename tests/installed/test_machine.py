@@ -18,7 +18,7 @@ def machine(debian: Path) -> Iterator[Machine]:
     """Install with the guide's commands, deferring those that need systemd until after boot."""
     install, found, start = steps("On machines").partition("systemctl daemon-reload")
     assert found
-    install = install.replace("configs/node-1.toml", "configs/single-node.toml")
+    install = install.replace("configs/production.toml", "configs/single-node.toml")
     script = debian / "install.sh"
     script.write_text(
         "set -e\nexport PIP_CERT=/etc/ssl/certs/ca-certificates.crt\ncd /src\n"

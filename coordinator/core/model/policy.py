@@ -67,7 +67,7 @@ class InitialPlacement(StrEnum):
 
 
 class LeaseLoss(StrEnum):
-    """What an executor does if its lease expires while no node is reachable."""
+    """What an executor does if its lease expires while no quorum responds."""
 
     STOP = "stop"
     CONTINUE = "continue"

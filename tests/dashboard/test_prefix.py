@@ -1,0 +1,24 @@
+"""The dashboard sends its requests below the path that served it."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from coordinator.dashboard import assets
+
+NODE = shutil.which("node") or ""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not NODE, reason="node is not installed (Debian: nodejs)")
+@pytest.mark.parametrize("base", ["https://example.test", "https://example.test/a/shards"])
+def test_requests_keep_the_path_prefix(base):
+    script = f"""
+        const location = new URL("{base}/#ns=a/b");
+        const fetch = async (url) => (console.log(url), {{ status: 304 }});
+        {assets()["api.js"].body.decode()}
+        await new Api().get("/v1/cluster");
+    """
+    output = subprocess.check_output([NODE, "--input-type=module"], input=script, text=True)
+    assert output == f"{base}/v1/cluster\n"
