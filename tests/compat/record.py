@@ -6,7 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.compat.release import FIXTURES, unpack_release
+from bench.release import unpack_release
+from tests.compat.release import FIXTURES
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:

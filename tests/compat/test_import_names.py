@@ -10,8 +10,9 @@ import pytest
 
 import client
 import shard_coordinator
+from bench.release import ROOT
 from client._aliases import ALIASES
-from tests.compat.release import ROOT, read_fixture
+from tests.compat.release import read_fixture
 
 
 def python(*arguments):

@@ -6,13 +6,14 @@ import tomllib
 
 import pytest
 
+from bench.release import ROOT
 from coordinator.api.auth.tokens import TokenEntry
 from coordinator.config.settings import Settings
 from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, OTHERS, PREFIX
 from shard_coordinator.cli.commands.root import shardctl
 from tests.compat import describe
 from tests.compat.compare import interface_breaks
-from tests.compat.release import ROOT, read_fixture
+from tests.compat.release import read_fixture
 
 RECORDED = read_fixture("interfaces.json")
 KIT = read_fixture("kit.json")

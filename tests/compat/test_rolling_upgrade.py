@@ -11,8 +11,8 @@ import pytest
 
 from bench.cluster import Nodes
 from bench.processes import Processes
+from bench.release import ReleaseUnavailableError, module_arguments, unpack_release
 from shard_coordinator import Conflict, Operator, Router
-from tests.compat.release import ReleaseUnavailableError, module_arguments, unpack_release
 from tests.fencing_store import FencingStore
 from tests.system.cluster import agree
 from tests.waiting import until
