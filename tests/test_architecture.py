@@ -226,6 +226,7 @@ ANSWERS: list[tuple[Record, Record]] = [
     (views.BlockedShard, executors.BlockedShard),
     (views.DrainView, executors.DrainView),
     (views.DrainsPage, executors.DrainsResponse),
+    (views.ZoneView, executors.ZoneView),
     (views.HostView, executors.HostView),
     (views.NotThere, shards.RejectedExecutor),
     (views.ShardView, shards.ShardView),

@@ -77,6 +77,8 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         *(calls.host_verb(NS, "h", verb, "why") for verb in get_args(calls.Verb)),
         calls.host_verb(NS, "h", "cordon", "why", expires_in_s=60.0),
     ],
+    "drain_zone": [calls.drain_zone(NS, "z", "why", force=True, expires_in_s=60.0)],
+    "zone_verb": [calls.zone_verb(NS, "z", verb, "why") for verb in get_args(calls.Verb)],
     "drains": [calls.drains(NS)],
     "drain": [calls.drain(NS, "d-1")],
     "shards": [

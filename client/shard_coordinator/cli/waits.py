@@ -15,10 +15,10 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from shard_coordinator import errors, views
+from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli import hosts
 from shard_coordinator.cli.session import Session, print_status
+from shard_coordinator.cli.targets import Target, executors_of, require_seen
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.operator import WAIT_TIMEOUT_S
 
@@ -93,8 +93,10 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
         detail = f" ({', '.join(reasons)})" if reasons else ""
         total = view.shards_moved + view.shards_left
         kind, _, name = view.target.partition("/")
-        if kind == "host" and not total:
-            await _require_host(session, name, "the drain stays in effect for any that join")
+        if not total:
+            await require_seen(
+                session, Target(kind, name), "the drain stays in effect for any that join"
+            )
         show(view.state + detail, view.shards_moved, total)
         return view.state == "drained"
 
@@ -102,15 +104,15 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
     return await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
 
 
-async def wait_undrained(session: Session, target: str, *, is_host: bool, timeout_s: float) -> int:
-    """Wait until an executor or host is active and has no outgoing handoffs."""
+async def wait_undrained(session: Session, target: Target, *, timeout_s: float) -> int:
+    """Wait until all executors of the target are active and have no outgoing handoffs."""
     total = 0
 
     async def poll(show: ProgressCallback) -> bool:
         nonlocal total
-        executors = await _executors(session, target, is_host=is_host)
-        if is_host and not executors:
-            await _require_host(session, target, "there is nothing to wait for")
+        executors = await executors_of(session, target)
+        if not executors:
+            await require_seen(session, target, "there is nothing to wait for")
         releasing = sum(executor.releasing for executor in executors)
         total = max(total, releasing)
         inactive = [
@@ -122,22 +124,10 @@ async def wait_undrained(session: Session, target: str, *, is_host: bool, timeou
         show("waiting" + detail if releasing or inactive else "active", total - releasing, total)
         return not releasing and not inactive
 
-    hint = _progress_hint(session, "executor", "list", *(("--host", target) if is_host else ()))
-    return await _poll_until_done(f"undrain of {target}", poll, timeout_s, hint)
-
-
-async def _require_host(session: Session, host: str, consequence: str) -> None:
-    if not await hosts.was_seen(session, host):
-        raise errors.NotFound(
-            f"no executor is known to have run on host {host!r}; {consequence}",
-            reason="executor_not_found",
-        )
-
-
-async def _executors(session: Session, target: str, *, is_host: bool) -> list[views.ExecutorView]:
-    if is_host:
-        return await session.operator.executors(session.namespace, host=target)
-    return [await session.operator.executor(session.namespace, target)]
+    hint = _progress_hint(
+        session, "executor", "list", *(("--host", target.name) if target.kind == "host" else ())
+    )
+    return await _poll_until_done(f"undrain of {target.name}", poll, timeout_s, hint)
 
 
 async def wait_moved(session: Session, key: str, to: str, *, is_pin: bool, timeout_s: float) -> int:

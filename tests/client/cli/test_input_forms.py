@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from shard_coordinator.cli.hosts import closest_host
+from shard_coordinator.cli.targets import closest_host
 from shard_coordinator.hashing import shard_for
 from tests.client.fleet import CallbackLog
 

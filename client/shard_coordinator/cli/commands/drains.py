@@ -9,7 +9,7 @@ from shard_coordinator.cli.session import Session, command
 
 @click.group()
 def drain() -> None:
-    """Track drains of executors and hosts."""
+    """Track drains of executors, hosts and zones."""
 
 
 @command(drain, "list", can_watch=True)

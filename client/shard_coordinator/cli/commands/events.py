@@ -131,7 +131,7 @@ async def _latest_action(session: Session) -> views.EventView:
 
 def _describe(event: views.EventView) -> str:
     """Summarize an operator action in one line."""
-    subject = event.shard or event.executor or event.host
+    subject = event.shard or event.executor or event.host or event.zone
     target = f" to {event.target}" if event.target else ""
     scope = f" of {subject}{target}" if subject else ""
     reason = f" ({event.reason})" if event.reason else ""

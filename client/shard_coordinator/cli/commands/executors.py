@@ -1,19 +1,31 @@
 """`shardctl executor`: inspect, drain, cordon and evict executors."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
 from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import output, prompts, waits
-from shard_coordinator.cli.hosts import warn_if_no_executors
 from shard_coordinator.cli.session import Session, command, print_status
+from shard_coordinator.cli.targets import Target, warn_if_no_executors
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_undrained
+from shard_coordinator.views import DrainView
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_DRAIN_CALLS: Final[dict[str, Callable[..., Call[DrainView]]]] = {
+    "executor": calls.drain_executor,
+    "host": calls.drain_host,
+    "zone": calls.drain_zone,
+}
+_VERB_CALLS: Final[dict[str, Callable[..., Call[Any]]]] = {
+    "executor": calls.executor_verb,
+    "host": calls.host_verb,
+    "zone": calls.zone_verb,
+}
 
 
 @click.group()
@@ -22,8 +34,11 @@ def executor() -> None:
 
 
 def _target_options(function: F) -> F:
-    """Add the parameters that select an executor or a host."""
+    """Add the parameters that select an executor, host or zone."""
     for option in (
+        click.option(
+            "--zone", metavar="ZONE", help="Apply to all current and future executors in this zone."
+        ),
         click.option(
             "--host",
             "--hostname",
@@ -44,13 +59,13 @@ def _target_options(function: F) -> F:
 
 
 def _resolve_target(
-    name: str | None, name_option: str | None, hostname: str | None
-) -> tuple[str, bool]:
-    """Return the selected target and whether it is a host."""
-    given = [value for value in (name, name_option, hostname) if value]
+    name: str | None, name_option: str | None, hostname: str | None = None, zone: str | None = None
+) -> Target:
+    options = (("executor", name), ("executor", name_option), ("host", hostname), ("zone", zone))
+    given = [Target(kind, value) for kind, value in options if value]
     if len(given) != 1:
-        raise click.UsageError("specify exactly one executor or host")
-    return given[0], bool(hostname)
+        raise click.UsageError("specify exactly one executor, host or zone")
+    return given[0]
 
 
 @command(executor, "list", can_watch=True)
@@ -74,7 +89,7 @@ async def list_(session: Session, host: str | None, status: str | None) -> None:
 @click.argument("name", required=False)
 async def show(session: Session, name: str | None, name_option: str | None) -> None:
     """Show an executor."""
-    target, _ = _resolve_target(name, name_option, None)
+    target = _resolve_target(name, name_option).name
     await session.show(calls.executor(session.namespace, target), "executor")
 
 
@@ -97,6 +112,7 @@ async def drain(
     name: str | None,
     name_option: str | None,
     hostname: str | None,
+    zone: str | None,
     reason: str,
     expires_in_s: float | None,
     force: bool,
@@ -104,15 +120,16 @@ async def drain(
     wait: bool,
     timeout_s: float,
 ) -> int:
-    """Hand off all shards of an executor or host and assign it no more."""
-    target, is_host = _resolve_target(name, name_option, hostname)
+    """Hand off all shards of an executor, host or zone and assign it no more."""
+    target = _resolve_target(name, name_option, hostname, zone)
     skip = yes or not force or session.is_dry_run
-    prompts.confirm("A forced drain may overload the other executors.", target, skip=skip)
-    build = calls.drain_host if is_host else calls.drain_executor
-    call = build(session.namespace, target, reason, force=force, expires_in_s=expires_in_s)
-    result = await session.change(call, "id", lambda view: f"{target} is being drained: {view.id}")
-    if is_host:
-        await warn_if_no_executors(session, target)
+    prompts.confirm("A forced drain may overload the other executors.", target.name, skip=skip)
+    build = _DRAIN_CALLS[target.kind]
+    call = build(session.namespace, target.name, reason, force=force, expires_in_s=expires_in_s)
+    result = await session.change(
+        call, "id", lambda view: f"{target.name} is being drained: {view.id}"
+    )
+    await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
     return await wait_drained(session, result.id, timeout_s)
@@ -128,21 +145,19 @@ async def undrain(
     name: str | None,
     name_option: str | None,
     hostname: str | None,
+    zone: str | None,
     reason: str,
     wait: bool,
     timeout_s: float,
 ) -> int:
     """End a drain, so that the target can receive shards again."""
-    target, is_host = _resolve_target(name, name_option, hostname)
-    call = _build_call(session, target, "undrain", reason, is_host=is_host)
-    result = await session.change(
-        call, _name_field(is_host=is_host), f"{target} is no longer drained"
-    )
-    if is_host:
-        await warn_if_no_executors(session, target)
+    target = _resolve_target(name, name_option, hostname, zone)
+    call = _build_call(session, target, "undrain", reason)
+    result = await session.change(call, target.kind, f"{target.name} is no longer drained")
+    await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
-    return await wait_undrained(session, target, is_host=is_host, timeout_s=timeout_s)
+    return await wait_undrained(session, target, timeout_s=timeout_s)
 
 
 @command(executor, "cordon", is_change=True)
@@ -155,17 +170,15 @@ async def cordon(
     name: str | None,
     name_option: str | None,
     hostname: str | None,
+    zone: str | None,
     reason: str,
     expires_in_s: float | None,
 ) -> None:
-    """Stop assigning shards to an executor or host. Current shards stay."""
-    target, is_host = _resolve_target(name, name_option, hostname)
-    call = _build_call(
-        session, target, "cordon", reason, is_host=is_host, expires_in_s=expires_in_s
-    )
-    await session.change(call, _name_field(is_host=is_host), f"{target} is cordoned")
-    if is_host:
-        await warn_if_no_executors(session, target)
+    """Stop assigning shards to an executor, host or zone. Current shards stay."""
+    target = _resolve_target(name, name_option, hostname, zone)
+    call = _build_call(session, target, "cordon", reason, expires_in_s=expires_in_s)
+    await session.change(call, target.kind, f"{target.name} is cordoned")
+    await warn_if_no_executors(session, target)
 
 
 @command(executor, "uncordon", is_change=True)
@@ -177,31 +190,21 @@ async def uncordon(
     name: str | None,
     name_option: str | None,
     hostname: str | None,
+    zone: str | None,
     reason: str,
 ) -> None:
     """End a cordon, so that the target can receive shards again."""
-    target, is_host = _resolve_target(name, name_option, hostname)
-    call = _build_call(session, target, "uncordon", reason, is_host=is_host)
-    await session.change(call, _name_field(is_host=is_host), f"{target} is no longer cordoned")
-    if is_host:
-        await warn_if_no_executors(session, target)
+    target = _resolve_target(name, name_option, hostname, zone)
+    call = _build_call(session, target, "uncordon", reason)
+    await session.change(call, target.kind, f"{target.name} is no longer cordoned")
+    await warn_if_no_executors(session, target)
 
 
 def _build_call(
-    session: Session,
-    target: str,
-    verb: Verb,
-    reason: str,
-    *,
-    is_host: bool,
-    expires_in_s: float | None = None,
+    session: Session, target: Target, verb: Verb, reason: str, *, expires_in_s: float | None = None
 ) -> Call[Any]:
-    build: Callable[..., Call[Any]] = calls.host_verb if is_host else calls.executor_verb
-    return build(session.namespace, target, verb, reason, expires_in_s=expires_in_s)
-
-
-def _name_field(*, is_host: bool) -> str:
-    return "host" if is_host else "executor"
+    build = _VERB_CALLS[target.kind]
+    return build(session.namespace, target.name, verb, reason, expires_in_s=expires_in_s)
 
 
 @command(executor, "evict", is_change=True)
@@ -226,7 +229,7 @@ async def evict(
     yes: bool,
 ) -> None:
     """Remove an executor. Its shards move when its lease expires."""
-    target, _ = _resolve_target(name, name_option, None)
+    target = _resolve_target(name, name_option).name
     skip = yes or not force or session.is_dry_run
     prompts.confirm(
         "If the executor is still running, its shards will have two owners.", target, skip=skip
