@@ -252,3 +252,24 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
         assert cluster.owners() == {"heavy": "e1", "a": "e2", "b": "e2", "c": "e2"}
         await cluster.elect()
         assert waiting in await operator.export_shards(NS)
+
+
+async def test_late_restore_returns_stopped_shards_and_keeps_drains(file):
+    log = CallbackLog()
+    async with (
+        LocalCluster() as cluster,
+        log.executor(cluster.endpoints, NS, "e1"),
+        log.executor(cluster.endpoints, NS, "e2") as second,
+    ):
+        operator = cluster.operator()
+        await cluster.place({"a": "e2", "b": "e2"})
+        async with log.executor(cluster.endpoints, NS, "e3"):
+            await operator.drain_executor(NS, "e3", reason="disk")
+            await operator.save_backup(file)
+        await lose_everything(cluster)
+        await cluster.advance(60)
+        assert not second.running()
+        await operator.restore_backup(file)
+        await cluster.advance(30)
+        assert second.running().keys() == {"a", "b"}
+        assert [drain.target for drain in await operator.drains(NS)] == ["executor/e3"]
