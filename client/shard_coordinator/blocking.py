@@ -253,6 +253,8 @@ class Operator(_Facade[shard_coordinator.Operator]):
     cluster = _blocking(shard_coordinator.Operator.cluster)
     transfer_leadership = _blocking(shard_coordinator.Operator.transfer_leadership)
     raise_epoch_floor = _blocking(shard_coordinator.Operator.raise_epoch_floor)
+    add_member = _blocking(shard_coordinator.Operator.add_member)
+    remove_member = _blocking(shard_coordinator.Operator.remove_member)
     move_member = _blocking(shard_coordinator.Operator.move_member)
 
 

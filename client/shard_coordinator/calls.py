@@ -512,7 +512,12 @@ def raise_epoch_floor(above: int, reason: str) -> Call[views.EpochFloor]:
     return mutation("POST", "/v1/cluster/epoch-floor", views.EpochFloor, body)
 
 
+def remove_member(node: str) -> Call[None]:
+    """Remove a node from the cluster."""
+    return mutation("DELETE", f"/v1/cluster/members/{quote_segment(node)}", type(None))
+
+
 def move_member(node: str, api: str, raft: str | None) -> Call[views.ClusterView]:
-    """Register new addresses for a stopped node. Do this before restarting it."""
+    """Register the addresses of a new or stopped node. Do this before starting it."""
     body = {"node": node, "api": api} | ({} if raft is None else {"raft": raft})
     return mutation("POST", "/v1/cluster/members", views.ClusterView, body)

@@ -600,6 +600,14 @@ class Operator:
         """Raise all epochs above the given one. Running shards get new epochs without stopping."""
         return await self._send(calls.raise_epoch_floor(above, reason))
 
+    async def add_member(self, node: str, *, api: str, raft: str) -> views.ClusterView:
+        """Add a node. Its role is `learner` until it has started and caught up."""
+        return await self._send(calls.move_member(node, api, raft))
+
+    async def remove_member(self, node: str) -> None:
+        """Remove a node, which may be the leader or may be down. A running node exits."""
+        await self._send(calls.remove_member(node))
+
     async def move_member(
         self, node: str, *, api: str, raft: str | None = None
     ) -> views.ClusterView:

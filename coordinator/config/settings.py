@@ -340,7 +340,7 @@ def _check_certificates(settings: Settings, errors: ErrorCollector) -> None:
         if security.api_client_ca and not getattr(security, key):
             errors.add(f"security.{key}", "is required with security.api_client_ca")
     for member in security.peer_names:
-        if member not in peers:
+        if member not in peers and not settings.storage.dir:  # with a journal, it may be added
             errors.add(f"security.peer_names.{member}", "is not listed in node.peers")
     seen: dict[str, str] = {}
     for member in peers if given else ():

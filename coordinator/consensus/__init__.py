@@ -18,6 +18,7 @@ from coordinator.consensus.base.interface import (
     TransferFailed,
     UnknownEntry,
 )
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.forced_recovery import force_new_cluster
 from coordinator.consensus.node import ConsensusNode
 from coordinator.consensus.raft.confirmations import Confirmation
@@ -31,6 +32,7 @@ __all__ = [
     "ConsensusConfig",
     "ConsensusError",
     "ConsensusNode",
+    "Membership",
     "Multiplexer",
     "NotLeader",
     "OutcomeUnknown",

@@ -152,6 +152,7 @@ class ConsensusNode:
         self._raft.is_upgraded = lambda peer: links.supports(peer, 2)
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
+        links.on_refusal = self._raft.link_refused
         links.on_foreign_majority = self._on_foreign_majority
         links.services = self.services
         self._reads = ReadIndex(self._raft, links, self._confirmations)

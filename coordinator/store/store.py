@@ -7,9 +7,10 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from itertools import count
 
-from coordinator.consensus import ConsensusNode, UnknownEntry
+from coordinator.consensus import ChangeRefused, ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
     Applied,
+    ChangeMembers,
     DeleteNamespace,
     Entry,
     MoveMember,
@@ -38,6 +39,7 @@ log = logging.getLogger("coordinator.replica")
 
 RECLAIM_INTERVAL_S = 0.005
 """Pause between slices, which limits freeing memory to a tenth of the event loop's time."""
+MEMBERSHIP_FORMAT = 2
 GC_DELAY_S = 0.15
 """Delay before a due garbage collection, so that a failover in progress finishes first. Collecting
 inside the command doubled its pause from 10 to 20 ms."""
@@ -193,6 +195,34 @@ class ReplicatedStore:
             outcome = await self.consensus.propose(payload, timeout_s=timeout_s)
         finally:
             self.stats.commits.observe(self.stats.monotonic() - started)
+        if isinstance(outcome, Outcome):
+            return outcome
+        raise TypeError(f"unexpected result of apply: {outcome!r}")
+
+    def check_members(self, planned: Membership) -> None:
+        """Raise ChangeRefused unless every remaining member is known to support a change."""
+        unknown = [
+            peer.name
+            for peer in self.consensus.status().peers
+            if peer.name in planned.addresses
+            and max(self.state.format, *(peer.formats or (0,))) < MEMBERSHIP_FORMAT
+        ]
+        if unknown:
+            raise ChangeRefused(
+                f"these members are down or run an older version: {', '.join(unknown)}; start or "
+                "upgrade them first"
+            )
+
+    async def change_members(self, planned: Membership, entry: Entry) -> Outcome:
+        """Commit a member list together with `entry`. Raises like `execute`, or ChangeRefused."""
+        self.check_members(planned)
+        encode = partial(self._machine.formats.encode, readable=MEMBERSHIP_FORMAT)
+        if self.state.format < MEMBERSHIP_FORMAT:
+            # An older version would skip a membership entry. It stops at this one instead.
+            await self.consensus.propose(encode(ChangeMembers(node="")))
+        outcome: object = self.state.check(entry)
+        if isinstance(outcome, Applied):
+            outcome = await self.consensus.change_members(planned, encode(entry))
         if isinstance(outcome, Outcome):
             return outcome
         raise TypeError(f"unexpected result of apply: {outcome!r}")

@@ -137,6 +137,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "cluster": [calls.cluster()],
     "transfer_leadership": [calls.transfer_leadership("n2"), calls.transfer_leadership(None)],
     "raise_epoch_floor": [calls.raise_epoch_floor(7, "why")],
+    "remove_member": [calls.remove_member("n2")],
     "move_member": [
         calls.move_member("n2", "http://h", "h:1"),
         calls.move_member("n2", "http://h", None),
@@ -154,7 +155,14 @@ def test_every_request_of_the_client_is_sampled():
         and value.__module__ == calls.__name__
         and not name.startswith("_")
     }
-    helpers = {"mutation", "namespace_path", "quote_segment", "read", "read_from_leader"}
+    helpers = {
+        "mutation",
+        "namespace_path",
+        "shard_path",
+        "quote_segment",
+        "read",
+        "read_from_leader",
+    }
     assert public - helpers == set(SAMPLES)
 
 

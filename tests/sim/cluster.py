@@ -167,7 +167,8 @@ class SimCluster:
     def is_settled(self) -> bool:
         """Whether all members vote, follow one leader and have applied the same entries."""
         nodes = [self.nodes[name] for name in self.members if name in self.nodes]
-        if any(node.raft.quorum.latest.voters != set(self.members) for node in nodes):
+        lists = [node.raft.quorum.latest for node in nodes]
+        if any(latest.learner or latest.voters != set(self.members) for latest in lists):
             return False
         if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False

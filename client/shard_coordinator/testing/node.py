@@ -13,7 +13,7 @@ from aiohttp import web
 
 from coordinator.api import make_app
 from coordinator.config.settings import ApiSettings, NodeSettings, Settings
-from coordinator.consensus import ConsensusNode, NotLeader, Status, TransferFailed
+from coordinator.consensus import ChangeRefused, ConsensusNode, NotLeader, Status, TransferFailed
 from coordinator.core.commands import CloseWindow
 from coordinator.core.state_machine import ClusterState
 from coordinator.leader.loop import LeaderLoop
@@ -112,6 +112,14 @@ class SingleNodeConsensus:
     async def transfer_leadership(self, to: str | None = None) -> str:
         """Raise `TransferFailed`, because there is no other node."""
         raise TransferFailed(f"cannot transfer to {to or 'another node'}: {NODE} is the only node")
+
+    def plan_add(self, name: str, address: str) -> None:
+        """Raise `ChangeRefused`, because there is no network."""
+        raise ChangeRefused(f"a test cluster cannot connect to {name} at {address}")
+
+    def plan_remove(self, name: str) -> None:
+        """Raise `ChangeRefused`, because there is no other node."""
+        raise ChangeRefused(f"{NODE} is the only node, so {name} cannot leave")
 
     def set_cluster_id(self, cluster_id: str) -> None:
         """Record the cluster ID."""

@@ -1,10 +1,11 @@
-"""Routes for cluster status, leadership transfer and member addresses."""
+"""Routes for cluster status, leadership transfer and membership."""
 
 from typing import Any, Final
 
 from aiohttp import web
 
 from coordinator.api.admin.mass_failure import alarm_views
+from coordinator.api.admin.members import change_members
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import respond_dry_run, submit_command
 from coordinator.api.dispatch.context import RequestContext
@@ -17,7 +18,7 @@ from coordinator.api.schemas.cluster import (
     NodeView,
     TransferRequest,
 )
-from coordinator.config.settings import url_error
+from coordinator.config.settings import NODE_NAME, url_error
 from coordinator.consensus import PeerStatus, Status, TransferFailed
 from coordinator.core.commands import MoveMember
 from coordinator.runtime.addresses import split_address
@@ -40,10 +41,9 @@ async def show_cluster(ctx: RequestContext[None]) -> web.Response:
 async def transfer_leadership(ctx: RequestContext[TransferRequest]) -> web.Response:
     """Transfer leadership to another node."""
     consensus, node, target = ctx.app.store.consensus, ctx.app.settings.node, ctx.body.to
-    if target is not None and target not in node.peers:
-        raise invalid(
-            "to", f"{target!r} is not one of the members: {', '.join(sorted(node.peers))}"
-        )
+    members = _addresses(ctx)
+    if target is not None and target not in members:
+        raise invalid("to", f"{target!r} is not one of the members: {', '.join(sorted(members))}")
     if boolean(ctx.query, "dry_run"):
         would = f"transfer leadership from {node.name} to {target or 'the most up-to-date node'}"
         return respond_dry_run(ctx, would, target or "")
@@ -59,51 +59,62 @@ async def transfer_leadership(ctx: RequestContext[TransferRequest]) -> web.Respo
     "/v1/cluster/members", "cluster.move_member", ClusterResponse, errors=("quota_exceeded",)
 )
 async def move_member(ctx: RequestContext[MemberRequest]) -> web.Response:
-    """Change a member's addresses.
+    """Add a member, or change the addresses of an existing one.
 
-    Stop the old process first, and start its replacement afterwards.
+    A new member votes once it has started and caught up. To move a member, stop the old process
+    first, and start its replacement afterwards.
     """
     body = ctx.body
     if message := url_error(body.api):
         raise invalid("api", message)
     if body.raft is not None:
+        if not body.raft.isprintable():
+            raise invalid("raft", "must not contain control characters")
         try:
             split_address(body.raft)
         except ValueError as error:
             raise invalid("raft", str(error)) from None
     raft = _resolve_raft_address(ctx, body.node, body.raft)
+    move = MoveMember(node=body.node, raft=raft, api=body.api.rstrip("/"))
+
+    def respond(_outcome: object) -> web.Response:
+        return _respond(ctx, ctx.app.store.consensus.status())
+
+    if body.node not in _addresses(ctx):
+        return await change_members(ctx, body.node, move, respond)
     return await submit_command(
-        ctx,
-        MoveMember(node=body.node, raft=raft, api=body.api.rstrip("/")),
-        lambda _: _respond(ctx, ctx.app.store.consensus.status()),
-        would=f"set the address of {body.node} to {raft}",
+        ctx, move, respond, would=f"set the address of {body.node} to {raft}"
     )
 
 
-@routes.action("/v1/cluster/members/{node}", "cluster.remove_member", None, method="DELETE")
+@routes.action(
+    "/v1/cluster/members/{node}", "cluster.remove_member", None, method="DELETE", statuses=(204,)
+)
 async def remove_member(ctx: RequestContext[None]) -> web.Response:
-    """Always 409: members can be replaced but not removed."""
-    raise _fixed_membership_error(ctx, ctx.path["node"][:63])
+    """Remove a member, which then exits.
+
+    The leader first transfers leadership and responds with `no_leader`. Repeat the request.
+    """
+    node = ctx.path["node"][:64]
+    return await change_members(ctx, node, None, lambda _: web.Response(status=204))
 
 
-def _fixed_membership_error(ctx: RequestContext[Any], node: str) -> ApiError:
-    members = ", ".join(sorted(ctx.app.settings.node.peers))
-    return ApiError(
-        "conflict",
-        f"cannot add or remove {node!r}: the members are {members} for the life of the cluster."
-        " Replace a lost node with one of the same name. If its address differs, set it with"
-        " POST /v1/cluster/members",
-    )
+def _addresses(ctx: RequestContext[Any]) -> dict[str, str]:
+    """Return the Raft address of each member."""
+    node, peers = ctx.app.settings.node, ctx.app.store.consensus.status().peers
+    return {node.name: node.peers[node.name]} | {peer.name: peer.address for peer in peers}
 
 
 def _resolve_raft_address(ctx: RequestContext[Any], node: str, requested: str | None) -> str:
     """Return the member's next address. A change needs a stopped member and a free address."""
     status = ctx.app.store.consensus.status()
-    addresses = {peer.name: peer.address for peer in status.peers}
-    addresses[status.name] = ctx.app.settings.node.peers[status.name]
+    addresses = _addresses(ctx)
     if node not in addresses:
-        raise _fixed_membership_error(ctx, node)
-    if requested is None or requested == addresses[node]:
+        if requested is None:
+            raise ApiError("conflict", f"{node!r} is not a member; to add it, also give `raft`")
+        if not NODE_NAME.fullmatch(node):
+            raise invalid("node", f"{node!r} does not match {NODE_NAME.pattern}")
+    elif requested is None or requested == addresses[node]:
         return addresses[node]
     if node == status.name or any(peer.name == node and peer.connected for peer in status.peers):
         raise ApiError("conflict", f"{node} is still running at {addresses[node]}: stop it first")
@@ -163,7 +174,9 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
 
 
 def _peer_view(peer: PeerStatus, status: Status, moved_to: str | None) -> NodeView:
-    if peer.quarantined:
+    if peer.is_learner:
+        role = "learner"
+    elif peer.quarantined:
         role = "quarantined"
     elif peer.name == status.leader:
         role = "leader"

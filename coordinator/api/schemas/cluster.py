@@ -16,11 +16,11 @@ class TransferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class MemberRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """New addresses for a cluster member."""
+    """The addresses of a new or moved member."""
 
     node: NodeName  #: Node name.
     raft: Annotated[str, Meta(min_length=1, max_length=261)] | None = None
-    """Raft address as `host:port`. Omit it to keep the current one."""
+    """Raft address as `host:port`. Required for a new member."""
     api: Annotated[str, Meta(min_length=1, max_length=512)]  #: API URL.
 
 
@@ -28,7 +28,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     """A cluster member, as seen by the responding node."""
 
     node: str  #: Node name.
-    role: str  #: `leader`, `follower`, `candidate`, `quarantined`, or `unknown` if disconnected.
+    role: str  #: `leader`, `follower`, `candidate`, `learner`, `quarantined`, or `unknown`.
     address: str  #: Raft address.
     api: str | None  #: API URL, if known.
     is_reachable: bool  #: Whether the responding node is connected to it.
@@ -45,7 +45,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     leader: str | None  #: Name of the leader, if known.
     leader_api: str | None  #: API URL of the leader, if known.
     term: int  #: The current Raft term.
-    has_quorum: bool  #: Whether a majority of nodes is available.
+    has_quorum: bool  #: Whether a majority of the voters is connected and has its state.
     leader_contact_age_s: float | None  #: Seconds since the last contact with the leader.
     commit_index: int  #: Index of the last committed log entry.
     applied_index: int  #: Index of the last log entry applied on this node.

@@ -48,6 +48,8 @@ class MemberContext(Protocol):
     members: dict[str, Member]
     links: set[str]
     """Connected nodes. Around a membership change, some may not be members."""
+    links_changed_s: float
+    """When a link was last opened, closed or refused."""
     distrusted: set[str]
     """Peers whose messages are ignored because their journal is outdated."""
     engine: Engine

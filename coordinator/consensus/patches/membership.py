@@ -72,7 +72,10 @@ class MembershipChanges(RaftPatch):
             log.note("members", raft.quorum.committed.to_json())
         log.note("peers", orjson.dumps(sorted(raft.config.peers)).decode())
         self._track(log[:])
-        members = raft.quorum.latest.addresses
+        self._warn_about_settings()
+
+    def _warn_about_settings(self) -> None:
+        raft, members = self.raft, self.raft.quorum.committed.addresses
         if members.keys() != raft.config.peers.keys():
             logger.warning(
                 "peers_outdated node=%s members=%s: list these members in node.peers, which the "
@@ -130,7 +133,7 @@ class MembershipChanges(RaftPatch):
         before = quorum.committed
         if (committed, latest) == (before, quorum.latest):
             return
-        if engine.is_leader and latest is learned:
+        if engine.is_leader and latest is learned and latest != quorum.latest:
             engine.step_down()  # another leader committed it
         raft.set_members(committed, latest)
         if committed == before:
@@ -141,6 +144,8 @@ class MembershipChanges(RaftPatch):
             ",".join(sorted(committed.voters)),
             committed.learner or "none",
         )
+        if committed.addresses.keys() != before.addresses.keys():
+            self._warn_about_settings()
         for peer in sorted(raft.links):
             self.link_opened(peer)
 

@@ -83,7 +83,6 @@ class Quarantine(RaftPatch):
         """This node's term is at least that of every vote that it may have forgotten."""
         self._recovery_request: tuple[str, int] | None = None
         """Candidate and term of the last recovery election that asked for this node's vote."""
-        self._links_changed_s = 0.0
         self._founders: dict[str, str] | None = None
         self._outdated_by: set[str] = set()
         self._last_rejoin_at: dict[str, float] = {}
@@ -386,7 +385,7 @@ class Quarantine(RaftPatch):
             self._allows_majority_bootstrap
             and raft.quorum.is_majority(group)
             and missing.isdisjoint(raft.links)
-            and raft.now - self._links_changed_s >= UNREACHABLE_AFTER_S
+            and raft.now - raft.links_changed_s >= UNREACHABLE_AFTER_S
         ):
             return
         nonces = {name: self._nonces.get(name, "") for name in group}
@@ -430,7 +429,6 @@ class Quarantine(RaftPatch):
 
     def link_opened(self, peer: str) -> None:
         """Announce this node's nonce on a new link."""
-        self._links_changed_s = self.raft.now
         if not self.raft.is_quarantined:
             self.raft.send(peer, {"type": "admitted", "nonce": self._nonce})
         else:
@@ -438,7 +436,6 @@ class Quarantine(RaftPatch):
 
     def link_closed(self, peer: str) -> None:
         """Stop ignoring the peer, because it may reconnect with different state."""
-        self._links_changed_s = self.raft.now
         self.raft.distrusted.discard(peer)
 
     def _on_admitted(self, peer: str, message: Message) -> None:

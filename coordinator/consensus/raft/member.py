@@ -72,7 +72,7 @@ class RaftMember:
         self.config = config
         self.name = config.name
         self.rng = rng
-        self.now = self.stepped_at = clock()
+        self.now = self.stepped_at = self.links_changed_s = clock()
         self.links: set[str] = set()
         self.is_quarantined = False
         self.fatal: str | None = None
@@ -157,6 +157,7 @@ class RaftMember:
         """Handle a new link to `peer`. Nothing from an earlier link may arrive afterwards."""
         self.update_clock()
         self.links.add(peer)
+        self.links_changed_s = self.now
         self._transport.connect(self.members[peer])
         for patch in self.patches:
             patch.link_opened(peer)
@@ -165,11 +166,16 @@ class RaftMember:
         """Handle a closed link, and discard the unsent messages for `peer`."""
         self.update_clock()
         self.links.discard(peer)
+        self.links_changed_s = self.now
         self.outbox.pop(peer, None)
         self._transport.disconnect(self.members[peer])
         self.snapshots.restart(self.members[peer])
         for patch in self.patches:
             patch.link_closed(peer)
+
+    def link_refused(self) -> None:
+        """Handle a refused link, which shows that a member is running."""
+        self.links_changed_s = self._clock()
 
     def members_moved(self, note: str, moved: Iterable[str]) -> None:
         """Persist the new addresses (`note`) and notify the patches."""

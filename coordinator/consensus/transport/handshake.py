@@ -142,7 +142,10 @@ def check_hello(
     if hello.to != own_name:
         return Rejection(f"this is {own_name}, not {hello.to}")
     if hello.name == own_name or hello.name not in members:
-        return Rejection(f"{hello.name} is not a configured peer of {own_name}")
+        return Rejection(
+            f"{hello.name} is not a configured peer of {own_name}; a new or removed node needs "
+            "`shardctl cluster add-member`"
+        )
     if None not in (hello.cluster_id, cluster_id) and hello.cluster_id != cluster_id:
         return Rejection(
             f"{hello.name} belongs to cluster {hello.cluster_id}, but {own_name} to {cluster_id}; "

@@ -74,6 +74,8 @@ class LinkPool:
         """Peers that were last seen in another cluster."""
         self.on_foreign_majority: Callable[[], None] = lambda: None
         """Called when a majority of the members is in another cluster."""
+        self.on_refusal: Callable[[], None] = lambda: None
+        """Called when a member is running, but one side refuses the link."""
         self._rng = rng
         self._on_opened = on_opened
         self._on_closed = on_closed
@@ -292,6 +294,8 @@ class LinkPool:
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
         """Log the rejection and track which peers are in another cluster."""
         self.warn("link_refused", peer, rejection.reason)
+        if peer in self.members.addresses:
+            self.on_refusal()
         if rejection.is_foreign and peer in self.members.addresses:
             self.foreign.add(peer)
             if len(self.foreign) * 2 > len(self.members.addresses):

@@ -145,11 +145,11 @@ async def test_the_cluster_is_shown(api: Caller):
     assert shown["applied_index"] >= 1
 
 
-async def test_members_neither_join_nor_leave(api: Caller):
+async def test_members_do_not_change_without_a_journal(api: Caller):
     place = {"node": "n9", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
     unknown = await api.post("/v1/cluster/members", place)
     assert (unknown.status, unknown.reason) == (409, "conflict")
-    assert "replace a lost node with one of the same name" in unknown.body["detail"].lower()
+    assert "set storage.dir on every node" in unknown.body["detail"].lower()
     gone = await api.ask("DELETE", "/v1/cluster/members/n1")
     assert (gone.status, gone.reason) == (409, "conflict")
 
@@ -158,6 +158,8 @@ async def test_members_neither_join_nor_leave(api: Caller):
     ("place", "path"),
     [
         ({"node": "n1", "api": "127.0.0.1:9"}, "api"),
+        ({"node": "n 9", "api": "http://h", "raft": "h:1"}, "node"),
+        ({"node": "n9", "api": "http://h", "raft": "h\x01:1"}, "raft"),
         ({"node": "n1", "api": "http://h", "raft": "h"}, "raft"),
         ({"node": "n1", "api": "http://h", "raft": "h:0"}, "raft"),
     ],

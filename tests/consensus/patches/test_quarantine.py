@@ -4,6 +4,7 @@ import logging
 
 import pytest
 
+from coordinator.consensus import Membership
 from coordinator.consensus.patches.quarantine import UNREACHABLE_AFTER_S, Quarantine
 from tests.consensus.harness import Harness, entry
 
@@ -253,3 +254,42 @@ def test_a_peer_counts_as_quarantined_until_it_says_otherwise():
     assert quarantine.peer_is_quarantined("n2")
     harness.hear("n2", "admitted")
     assert not quarantine.peer_is_quarantined("n2")
+
+
+def test_the_override_waits_while_a_running_member_refuses_the_link():
+    harness, nonce = empty_node(bootstrap=True)
+    harness.raft.link_closed("n3")
+    harness.pass_s(UNREACHABLE_AFTER_S)
+    harness.raft.link_refused()
+    see_fresh(harness, nonce, peers=("n2",))
+    assert harness.raft.is_quarantined
+
+
+def test_a_node_that_reaches_a_member_with_state_helps_no_bootstrap():
+    harness, nonce = empty_node()
+    answer(harness, "n3", nonce, term=4)
+    harness.hear("n2", "rejoin", nonce="n2-start", views={})
+    assert [reply["fresh"] for reply in harness.sent("n2", "rejoin_ack")] == [False]
+
+
+def test_replies_count_only_if_they_know_the_other_empty_member():
+    """Otherwise their senders may still vote for the lost process of n5."""
+    harness, nonce = empty_node()
+    five = Membership(0, {f"n{number}": "h:1" for number in range(1, 6)})
+    harness.raft.set_members(five, five)
+    answer(harness, "n5", nonce, term=0, admitted=False)
+    for known, term in (("n5-lost", 0), ("n5-start", 5)):
+        for peer in ("n2", "n3", "n4"):
+            answer(harness, peer, nonce, views={"n5": known})
+        assert harness.engine.term == term
+
+
+def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
+    harness, nonce = empty_node()
+    harness.hear("n3", "rejoin", nonce="new", views={})
+    request = {"term": 6, "last_log_index": 9, "last_log_term": 5}
+    for lost in ({"n3": "new"}, {"n1": nonce, "n3": "old"}):
+        harness.hear("n2", "request_vote", **request, recovery=lost)
+        assert harness.sent("n2", "response_vote") == []
+    harness.hear("n2", "request_vote", **request, recovery={"n1": nonce, "n3": "new"})
+    assert len(harness.sent("n2", "response_vote")) == 1

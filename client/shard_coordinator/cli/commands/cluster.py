@@ -48,6 +48,24 @@ async def raise_epoch_floor(session: Session, epoch: int, reason: str) -> None:
     )
 
 
+@command(cluster, "add-member", is_change=True)
+@click.argument("node")
+@click.option("--api", metavar="URL", required=True, help="The node's API URL.")
+@click.option("--raft", metavar="HOST:PORT", required=True, help="The node's Raft address.")
+async def add_member(session: Session, node: str, api: str, raft: str) -> None:
+    """Add a node. It votes once it has started and caught up."""
+    message = f"added {node}; list it in node.peers on every node, and start it empty"
+    await session.change(calls.move_member(node, api, raft), "leader", message)
+
+
+@command(cluster, "remove-member", is_change=True)
+@click.argument("node")
+async def remove_member(session: Session, node: str) -> None:
+    """Remove a node, which then exits."""
+    message = f"removed {node}; disable its service, and delete it from node.peers on every node"
+    await session.change(calls.remove_member(node), "leader", message)
+
+
 @command(cluster, "move-member", is_change=True)
 @click.argument("node")
 @click.option("--api", metavar="URL", required=True, help="New API URL.")

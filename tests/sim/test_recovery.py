@@ -1,0 +1,224 @@
+"""Several nodes lose their state together, or the members change, in virtual time."""
+
+import pytest
+
+from coordinator.consensus import ChangeRefused
+from coordinator.consensus.node import PATCHES
+from coordinator.consensus.storage.disk import JournalRefused
+from coordinator.core.commands import Bootstrap
+from tests.sim.cluster import SimCluster
+from tests.sim.ledger import Ledger, Violation
+from tests.sim.test_forced_recovery import OLD, force, goes_on
+from tests.store.encoding import encode_entry
+
+
+def started(seed=0, **options):
+    cluster = SimCluster(
+        f"recovery {seed}",
+        patches=PATCHES,
+        delay_s=(0.001, 0.02),
+        batch_bytes=1200,
+        chunk_bytes=256,
+        compaction_entries=10,
+        **options,
+    )
+    cluster.network.start(cluster.names)
+    start_all(cluster)
+    write(cluster, 1)
+    goes_on(cluster, cluster.is_settled)
+    return cluster
+
+
+def start_all(cluster):
+    for name in cluster.names:
+        cluster.boot(name)
+    goes_on(cluster, cluster.is_settled)
+
+
+def leader(cluster):
+    return next(node for node in cluster.nodes.values() if node.raft.is_ready_leader)
+
+
+def followers(cluster):
+    return [name for name in cluster.members if name != leader(cluster).name]
+
+
+def write(cluster, *commands):
+    for command in commands:
+        leader(cluster).propose(command)
+    goes_on(cluster, lambda: commands[-1] in cluster.ledger.acknowledged)
+
+
+def wait(cluster, seconds):
+    cluster.world.run_until(cluster.world.now + seconds)
+
+
+def wipe(cluster, names):
+    for name in names:
+        cluster.kill(name)
+        cluster.provision(name)
+
+
+def histories(cluster):
+    """The distinct command sequences of the members. Command 0 reports a possible loss."""
+    return {tuple(cluster.nodes[name].machine.commands) for name in cluster.members}
+
+
+def add(cluster, name):
+    leader(cluster).change_member(name)
+    cluster.provision(name)
+    start_all(cluster)
+    assert name in cluster.ledger.members.voters
+
+
+def test_two_empty_followers_of_five_catch_up_without_an_election():
+    cluster = started(size=5)
+    terms = dict(cluster.ledger.leaders)
+    wipe(cluster, followers(cluster)[:2])
+    start_all(cluster)
+    assert histories(cluster) == {(1,)}
+    assert cluster.ledger.leaders == terms
+
+
+@pytest.mark.parametrize("bootstrap", [False, True])
+@pytest.mark.parametrize("seed", range(6))
+def test_two_empty_nodes_of_three_continue_from_the_survivor(seed, bootstrap):
+    cluster = started(seed)
+    cluster.bootstrap = bootstrap
+    wipe(cluster, [name for name in cluster.names if name != cluster.names[seed % 3]])
+    start_all(cluster)
+    assert histories(cluster) == {(1, 0)}
+
+
+def test_recovery_waits_for_every_member_and_uses_the_longest_log():
+    cluster = started(size=5)
+    first, (behind, ahead, *rest) = leader(cluster).name, followers(cluster)
+    cluster.pause(behind)
+    wait(cluster, 2)
+    write(cluster, 2)
+    wait(cluster, 1)
+    cluster.pause(ahead)
+    wipe(cluster, [first, *rest])
+    cluster.resume(behind)
+    for name in cluster.names:
+        cluster.boot(name)
+    wait(cluster, 10)
+    assert not any(node.raft.engine.is_leader for node in cluster.nodes.values())
+    assert cluster.nodes[behind].raft.available() == {behind}
+    cluster.resume(ahead)
+    start_all(cluster)
+    assert histories(cluster) == {(1, 2, 0)}
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_half_of_the_journals_are_enough(size):
+    cluster = started(size=size, has_disks=True)
+    wipe(cluster, [leader(cluster).name, *followers(cluster)][: size // 2])
+    start_all(cluster)
+    assert histories(cluster) == {(1, 0)}
+
+
+def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
+    cluster = started(size=5, founders=3, has_disks=True)
+    lost = followers(cluster)[0]
+    leader(cluster).change_member("n4")
+    with pytest.raises(ChangeRefused, match="being committed"):
+        leader(cluster).change_member(lost)
+    wipe(cluster, [lost])
+    write(cluster, 2)
+    with pytest.raises(ChangeRefused, match="n4 is still joining"):
+        leader(cluster).change_member("n5")
+    cluster.boot(lost)
+    goes_on(cluster, lambda: cluster.nodes[lost].is_admitted)
+    leader(cluster).change_member("n4")
+    goes_on(cluster, cluster.is_settled)
+    assert cluster.members == ["n1", "n2", "n3"]
+
+
+def test_changes_that_would_stall_are_refused():
+    cluster = started(size=5, founders=3, has_disks=True)
+    down, up = followers(cluster)
+    cluster.kill(down)
+    wait(cluster, 1)
+    for name, why in ((up, "no quorum"), ("n4", "must reach every voter")):
+        with pytest.raises(ChangeRefused, match=why):
+            leader(cluster).change_member(name)
+    leader(cluster).raft.is_upgraded = lambda _peer: False
+    with pytest.raises(ChangeRefused, match=f"upgrade these members first: {up}"):
+        leader(cluster).change_member(down)
+
+
+def test_a_truncated_change_is_undone():
+    cluster = started(has_disks=True)
+    old, others = leader(cluster), followers(cluster)
+    old.change_member(others[0])
+    cluster.pause(old.name)
+    wait(cluster, 3)
+    assert len(old.raft.quorum.voters) == 2
+    cluster.resume(old.name)
+    goes_on(cluster, cluster.is_settled)
+    assert len(old.raft.quorum.voters) == 3
+
+
+def test_members_survive_snapshots_restarts_and_a_lost_journal_with_old_settings():
+    cluster = started(size=5, founders=1, has_disks=True)
+    for name in cluster.names[1:]:
+        add(cluster, name)
+    write(cluster, *range(2, 40))
+    wait(cluster, 1)
+    for name in cluster.names:
+        assert cluster.nodes[name].raft.engine.first_index > 20
+        cluster.kill(name)
+    cluster.disks["n2"].wipe()
+    assert cluster.peers["n2"] == ["n1", "n2"]
+    start_all(cluster)
+    assert cluster.members == cluster.names
+    assert histories(cluster) == {tuple(range(1, 40))}
+
+
+def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
+    cluster = started(founders=1, has_disks=True)
+    leader(cluster).submit(encode_entry(Bootstrap(cluster_id=OLD, epoch_base=1)), lambda *_: None)
+    add(cluster, "n2")
+    add(cluster, "n3")
+    for name in cluster.names:
+        cluster.kill(name)
+    cluster.disks["n3"].notes["cluster_id"] = OLD
+    cluster.peers = {"n3": ["n3"]}
+    force(cluster, "n3")
+    cluster.boot("n3")
+    cluster.ledger = Ledger()
+    cluster.ledger.members = cluster.nodes["n3"].raft.quorum.latest
+    start_all(cluster)
+    add(cluster, "n1")
+    assert cluster.members == ["n1", "n3"]
+    assert histories(cluster) == {(1,)}
+
+
+@pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n3", "n4"]])
+def test_edited_peers_are_refused_and_the_journal_stays_usable(peers):
+    cluster = started(has_disks=True)
+    cluster.kill("n1")
+    cluster.peers["n1"] = peers
+    with pytest.raises(JournalRefused, match=r"the members are n1, n2, n3: .* add-member"):
+        cluster.boot("n1")
+    cluster.peers["n1"] = cluster.names
+    start_all(cluster)
+
+
+def test_edited_peers_are_refused_on_a_journal_without_a_member_list():
+    cluster = started(founders=1, has_disks=True)
+    cluster.kill("n1")
+    del cluster.disks["n1"].notes["members"], cluster.disks["n1"].notes["peers"]
+    cluster.peers["n1"] = cluster.names
+    with pytest.raises(JournalRefused, match="the members are n1: "):
+        cluster.boot("n1")
+
+
+@pytest.mark.parametrize("peers", [["n1", "n2"], ["n1", "n2", "n3", "n4"]])
+def test_an_empty_node_with_edited_peers_exits(peers):
+    cluster = started()
+    cluster.kill("n1")
+    cluster.peers["n1"] = peers
+    with pytest.raises(Violation, match=r"ends itself: node\.peers lists"):
+        start_all(cluster)
