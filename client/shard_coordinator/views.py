@@ -40,6 +40,17 @@ class HandoffPolicy(Struct, frozen=True):
     release_timeout_s: float = 30.0
 
 
+class Pool(Struct, frozen=True):
+    """Shards, selected by key or prefix, that run on executors selected by zone and labels."""
+
+    name: str
+    keys: tuple[str, ...] = ()
+    prefixes: tuple[str, ...] = ()
+    zones: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    when_empty: str = "wait"  # or "anywhere"
+
+
 class Policy(Struct, frozen=True):
     """The settings of a namespace. Defaults match the server's."""
 
@@ -58,6 +69,10 @@ class Policy(Struct, frozen=True):
     poison_threshold: int | None = 3
     max_shards: int = 1_000_000
     mass_failure_hold_s: float | None = 60.0
+    max_shards_per_executor: int | None = None
+    max_memory_per_executor: int | None = None
+    default_shard_memory: int = 0
+    pools: tuple[Pool, ...] = ()
 
 
 class AlarmView(Struct, frozen=True):

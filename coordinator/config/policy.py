@@ -8,8 +8,10 @@ from dataclasses import replace
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
+from msgspec.structs import asdict
 
 from coordinator.core.model.policy import BalancerPolicy, BudgetScope, HandoffPolicy, Policy
+from coordinator.core.model.pools import POOLS_MAX, Pool, WhenEmpty, pool_errors
 
 _Section = TypeVar("_Section", Policy, BalancerPolicy, HandoffPolicy)
 
@@ -31,7 +33,7 @@ def _input_type(field: dataclasses.Field[Any]) -> Any:
     return Union[*options]
 
 
-def _partial(section: type, **nested: type) -> Any:
+def _partial(section: type, **nested: Any) -> Any:
     """Return a struct with the section's fields, each optional and checked against its bounds."""
     fields: list[Any] = [
         (name, (nested.get(name) or _input_type(field)) | UnsetType, UNSET)
@@ -50,7 +52,22 @@ class HandoffFields(_partial(HandoffPolicy)):  # type: ignore[misc]
     """Changes to the handoff settings. Omitted fields keep their values."""
 
 
-class PolicyFields(_partial(Policy, balancer=BalancerFields, handoff=HandoffFields)):  # type: ignore[misc]
+class PoolFields(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A group of shards and the executors that are reserved for them."""
+
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$(?!\n)")]  #: Pool name.
+    keys: tuple[str, ...] = ()  #: Shards selected by their whole key.
+    prefixes: tuple[str, ...] = ()  #: Shards selected by the start of their key.
+    zones: tuple[str, ...] = ()  #: Executors must be in one of these zones, if any are given.
+    labels: dict[str, str] = {}  #: Executors must have all of these labels.
+    when_empty: WhenEmpty = WhenEmpty.WAIT
+    """Whether shards wait or run anywhere while no executor of the pool accepts shards."""
+
+
+_Pools = Annotated[tuple[PoolFields, ...], Meta(max_length=POOLS_MAX)]
+
+
+class PolicyFields(_partial(Policy, balancer=BalancerFields, handoff=HandoffFields, pools=_Pools)):  # type: ignore[misc]
     """Changes to a policy. Omitted fields keep their values."""
 
 
@@ -75,6 +92,8 @@ def merged(policy: _Section, fields: Struct) -> _Section:
     for name, value in changes.items():
         if isinstance(value, Struct):
             changes[name] = merged(getattr(policy, name), value)
+        elif name == "pools":
+            changes[name] = tuple(Pool(**asdict(pool)) for pool in value)
         elif value and value == declared[name].metadata["null_alias"]:
             changes[name] = None
     return replace(policy, **changes)
@@ -104,6 +123,12 @@ def contradictions(policy: Policy) -> tuple[tuple[str, str], ...]:
         errors.append(
             ("balancer.stop_gap", f"must be at most balancer.start_gap ({balancer.start_gap:g})")
         )
+    ceiling = policy.max_memory_per_executor
+    if ceiling is not None and policy.default_shard_memory > ceiling:
+        errors.append(
+            ("default_shard_memory", f"must be at most max_memory_per_executor ({ceiling})")
+        )
+    errors += (("pools", error) for error in pool_errors(policy.pools))
     return tuple(errors)
 
 

@@ -64,6 +64,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "PinShard": commands.PinShard,
     "UnpinShard": commands.UnpinShard,
     "RecordLoads": commands.RecordLoads,
+    "RecordMemory": commands.RecordMemory,
     "RaiseMassFailure": commands.RaiseMassFailure,
     "ProceedMassFailure": commands.ProceedMassFailure,
     "EndMassFailure": commands.EndMassFailure,
@@ -260,6 +261,7 @@ _PARTS: Final[dict[str, Any]] = {
     "loads": _LoadChunk,
     "past": list[BalancePoint],
     "shards": list[_ShardRow],
+    "memory": list[tuple[str, int]],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -271,6 +273,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "closed": lambda namespace, rows: namespace.load_records(closed=rows),
     "reservations": lambda namespace, rows: namespace.load_records(reservations=rows),
     "events": lambda namespace, rows: namespace.load_records(events=rows),
+    "memory": NamespaceState.load_memory,
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -333,9 +336,13 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
                     yield "loads", _LoadChunk(checkpoint.at_ms, is_whole, chunk)
         for points in _slices(namespace.loads.past):
             yield "past", points
-        shards = map(values_of, namespace.shards)
-        while rows := [*islice(shards, SLICE_RECORDS)]:
-            yield "shards", rows
+        yield from _lazy_parts("shards", map(values_of, namespace.shards))
+        yield from _lazy_parts("memory", iter(namespace.memory.items()))
+
+
+def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:
+    while rows := [*islice(records, SLICE_RECORDS)]:
+        yield tag, rows
 
 
 _Row = TypeVar("_Row")

@@ -31,7 +31,7 @@ def test_defaults_are_valid_input():
 @pytest.mark.parametrize("section", SECTIONS)
 def test_every_field_rejects_out_of_range_numbers(section):
     for field in fields(section):
-        for value in (-1, 10**10):
+        for value in (-1, 10**16):
             with pytest.raises(msgspec.ValidationError, match=field.name):
                 msgspec.convert({field.name: value}, SECTIONS[section])
 

@@ -158,6 +158,8 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR091
                 HandoffStart(pick(KEYS), pick(_EPOCHS), pick(EXECUTORS), pick(tuple(Cause)))
                 for _ in range(pick((0, 2, 4)))
             )
+        case "sizes":
+            return ((pick(_POOLS["key"]), pick((0, 3, 40))),)
         case _:
             return pick(_POOLS[name])
 

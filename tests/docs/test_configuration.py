@@ -64,7 +64,7 @@ def read_comments():
 
 
 def format_value(value):
-    return "unset" if value in (None, "", {}) else f"`{json.dumps(value)}`"
+    return "unset" if value in (None, "", (), {}) else f"`{json.dumps(value)}`"
 
 
 def format_type(schema):
@@ -82,7 +82,12 @@ def format_type(schema):
             limits = [f"{sign} {n:,.15g}" for sign, n in bounds.items() if n is not None]
             name = "integer" if isinstance(schema, inspect.IntType) else "number"
             return f"{name} {' and '.join(limits)}".strip()
-    names = {inspect.StrType: "string", inspect.BoolType: "boolean", inspect.DictType: "table"}
+    names = {
+        inspect.StrType: "string",
+        inspect.BoolType: "boolean",
+        inspect.DictType: "table",
+        inspect.StructType: "table",
+    }
     return names[type(schema)]
 
 

@@ -56,6 +56,7 @@ from coordinator.core.commands.mass_failure import (
     ProceedMassFailure,
     RaiseMassFailure,
 )
+from coordinator.core.commands.memory import RecordMemory
 from coordinator.core.commands.outcomes import (
     Applied,
     Outcome,
@@ -132,6 +133,7 @@ __all__ = [
     "RaiseMassFailure",
     "Reason",
     "RecordLoads",
+    "RecordMemory",
     "RecoverCluster",
     "Refused",
     "ReissueEpochs",
@@ -179,6 +181,7 @@ NamespaceCommand = (
     | PinShard
     | UnpinShard
     | RecordLoads
+    | RecordMemory
     | RaiseMassFailure
     | ProceedMassFailure
     | EndMassFailure

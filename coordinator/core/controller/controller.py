@@ -36,12 +36,14 @@ from coordinator.core.controller.elections import (
 )
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.health import record_start_results
+from coordinator.core.controller.limits import plan_memory
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
 from coordinator.core.controller.required_moves import (
     hold_until,
     plan_assignments,
+    plan_limit_moves,
     plan_required_moves,
 )
 from coordinator.core.controller.strays import plan_strays
@@ -118,6 +120,7 @@ class Controller:
             take_sample(namespace, soft, now, at_ms)
             if not soft.has_running_work or not soft.is_idle(namespace, now):
                 planned = self._plan(namespace, soft, now, at_ms)
+                planned += plan_memory(namespace, soft, now)
                 next_wake = now if planned else self._next_wake(namespace, soft, now)
                 soft.idle = (-1 if planned else namespace.revision, min(next_wake, now + IDLE_S))
             else:
@@ -134,6 +137,7 @@ class Controller:
         soft.rollout.record_arrivals(namespace, now)
         soft.rollout.record_versions(namespace, now)
         record_start_results(namespace, soft, now)
+        soft.limits.update(namespace)
         urgent = (
             plan_mass_failure(namespace, soft, now, at_ms)
             or plan_failover(namespace, soft, now, at_ms)
@@ -153,12 +157,15 @@ class Controller:
             or plan_poison(namespace, soft, now, at_ms)
             or plan_assignments(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
+            or plan_limit_moves(namespace, soft, now, at_ms)
             or plan_strays(namespace, soft, now, at_ms)
             or soft.checkpoint.write(namespace, soft.loads, now, at_ms, soft.samples.recent.newest)
             or plan_balance(namespace, soft, now, at_ms)
         )
 
     def _next_wake(self, namespace: NamespaceState, soft: SoftState, now: float) -> float:
+        if soft.limits.is_indexing:
+            return now
         times = [soft.leases.next_deadline(after=now), old_leases_end_at(namespace, soft, now)]
         times += [next_return(namespace, soft, now), soft.mark_silent_at]
         ends_at = window_ends_at(namespace, soft, now)

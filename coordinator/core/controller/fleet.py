@@ -3,15 +3,17 @@
 A shard in a handoff counts toward its target, so that plans are made for the resulting state.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.ramp_up import FillLimit, fill_limits
+from coordinator.core.model.eligibility import Room, eligible_among
 from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import FleetStats, PlanExecutor, PlanShard, fleet_stats
+from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.totals import moving_out
 from coordinator.core.tracking.roster import to_plan_executor
@@ -36,6 +38,8 @@ class Fleet:
     """Whether the policy balances by shard count instead of load."""
     caps_preferences: bool = False
     """Whether declared capacities limit the preferences that `newest` and `fill_limits` express."""
+    room: Room | None = None
+    """The pools and ceilings, if there are any. Valid until the next commit."""
 
     @cached_property
     def open_executors(self) -> dict[str, PlanExecutor]:
@@ -45,6 +49,31 @@ class Fleet:
     def weights(self, *, by_count: bool) -> dict[str, float]:
         """Each executor's total in the unit of a plan: shard count or load."""
         return {name: float(n) for name, n in self.counts.items()} if by_count else self.loads
+
+    def allows(self, key: str, executor: str) -> bool:
+        """Whether pools and ceilings allow the shard on the executor."""
+        return self.room is None or not self.room.obstacle(key, executor)
+
+    def admit(self, key: str, executor: str) -> bool:
+        """Like `allows`, and count an allowed shard toward the executor's ceilings."""
+        return self.room is None or self.room.admit(key, executor)
+
+    def groups(
+        self, shards: list[Shard], placed: Container[str]
+    ) -> Iterator[tuple[list[Shard], "Fleet"]]:
+        """Yield the shards by pool, with the part of the fleet to try. See `Room.groups`.
+
+        The parts share this fleet's loads, counts and room.
+        """
+        if self.room is None:
+            yield shards, self
+            return
+        by_key = {shard.key: shard for shard in shards}
+        executors = {executor.name: executor for executor in self.executors}
+        for keys, names in self.room.groups(by_key, executors, placed):
+            part = replace(self, executors=tuple(executors[name] for name in names))
+            if part.open_executors:
+                yield [by_key[key] for key in keys], part
 
     def place(self, shard: Shard, executor: str, load: float) -> None:
         """Count a shard toward its new executor, so that later placements see it."""
@@ -77,6 +106,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
         ramping=ramps,
         is_by_count=namespace.info.policy.balancer.by is BalanceBy.COUNT,
         caps_preferences=bool(newest or ramps) and soft.has_capacities(namespace),
+        room=current_room(namespace),
     )
 
 
@@ -134,7 +164,11 @@ def to_plan_shards(fleet: Fleet, soft: SoftState, shards: Iterable[Shard]) -> li
         PlanShard(
             shard.key,
             0.0 if fleet.is_by_count else soft.load_of(shard, fleet.mean),
-            banned=soft.failures.bans(shard.key, fleet.open_executors),
+            banned=soft.failures.bans(
+                shard.key, eligible_among(fleet.room, shard.key, fleet.open_executors)
+            )
+            if shard.key in soft.failures
+            else frozenset(),
         )
         for shard in shards
     ]

@@ -1,7 +1,9 @@
 """Records failed starts and crashes, and lists the executors that get no shards as a result."""
 
+from coordinator.core.model.eligibility import eligible_among
 from coordinator.core.model.shard import Cause, StrikeKind
 from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.failures.crashes import (
@@ -24,14 +26,31 @@ def record_start_results(namespace: NamespaceState, soft: SoftState, now: float)
         if target in eligible:
             newest = max(namespace.owned(target).values(), default=0)
             soft.failures.record_aborted_warmup(key, target, newest, now)
-    open_names = eligible - soft.backoff.excluded(eligible, now).keys()
+    available, room = open_names(namespace, soft, now), current_room(namespace)
     for key in namespace.strikes.failed:
-        soft.failures.record_failure(namespace.shards[key], open_names, now)
+        if not soft.failures.is_recorded(shard := namespace.shards[key]):
+            soft.failures.record_failure(shard, eligible_among(room, key, available), now)
 
 
 def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, BackoffReason]:
-    """The executors that get no shards now only because of failed starts or crashes."""
-    return soft.backoff.excluded(_eligible(namespace, soft, now), now) if soft.backoff else {}
+    """The executors that get no shards now only because of failed starts or crashes.
+
+    At least one executor of each pool stays available.
+    """
+    if not soft.backoff:
+        return {}
+    pools: dict[str, set[str]] = {}
+    for name in _eligible(namespace, soft, now):
+        pools.setdefault(namespace.pool_of(namespace.executors[name]), set()).add(name)
+    excluded: dict[str, BackoffReason] = {}
+    for pool in sorted(pools):
+        excluded |= soft.backoff.excluded(pools[pool], now)
+    return excluded
+
+
+def open_names(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
+    """The executors that can receive shards. Cheaper than `build_fleet`, which also sums loads."""
+    return _eligible(namespace, soft, now) - backed_off(namespace, soft, now).keys()
 
 
 def _eligible(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:

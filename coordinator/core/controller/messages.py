@@ -47,6 +47,7 @@ BLOCKS: Final[Mapping[str, str]] = {
     BlockedReason.COOLDOWN: "its shards were moved recently and are in cooldown",
     BlockedReason.BUDGET: "the move budget is used up, or too many handoffs are in flight",
     BlockedReason.NO_TARGET: "no less loaded executor can receive its shards",
+    BlockedReason.CEILING: "the less loaded executors are at their shard or memory ceilings",
     BlockedReason.STALE_DATA: "its shards are not measured yet",
 }
 
@@ -60,6 +61,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.NOT_OPEN: "{target} cannot receive shards: it is drained, cordoned, leaving,"
     " unresponsive or backed off",
     RejectionRule.BANNED: "it recently failed to start on {target}",
+    RejectionRule.NO_ROOM: "a ceiling or pool does not allow it on {target}",
     RejectionRule.NOT_COLDER: "{target} is not less loaded: it has weight {target_before}, {source}"
     " has {source_before}",
     RejectionRule.TOO_HEAVY: "it is too heavy: the move would leave {target} at {target_after}"
@@ -82,6 +84,7 @@ _CAUSES: Final[Mapping[Cause, str]] = {
     Cause.OPERATOR: "an operator moved it here from {previous}",
     Cause.RESTART: "{executor} restarted and got its shards back",
     Cause.FAILED: "it was placed here because it could not be started on {previous}",
+    Cause.LIMIT: "it was moved here because a pool or ceiling did not allow it on {previous}",
     Cause.CLAIM: "it was already running here when the cluster lost its state",
 }
 
@@ -112,6 +115,8 @@ def describe_move(move: Move) -> str:
     match move.reason:
         case MoveReason.SWAP:
             return f"in exchange for {move.swap_with} {effect}"
+        case MoveReason.MAKE_ROOM:
+            return f"{move.source} is at a ceiling and needs room for a shard with more load"
         case MoveReason.LEVEL_IDLE:
             return (
                 f"idle shards had piled up on {move.source}: this one has almost no load and"
@@ -122,7 +127,7 @@ def describe_move(move: Move) -> str:
 
 
 def describe_required_move(cause: Cause, source: str, target: str, reason: str) -> str:
-    """Describe a move for a drain, shutdown or pin. `reason` is the operator's."""
+    """Describe a move for a drain, shutdown, pin or limit. `reason` is the operator's."""
     if cause is Cause.PIN:
         return f"it was on {source}"
     chosen = f"{target} was the least loaded available executor"

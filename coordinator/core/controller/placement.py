@@ -36,17 +36,33 @@ def choose_executors(
 ) -> list[Placement]:
     """Choose an open executor other than `without` for each shard, heaviest first.
 
-    A shard whose pinned executor is unavailable runs elsewhere and moves back later.
+    A shard whose pinned executor is unavailable or full runs elsewhere and moves back later.
+    Shards that no executor may take are left out.
     """
+    chosen: dict[str, Placement] = {}
+    for group, part in fleet.groups(shards, chosen):
+        chosen |= {choice.key: choice for choice in _choose_in_pool(soft, part, group, without)}
+    return [*chosen.values()]
+
+
+def _choose_in_pool(
+    soft: SoftState, fleet: Fleet, shards: list[Shard], without: str
+) -> list[Placement]:
     names = fleet.open_executors.copy()
     names.pop(without, None)
     open_executors = [*names.values()]
-    free = [shard for shard in shards if shard.preferred not in names]
+    free: list[Shard] = []
     placements: list[Placement] = []
     for shard in shards:
-        if (preferred := shard.preferred) is not None and preferred in names:
+        if (
+            (preferred := shard.preferred) is not None
+            and preferred in names
+            and fleet.admit(shard.key, preferred)
+        ):
             placements.append(Placement(shard.key, preferred))
             fleet.place(shard, preferred, soft.load_of(shard, fleet.mean))
+        else:
+            free.append(shard)
     candidates = to_plan_shards(fleet, soft, free)
     by_key = {shard.key: shard for shard in free}
     ownerless = [
@@ -55,7 +71,7 @@ def choose_executors(
     rounds = chain(_rounds(fleet, open_executors, ownerless), [(open_executors, {}, -inf)])
     for executors, ramps, above in rounds:
         offered = [candidate for candidate in candidates if candidate.load > above]
-        result = place(offered, executors, fleet.loads, fleet.counts, ramps)
+        result = place(offered, executors, fleet.loads, fleet.counts, ramps, room=fleet.room)
         for placed in result.placed:
             placements.append(Placement(placed.key, placed.target))
             fleet.place(
@@ -84,8 +100,8 @@ def _rounds(
     if not fleet.newest and not fleet.ramping:
         return
     fair = FairShare.of(
-        fsum([*fleet.loads.values(), *ownerless]),
-        sum(fleet.counts.values()) + len(ownerless),
+        fsum([*(fleet.loads[executor.name] for executor in fleet.executors), *ownerless]),
+        sum(fleet.counts[executor.name] for executor in fleet.executors) + len(ownerless),
         executors,
     )
     is_by_load = fair.load > 0.0 and not fleet.is_by_count

@@ -5,7 +5,7 @@ A shard is parked only while it is unassigned after a failure. A running shard i
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from heapq import heapify, heapreplace
+from heapq import heapify, heappop, heappush
 from itertools import islice
 from math import ceil
 from operator import attrgetter
@@ -222,12 +222,19 @@ def place_suspects(
     heapify(turns)
     placements: list[Placement] = []
     for shard in suspects:
-        executor = turns[0][-1]
-        if counts[executor] >= room:
+        if counts[turns[0][-1]] >= room:
             break  # every executor is full
+        skipped = []
+        while turns and not fleet.admit(shard.key, turns[0][-1]):
+            skipped.append(heappop(turns))
+        executor = heappop(turns)[-1] if turns else None
+        for entry in skipped:
+            heappush(turns, entry)
+        if executor is None:
+            continue
         counts[executor] += 1
         fleet.counts[executor] += 1
         fleet.loads[executor] += soft.load_of(shard, fleet.mean)
         placements.append(Placement(shard.key, executor))
-        heapreplace(turns, turn(executor))
+        heappush(turns, turn(executor))
     return placements

@@ -1,16 +1,18 @@
-"""Assigns unassigned shards, and moves shards for drains, shutdowns and pins.
+"""Assigns unassigned shards, and moves shards for drains, shutdowns, pins and limits.
 
 These moves do not use the balancer's budget. `drain_in_flight` limits them instead.
 """
 
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
 from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
+from coordinator.core.controller.limits import has_violations, keys_that_fit, shards_to_evict
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.placement import (
     PLANNED_MAX,
@@ -23,10 +25,16 @@ from coordinator.core.model.policy import InitialPlacement
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
+from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
-REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN)
+REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN, Cause.LIMIT)
+
+SEARCH_INTERVAL_S: Final = 1.0
+SEARCHED_SHARDS_PER_S: Final = 50_000
+"""A search for limit violations that starts no move is repeated after `SEARCH_INTERVAL_S`, or
+later if it could otherwise read more shards per second than this."""
 
 HOLDS_MAX: Final = 6.0
 """The longest initial hold in multiples of `initial_hold_s`: 30 s by default. It keeps an executor
@@ -50,40 +58,48 @@ def plan_assignments(
     """Assign the next batch of unassigned shards."""
     if not (namespace.vacant or namespace.imported) or now < hold_until(namespace, soft):
         return []
-    fleet = build_fleet(namespace, soft, now)
-    if not fleet.open_executors:
-        return []
-    imported = imported_batches(namespace, at_ms, PLANNED_MAX)
-    for batch in chain(imported, _unassigned_batches(namespace)):
-        commands = _place(namespace, soft, fleet, batch, now=now, at_ms=at_ms)
-        if commands:
-            return commands
+    fleet = None
+    for batch in _unassigned_batches(namespace, soft, now, at_ms):
+        fleet = fleet or build_fleet(namespace, soft, now)
+        if not fleet.open_executors:
+            break
+        chosen: dict[str, Placement] = {}
+        for group, part in fleet.groups(soft.failures.ready(batch, now), chosen):
+            chosen |= {choice.key: choice for choice in _place(namespace, soft, part, group, now)}
+        if chosen:
+            return [
+                AssignShards(
+                    namespace=namespace.info.name,
+                    placements=tuple(chunk),
+                    cause=Cause.PLACED,
+                    at_ms=at_ms,
+                )
+                for chunk in chunk_placements([*chosen.values()])
+            ]
     return []
 
 
-def _unassigned_batches(namespace: NamespaceState) -> Iterator[list[Shard]]:
-    """Yield the unassigned shards in batches of `PLANNED_MAX`."""
+def _unassigned_batches(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> Iterator[list[Shard]]:
+    """Yield the unassigned shards in batches of `PLANNED_MAX`, except those that fit nowhere."""
     shards, vacant = namespace.shards, namespace.vacant
-    if len(vacant) <= PLANNED_MAX:
-        yield [shards[key] for key in sorted(vacant)]
-        return
-    keys = chain.from_iterable(map(sorted, vacant.parts))
+    index, room = soft.limits.index, current_room(namespace)
+    keys: Iterator[str]
+    if index is not None and room is not None:
+        keys = keys_that_fit(namespace, index, room, open_names(namespace, soft, now), at_ms)
+    else:
+        yield from imported_batches(namespace, at_ms, PLANNED_MAX)
+        parts = [vacant] if len(vacant) <= PLANNED_MAX else vacant.parts
+        keys = (key for part in parts for key in sorted(part))
     while batch := [shards[key] for key in islice(keys, PLANNED_MAX)]:
         yield batch
 
 
 def _place(
-    namespace: NamespaceState,
-    soft: SoftState,
-    fleet: Fleet,
-    vacant: list[Shard],
-    *,
-    now: float,
-    at_ms: int,
-) -> list[Command]:
-    """Assign these shards, except those waiting for a retry delay."""
-    open_names = fleet.open_executors.keys()
-    vacant = soft.failures.ready(vacant, now)
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, vacant: list[Shard], now: float
+) -> list[Placement]:
+    """Choose executors for the unassigned shards of one pool."""
     suspects = suspects_among(vacant)
     apart = place_suspects(namespace, soft, fleet, suspects, now) if suspects else []
     withheld = {shard.key for shard in suspects}
@@ -91,18 +107,14 @@ def _place(
     by_hash: list[Placement] = []
     if namespace.info.policy.initial_placement is InitialPlacement.HASH:
         fresh = [shard.key for shard in vacant if shard.epoch == 0 and shard.preferred is None]
-        by_hash = [Placement(k, e) for k, e in sorted(hash_place(fresh, open_names).items())]
+        by_hash = [
+            Placement(k, e)
+            for k, e in sorted(hash_place(fresh, fleet.open_executors).items())
+            if fleet.admit(k, e)
+        ]
     hashed = {placement.key for placement in by_hash}
     by_load = choose_executors(soft, fleet, [s for s in vacant if s.key not in hashed])
-    return [
-        AssignShards(
-            namespace=namespace.info.name,
-            placements=tuple(chunk),
-            cause=Cause.PLACED,
-            at_ms=at_ms,
-        )
-        for chunk in chunk_placements(apart + by_hash + by_load)
-    ]
+    return apart + by_hash + by_load
 
 
 def plan_required_moves(
@@ -125,17 +137,65 @@ def plan_required_moves(
     if room <= 0 or not pending:
         return []
     fleet = build_fleet(namespace, soft, now)
-    # If the pinned executor is silent, leave the shard where it is.
+    # If the pinned executor is silent or full, leave the shard where it is.
     pending = [
-        move for move in pending if move[1] is not Cause.PIN or move[0].pin in fleet.open_executors
+        (shard, cause)
+        for shard, cause in pending
+        if cause is not Cause.PIN
+        or (shard.pin in fleet.open_executors and fleet.allows(shard.key, shard.pin))
     ]
+    if fleet.room is not None:
+        fits, limits = fleet.room.largest_fits(fleet.open_executors), fleet.room.limits
+        pending = [
+            (shard, cause)
+            for shard, cause in pending
+            if limits.memory_of(shard.key) <= fits[limits.pools.of_key(shard.key)]
+        ]
+    return _start_handoffs(namespace, soft, fleet, pending, count=room, at_ms=at_ms)
+
+
+def plan_limit_moves(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> list[Command]:
+    """Handoffs of shards that are outside their pool, or on an executor above a ceiling."""
+    index = soft.limits.index
+    if index is None or now < soft.limits.next_search_at:
+        return []
+    count = namespace.info.policy.drain_in_flight - soft.in_flight(namespace, *REQUIRED_CAUSES)
+    room = current_room(namespace)
+    if count <= 0 or room is None:
+        return []
+    soft.limits.next_search_at = now + SEARCH_INTERVAL_S
+    if not has_violations(namespace, index, room):
+        return []
+    fleet = build_fleet(namespace, soft, now)
+    shards = shards_to_evict(namespace, index, fleet, room, min(count, PLANNED_MAX))
+    pending = [(shard, Cause.LIMIT) for shard in shards]
+    commands = _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms)
+    pause_s = max(SEARCH_INTERVAL_S, len(namespace.shards) / SEARCHED_SHARDS_PER_S)
+    soft.limits.next_search_at = now if commands else now + pause_s
+    return commands
+
+
+def _start_handoffs(
+    namespace: NamespaceState,
+    soft: SoftState,
+    fleet: Fleet,
+    pending: list[tuple[Shard, Cause]],
+    *,
+    count: int,
+    at_ms: int,
+) -> list[Command]:
+    """Choose targets for the shards, and start at most `count` handoffs."""
     causes = {shard.key: cause for shard, cause in pending}
     placements = choose_executors(soft, fleet, [shard for shard, _ in pending])
     moves = [
         _start(
             namespace, namespace.shards[placement.key], placement.executor, causes[placement.key]
         )
-        for placement in first_chunk(placements)[:room]
+        for placement in first_chunk(placements)[:count]
+        if causes[placement.key] is not Cause.PIN
+        or placement.executor == namespace.shards[placement.key].pin
     ]
     if not moves:
         return []

@@ -10,9 +10,13 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from coordinator.core.model.formats import FIRST_FORMAT, since_format
+from coordinator.core.model.pools import Pool
 
 SHARDS_MAX: Final = 1_000_000
 """The hard limit per namespace, so that one command cannot exhaust the memory of every node."""
+
+MEMORY_MAX: Final = 2**53 - 1
+"""The highest memory value: the largest integer that is safe for every JSON reader."""
 
 _DAY_S: Final = 86_400.0
 _T = TypeVar("_T")
@@ -306,5 +310,30 @@ class Policy:
         ge=0,
         le=30 * _DAY_S,
         null_alias="forever",
+        since=2,
+    )
+    max_shards_per_executor: int | None = _setting(
+        None,
+        "The most shards that one executor is given. An executor can lower it for itself. A shard "
+        "that fits nowhere waits.",
+        ge=1,
+        le=SHARDS_MAX,
+        since=2,
+    )
+    max_memory_per_executor: int | None = _setting(
+        None,
+        "The most shard memory that one executor is given, in the unit in which shards report it. "
+        "An executor can lower it for itself.",
+        ge=1,
+        le=MEMORY_MAX,
+        since=2,
+    )
+    default_shard_memory: int = _setting(
+        0, "The memory of a shard that has not reported any yet.", ge=0, le=MEMORY_MAX, since=2
+    )
+    pools: tuple[Pool, ...] = _setting(
+        (),
+        "Groups of shards that run only on certain executors, which run no other shards. A change "
+        "replaces the whole list.",
         since=2,
     )

@@ -94,6 +94,8 @@ class Cause(StrEnum):
     FAILED = "failed"
     CLAIM = "claim"
     """The owner already held the shard in a previous cluster."""
+    LIMIT = "limit"
+    """The previous owner was outside the shard's pool or above a ceiling. Needs format 2."""
     IMPORTED = "imported"
     """An import or a backup named the owner."""
 

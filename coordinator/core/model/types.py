@@ -65,6 +65,13 @@ class ExecutorProfile:
     status: ExecutorStatus = ExecutorStatus.ACTIVE
     back_within_s: float = 0.0
     """How soon a leaving executor expects to return. 0 if it leaves for good."""
+    max_shards: int | None = field(default=None, metadata=since_format(2))
+    max_memory: int | None = field(default=None, metadata=since_format(2))
+
+    @property
+    def has_ceiling(self) -> bool:
+        """Whether the executor limits its own shards or memory."""
+        return self.max_shards is not None or self.max_memory is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

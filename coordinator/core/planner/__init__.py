@@ -33,6 +33,7 @@ from coordinator.core.planner.model import (
     ShardHold,
     ShardLoads,
     StopReason,
+    by_pool,
     fleet_stats,
 )
 from coordinator.core.planner.placement import hash_place, place
@@ -73,6 +74,7 @@ __all__ = [
     "ShardLoads",
     "StopReason",
     "best_possible",
+    "by_pool",
     "compute_hash_baseline",
     "fleet_stats",
     "hash_baseline_incrementally",

@@ -44,9 +44,9 @@ class GreedySearch:
     def apply(self, step: Step) -> None:
         """Apply the step. Its shards do not move again in this plan."""
         state = self.state
-        state.move(step.shard.key, step.shard.load, step.source)
+        state.move(step.shard.key, step.shard.load, step.source, step.target)
         if step.back is not None:
-            state.move(step.back.key, step.back.load, step.target)
+            state.move(step.back.key, step.back.load, step.target, step.source)
         state.shift(step.source, step.target, step.transfer)
         # Neither executor is exhausted: exhausted sources are hotter than all others.
         self._is_outdated = bool(self._exhausted)
@@ -107,6 +107,10 @@ def explain_blocked(
     yield
     if _find_step(descent, state.with_rules(_any_hold, has_bans=False), threshold):
         return BlockedExecutor(executor, BlockedReason.NO_TARGET)
+    unlimited = state.with_rules(_any_hold)
+    unlimited.room = None
+    if state.room is not None and _find_step(descent, unlimited, threshold):
+        return BlockedExecutor(executor, BlockedReason.CEILING)
     return BlockedExecutor(executor, BlockedReason.FLOOR)
 
 

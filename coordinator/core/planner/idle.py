@@ -121,7 +121,7 @@ class _IdleLeveller:
     def _may_take(self, index: int, share: float, shard: PlanShard) -> bool:
         state = self._state
         name = state.executors[index].name
-        if name in shard.banned or not self._is_below_limit(index):
+        if not state.allows(shard.key, index) or not self._is_below_limit(index):
             return False
         if not self._ramps.has_room(name, shard.load):
             return False
@@ -139,6 +139,7 @@ class _IdleLeveller:
         shard = self._movable[source].pop()
         before = (state.utilisation(source), state.utilisation(target))
         state.shift(source, target, shard.load)
+        state.take_room(shard.key, target)
         self._ramps.use(state.executors[target].name, shard.load)
         for index, change in ((source, -1), (target, 1)):
             self._by_share.remove((self._share(index), index))

@@ -6,6 +6,9 @@ from enum import StrEnum
 from math import fsum, sqrt
 from operator import attrgetter
 
+from coordinator.core.model.eligibility import Limits
+from coordinator.core.model.pools import DEFAULT_POOL
+
 
 class ShardHold(StrEnum):
     """Why balancing may not move a shard now. The shard still counts as load."""
@@ -22,10 +25,11 @@ class MoveReason(StrEnum):
     RELIEVE = "relieve"
     SWAP = "swap"
     LEVEL_IDLE = "level_idle"
+    MAKE_ROOM = "make_room"
 
 
 class StopReason(StrEnum):
-    """Why a plan contains no further moves."""
+    """Why a plan contains no further moves. Of several pools' reasons, the last listed counts."""
 
     NO_EXECUTORS = "no_executors"  # no executor can receive shards
     LEVEL = "level"  # hottest and coldest are closer than the gap
@@ -44,6 +48,7 @@ class BlockedReason(StrEnum):
     BUDGET = "budget"  # the move budget or a handoff limit is exhausted
     NO_TARGET = "no_target"  # every colder executor is closed or banned
     STALE_DATA = "stale_data"  # its shards are not measured yet
+    CEILING = "ceiling"  # the colder executors have no room for its shards
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +61,15 @@ class PlanExecutor:
     is_source: bool = True  # may give up shards; a cordoned executor is closed but a source
     in_flight: int = 0  # incoming and outgoing handoffs in progress
     zone: str = ""  # failure domain
+    pool: str = DEFAULT_POOL
+
+
+def by_pool(executors: Iterable[PlanExecutor]) -> dict[str, list[PlanExecutor]]:
+    """Group executors by pool, sorted by pool name. Load is balanced only within a pool."""
+    pools: dict[str, list[PlanExecutor]] = {}
+    for executor in executors:
+        pools.setdefault(executor.pool, []).append(executor)
+    return dict(sorted(pools.items()))
 
 
 def interleave_zones(executors: Iterable[PlanExecutor]) -> list[PlanExecutor]:
@@ -116,6 +130,8 @@ class Holdings:
     """The shards that may not move now, by key."""
     bans: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """The executors that a shard may not move to, by shard key."""
+    limits: Limits | None = None
+    """The pools and ceilings, if there are any."""
 
     @classmethod
     def of(cls, shards_by_executor: Mapping[str, Sequence[PlanShard]]) -> "Holdings":
@@ -176,7 +192,7 @@ class Dominant:
 
 @dataclass(frozen=True, slots=True)
 class ImbalanceBound:
-    """A lower bound on the imbalance of any placement, ignoring pins and bans."""
+    """A lower bound on the imbalance of any placement, ignoring pins, bans and ceilings."""
 
     spread: float
     max: float  # utilisation of the hottest executor

@@ -6,8 +6,9 @@ Shards are placed heaviest first, each on the allowed executor that ends up leas
 from collections.abc import Iterable, Mapping
 from hashlib import blake2s
 from heapq import heapify, heappop, heappush, heapreplace
-from math import fsum
+from math import fsum, inf
 
+from coordinator.core.model.eligibility import Room
 from coordinator.core.planner.limits import RampUse
 from coordinator.core.planner.model import (
     Placement,
@@ -22,6 +23,9 @@ from coordinator.core.planner.model import (
 # go to one executor, and even idle shards cost memory and handoffs.
 IDLE_RATIO = 1e-4
 
+# Shards above this fraction of the largest free memory are placed first, while they still fit.
+_LARGE_RATIO = 0.1
+
 # (load, shard count, executor index). The first two are swapped when placing idle shards.
 _Entry = tuple[float, float, int]
 
@@ -32,20 +36,23 @@ def place(
     loads: Mapping[str, float],
     counts: Mapping[str, int],
     ramps: Mapping[str, RampAllowance] | None = None,
+    *,
+    room: Room | None = None,
 ) -> Placements:
     """Place shards, given each executor's current `loads` and shard `counts`.
 
-    Ties go to the executor with fewer shards, then round-robin by zone, then by name. Bans and
-    `ramps` apply; holds do not. A shard that no executor can take is returned as unplaced.
+    Ties go to the executor with fewer shards, then round-robin by zone, then by name. Bans, `ramps`
+    and `room` apply; holds do not. A shard that no executor can take is returned as unplaced.
     """
     queue = sorted(shards, key=lambda shard: (-shard.load, shard.key))
-    fleet = _ExecutorHeaps(executors, loads, counts, ramps or {})
+    fleet = _ExecutorHeaps(executors, loads, counts, ramps or {}, room)
     mean = fsum([*fleet.loads, *(shard.load for shard in queue)]) / max(1, len(fleet.executors))
     idle_below = mean * IDLE_RATIO
     placed: list[Placement] = []
     unplaced: list[str] = []
+    large, queue = fleet.split_by_memory(queue)
     heavy = [shard for shard in queue if shard.load > idle_below]
-    for is_idle, batch in ((False, heavy), (True, queue[len(heavy) :])):
+    for is_idle, batch in ((False, large + heavy), (True, queue[len(heavy) :])):
         if batch:
             fleet.rank(by_count=is_idle)
         for shard in batch:
@@ -85,14 +92,29 @@ class _ExecutorHeaps:
         loads: Mapping[str, float],
         counts: Mapping[str, int],
         ramps: Mapping[str, RampAllowance],
+        room: Room | None,
     ) -> None:
         self.executors = interleave_zones(executor for executor in executors if executor.is_open)
         self.loads = [loads.get(executor.name, 0.0) for executor in self.executors]
         self._counts = [counts.get(executor.name, 0) for executor in self.executors]
         self._ramps = RampUse(ramps)
+        self._room = room
+        self._least_memory = 0
         self._heaps: dict[float, list[_Entry]] = {}
         self._sort_keys: tuple[list[float] | list[int], ...] = ()
         """Primary and secondary sort key of each executor."""
+
+    def split_by_memory(self, shards: list[PlanShard]) -> tuple[list[PlanShard], list[PlanShard]]:
+        """Return the shards that need much of an executor's memory, largest first, and the rest."""
+        room = self._room
+        if room is None:
+            return [], shards
+        sizes = {shard.key: room.limits.memory_of(shard.key) for shard in shards}
+        self._least_memory = min(sizes.values(), default=0)
+        free = max((room.usage(member.name).largest_fit for member in self.executors), default=inf)
+        large = [shard for shard in shards if sizes[shard.key] > _LARGE_RATIO * free]
+        large.sort(key=lambda shard: -sizes[shard.key])
+        return large, [shard for shard in shards if sizes[shard.key] <= _LARGE_RATIO * free]
 
     def rank(self, *, by_count: bool) -> None:
         """Order the heaps by load, or by count for idle shards."""
@@ -118,7 +140,7 @@ class _ExecutorHeaps:
                     break
                 entry = heappop(heap)
                 # Drop full executors for good: rechecking 1,000 per shard would stall the loop.
-                if not self._ramps.is_full(self.executors[index].name):
+                if not self._is_full(self.executors[index].name):
                     skipped.append((heap, entry))
         if best is not None:
             self._add_shard(best[2], shard)
@@ -131,11 +153,20 @@ class _ExecutorHeaps:
         first, second = self._sort_keys
         return first[index], second[index], index
 
+    def _is_full(self, name: str) -> bool:
+        return self._ramps.is_full(name) or (
+            self._room is not None and self._room.usage(name).largest_fit < self._least_memory
+        )
+
     def _is_allowed(self, index: int, shard: PlanShard) -> bool:
         name = self.executors[index].name
+        if self._room is not None and self._room.obstacle(shard.key, name):
+            return False
         return name not in shard.banned and self._ramps.has_room(name, shard.load)
 
     def _add_shard(self, index: int, shard: PlanShard) -> None:
         self.loads[index] += shard.load
         self._counts[index] += 1
         self._ramps.use(self.executors[index].name, shard.load)
+        if self._room is not None:
+            self._room.add(shard.key, self.executors[index].name)

@@ -2,10 +2,11 @@
 
 In fine tuning, every step lowers the potential (a measure of imbalance; see steps.py), never raises
 the highest utilisation and never lowers the lowest. A plan can therefore be cut off after any step.
+The exception is a plan that makes room under a ceiling (see make_room.py).
 The order of the input does not affect the result.
 """
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import replace
 
 from coordinator.core.planner.bounds import compute_bound
@@ -18,15 +19,18 @@ from coordinator.core.planner.incremental import (
     run_to_completion,
 )
 from coordinator.core.planner.limits import MoveLimiter
+from coordinator.core.planner.make_room import find_room
 from coordinator.core.planner.model import (
     BlockedExecutor,
     BlockedReason,
     Holdings,
+    MoveReason,
     Plan,
     PlanExecutor,
     PlanOptions,
     StopReason,
 )
+from coordinator.core.planner.pools import plan_each_pool
 from coordinator.core.planner.steps import CostModel, score_threshold, typical_shard
 from coordinator.core.planner.urgent import plan_urgent
 from coordinator.core.planner.working_state import WorkingState
@@ -44,10 +48,19 @@ def plan_pass(executors: Iterable[PlanExecutor], holdings: Holdings, options: Pl
 def plan_incrementally(
     executors: Iterable[PlanExecutor], holdings: Holdings, options: PlanOptions
 ) -> Incremental[Plan]:
-    """Plan one pass. Idle shards move only if no load-based move is about to change the fleet."""
+    """Plan one pass."""
+    executors = tuple(executors)
+    if holdings.limits is not None and len({executor.pool for executor in executors}) > 1:
+        return plan_each_pool(_plan_pool, executors, holdings, options)
+    return _plan_pool(executors, holdings, options)
+
+
+def _plan_pool(
+    executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
+) -> Incremental[Plan]:
+    """Plan one pool. Idle shards move only if no load-based move is about to change the fleet."""
     if options.is_urgent:
         return (yield from plan_urgent(executors, holdings, options))
-    executors = tuple(executors)
     plan = yield from plan_tuning(executors, holdings, options)
     if plan.moves or plan.stop in (StopReason.BUDGET, StopReason.NO_EXECUTORS):
         return plan
@@ -89,6 +102,17 @@ def plan_tuning(
     stop = yield from metered(
         state, _descend(descent, admission, thresholds, max(0, options.budget))
     )
+    # A handoff in progress may be about to free the room that is needed.
+    if (
+        holdings.limits is not None
+        and stop in (StopReason.NOTHING_WORTH_IT, StopReason.BELOW_START_GAP)
+        and not (state.moved or any(executor.in_flight for executor in state.executors))
+    ):
+        steps = yield from metered(state, find_room(state, holdings.limits, costs, thresholds[0]))
+        for step in steps[: max(0, options.budget)]:
+            admission.admit(step)
+        admission.moves = [replace(move, reason=MoveReason.MAKE_ROOM) for move in admission.moves]
+        stop = StopReason.BUDGET if steps else stop
     blocked = yield from metered(state, _find_blocked(descent, admission, thresholds, stop))
     yield len(state.executors) * EXECUTOR_WORK
     after = admission.actual.stats()

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from coordinator.core.model.eligibility import Limits
 from coordinator.core.planner.model import (
     Holdings,
     Move,
@@ -37,6 +38,8 @@ class RejectionRule(StrEnum):
     """The target is drained, cordoned, leaving or unresponsive."""
     BANNED = "banned"
     """The shard recently failed to start on the target."""
+    NO_ROOM = "no_room"
+    """A ceiling or pool does not allow the shard on the target."""
     NOT_COLDER = "not_colder"
     """The target is at least as utilised as the source."""
     TOO_HEAVY = "too_heavy"
@@ -103,10 +106,11 @@ class MoveEvaluator:
         loads: Mapping[str, float],
         options: PlanOptions,
         typical: float,
+        limits: Limits | None = None,
     ) -> "MoveEvaluator":
         """Build an evaluator from each executor's total load."""
         totals = {name: ShardLoads(("",), (load,), load, load) for name, load in loads.items()}
-        return cls(executors, Holdings(totals), options, typical)
+        return cls(executors, Holdings(totals, limits=limits), options, typical)
 
     def coldest(self) -> list[str]:
         """Open executors, coldest first."""
@@ -156,6 +160,7 @@ class MoveEvaluator:
             ),
             (not state.executors[target_index].is_open, RejectionRule.NOT_OPEN),
             (state.executors[target_index].name in shard.banned, RejectionRule.BANNED),
+            (not state.allows(shard.key, target_index), RejectionRule.NO_ROOM),
             (pair.difference <= 0.0, RejectionRule.NOT_COLDER),
             (shard.load > 0.0 and not pair.is_legal(shard.load), RejectionRule.TOO_HEAVY),
             (score <= self._threshold, RejectionRule.NOT_WORTH_IT),
@@ -168,8 +173,15 @@ def list_rejections(
 ) -> list[Rejection]:
     """List the held-back moves, then why the hottest executor's heaviest shards stay.
 
-    Each shard is evaluated against the coldest target.
+    Each shard is evaluated against the coldest target in its pool.
     """
+    if holdings.limits is not None:
+        pools = [
+            usage.pool
+            for name, usage in holdings.limits.usage.items()
+            if name == plan.before.hottest
+        ]
+        executors = [executor for executor in executors if executor.pool in pools]
     evaluator = MoveEvaluator(executors, holdings, options, plan.typical)
     rejections = [_held_back(move) for move in plan.held_back[: REJECTED_MAX // 2]]
     source, targets = evaluator.hottest(), evaluator.coldest()

@@ -6,7 +6,7 @@ executors end strictly between their previous utilisations, so it creates no new
 """
 
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -14,7 +14,7 @@ from coordinator.core.planner.incremental import Incremental
 from coordinator.core.planner.model import PlanShard
 from coordinator.core.planner.working_state import MovableShards, WorkingState
 
-# Shards tried on each side of the ideal load when the nearest are banned. Bans are rare, and shards
+# Shards tried on each side of the ideal load when the nearest are banned or too large. Shards
 # further from the ideal help less.
 _BAN_LOOKAHEAD = 16
 
@@ -125,7 +125,7 @@ def best_step(
     state.work += _STEP_WORK
     pairs = [
         _make_pair(state, source, target, utilisation - target_utilisation)
-        for target_utilisation, target in state.targets[: costs.cold]
+        for target_utilisation, target in state.coldest(costs.cold, movable.least_memory)
         if target_utilisation < utilisation and target != source
     ]
     best = _best_single(pairs, movable, state, costs)
@@ -147,15 +147,16 @@ def _best_single(
 
     The formulas of `ExecutorPair` and `CostModel` are inlined: they run 16 times per step.
     """
-    loads, keys, bans = movable.loads, movable.keys, state.holdings.bans
+    loads, keys = movable.loads, movable.keys
+    is_restricted = bool(state.holdings.bans) or state.room is not None
     load_cost, load_mean = costs.load_cost, costs.load_mean
     best: _Candidate | None = None
     largest: _Candidate | None = None
     for pair in pairs:
         middle = bisect_left(loads, pair.ideal)
         for index in (
-            _nearest_allowed(keys, bans, middle, state, pair.target)
-            if bans
+            _nearest_allowed(keys, middle, state, pair.target)
+            if is_restricted
             else (middle - 1, middle)
         ):
             if not 0 <= index < len(loads):
@@ -210,19 +211,12 @@ def _is_heavy_move_cheaper(
     return True  # the light shards cannot reach the goal
 
 
-def _nearest_allowed(
-    keys: list[str],
-    bans: Mapping[str, frozenset[str]],
-    middle: int,
-    state: WorkingState,
-    target: int,
-) -> list[int]:
-    """Return the nearest index on each side of `middle` not banned on the target, or -1."""
-    name = state.executors[target].name
+def _nearest_allowed(keys: list[str], middle: int, state: WorkingState, target: int) -> list[int]:
+    """Return the nearest index on each side of `middle` that the target may take, or -1."""
     below = range(middle - 1, max(-1, middle - 1 - _BAN_LOOKAHEAD), -1)
     above = range(middle, min(len(keys), middle + _BAN_LOOKAHEAD))
     sides = (
-        next((index for index in side if name not in bans.get(keys[index], ())), -1)
+        next((index for index in side if state.allows(keys[index], target)), -1)
         for side in (below, above)
     )
     return list(sides)
@@ -236,11 +230,7 @@ def _best_swap(
     best: Step | None,
 ) -> Step | None:
     """Return the pair's best swap if it scores higher than `best`, else `best`."""
-    incoming, bans = state.movable(pair.target), state.holdings.bans
-    source_name, target_name = (
-        state.executors[pair.source].name,
-        state.executors[pair.target].name,
-    )
+    incoming = state.movable(pair.target)
     first = bisect_left(outgoing.loads, pair.ideal)
     max_gain, chosen = pair.gain(pair.ideal), None
     best_score = 0.0 if best is None else best.score
@@ -249,16 +239,18 @@ def _best_swap(
         if costs.score(max_gain, 2, load) <= best_score:
             break  # heavier shards cost even more
         state.work += _SWAP_WORK
-        if bans and target_name in bans.get(key, ()):
-            continue
         near = bisect_left(incoming.loads, load - pair.ideal)
         for light in range(max(0, near - 1), min(len(incoming.loads), near + 1)):
             weight = incoming.loads[light]
             transfer = load - weight
-            if not pair.is_legal(transfer) or source_name in bans.get(incoming.keys[light], ()):
+            if not pair.is_legal(transfer):
                 continue
             score = costs.score(pair.gain(transfer), 2, load + weight)
-            if score > best_score:
+            if (
+                score > best_score
+                and state.allows(key, pair.target)
+                and state.allows(incoming.keys[light], pair.source)
+            ):
                 best_score, chosen = score, (key, load, incoming.keys[light], weight)
     if chosen is None:
         return best

@@ -9,6 +9,7 @@ No move raises the utilisation of the hottest executor.
 
 from bisect import bisect_right
 from collections.abc import Generator, Iterable
+from dataclasses import replace
 from math import fsum
 from typing import Final
 
@@ -57,8 +58,16 @@ def plan_urgent(
 def _participants(executors: list[PlanExecutor], holdings: Holdings) -> list[PlanExecutor]:
     """Return the open executors, and closed ones above the open executors' mean utilisation.
 
-    Other closed executors are left out because their spare capacity cannot be used.
+    Other closed executors are left out because their spare capacity cannot be used. An executor
+    without room for an average shard counts as closed.
     """
+    if holdings.limits is not None:
+        usages = [holdings.limits.usage[executor.name] for executor in executors]
+        average = sum(usage.memory for usage in usages) / max(1, sum(u.shards for u in usages))
+        executors = [
+            executor if usage.largest_fit >= average else replace(executor, is_open=False)
+            for executor, usage in zip(executors, usages, strict=True)
+        ]
     loads = {
         executor.name: holdings.by_executor.get(executor.name, ShardLoads()).total
         for executor in executors
@@ -87,7 +96,8 @@ class _Search:
         clearing = self._clearing_steps()
         if clearing:
             # Nothing else moves in this plan: it would refill the executor that is being cleared.
-            for clearing_step in clearing:
+            allows = self._state.allows
+            for clearing_step in (step for step in clearing if allows(step.shard.key, step.target)):
                 self._admit(clearing_step)
             return StopReason.BUDGET
         waiting = list(self._state.sources)
@@ -107,9 +117,9 @@ class _Search:
         if step.moves > self._moves_left or not self.admission.admit(step):
             self._is_limited = True
             return False
-        self._state.move(step.shard.key, step.shard.load, step.source)
+        self._state.move(step.shard.key, step.shard.load, step.source, step.target)
         if step.back is not None:
-            self._state.move(step.back.key, step.back.load, step.target)
+            self._state.move(step.back.key, step.back.load, step.target, step.source)
         return True
 
     def _admit_smaller(self, source: int) -> bool:
@@ -209,10 +219,10 @@ class _Search:
         return utilisation * self._state.capacities[index] - self._state.loads[index]
 
     def _build_move(self, source: int, target: int, index: int) -> Step | None:
-        """Build the move of the source's movable shard at `index`, unless it is banned."""
+        """Build the move of the source's movable shard at `index`, if it is allowed."""
         state, movable = self._state, self._state.movable(source)
         shard = state.holdings.shard(movable.keys[index], movable.loads[index])
-        if state.executors[target].name in shard.banned:
+        if not state.allows(shard.key, target):
             return None
         gain = make_pair(state, source, target).gain(shard.load)
         return Step(source, target, shard, None, gain, self._costs.score(gain, 1, shard.load))

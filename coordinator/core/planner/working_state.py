@@ -10,6 +10,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from math import fsum, inf
 
+from coordinator.core.model.eligibility import Room
 from coordinator.core.planner.model import (
     FleetStats,
     Holdings,
@@ -27,6 +28,8 @@ class MovableShards:
 
     loads: list[float] = field(default_factory=list)
     keys: list[str] = field(default_factory=list)
+    least_memory: int = 0
+    """A lower bound on the memory of each shard."""
 
     def remove(self, key: str, load: float) -> None:
         """Remove a shard that is in the lists."""
@@ -54,6 +57,8 @@ class WorkingState:
                 self.executors.append(executor)
                 self.shard_loads.append(owned)
         self.holdings = holdings
+        self.room = None if holdings.limits is None else Room(holdings.limits)
+        """A move takes room on its target. It frees none until its handoff is complete."""
         self.capacities = [executor.capacity for executor in self.executors]
         self.loads = [owned.total for owned in self.shard_loads]
         self.total = fsum(self.loads)
@@ -88,6 +93,31 @@ class WorkingState:
         if not has_bans:
             view.holdings = replace(self.holdings, bans={})
         return view
+
+    def allows(self, key: str, target: int) -> bool:
+        """Whether bans, pools and ceilings allow the shard on the executor."""
+        name = self.executors[target].name
+        if name in self.holdings.bans.get(key, ()):
+            return False
+        return self.room is None or not self.room.obstacle(key, name)
+
+    def take_room(self, key: str, target: int) -> None:
+        """Count a moved shard toward its target's ceilings."""
+        if self.room is not None:
+            self.room.add(key, self.executors[target].name)
+
+    def coldest(self, count: int, memory: int) -> list[tuple[float, int]]:
+        """Return the first `count` of `targets` that have room for a shard with this memory."""
+        if self.room is None:
+            return self.targets[:count]
+        found: list[tuple[float, int]] = []
+        for entry in self.targets:
+            self.work += 3
+            if self.room.usage(self.executors[entry[1]].name).largest_fit >= memory:
+                found.append(entry)
+                if len(found) == count:
+                    break
+        return found
 
     def ranking(self) -> list[tuple[float, int]]:
         """Return (utilisation, index) of every executor, coldest first."""
@@ -134,9 +164,10 @@ class WorkingState:
             movable = self.movable_cache[index] = self._list_movable(index)
         return movable
 
-    def move(self, key: str, load: float, source: int) -> None:
+    def move(self, key: str, load: float, source: int, target: int) -> None:
         """Mark a shard as moved. A shard moves at most once per plan."""
         self.moved.add(key)
+        self.take_room(key, target)
         self.movable(source).remove(key, load)
 
     def shift(self, source: int, target: int, load: float) -> None:
@@ -173,4 +204,6 @@ class WorkingState:
         candidates.sort()
         # Skipping a light shard is much cheaper than sorting it.
         self.work += len(owned.keys) // 4 + 3 * len(candidates)
-        return MovableShards([load for load, _ in candidates], [key for _, key in candidates])
+        keys, limits = [key for _, key in candidates], self.holdings.limits
+        least_memory = 0 if limits is None else min(map(limits.memory_of, keys), default=0)
+        return MovableShards([load for load, _ in candidates], keys, least_memory)

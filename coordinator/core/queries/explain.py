@@ -19,8 +19,16 @@ from coordinator.core.controller.required_moves import hold_until
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.ownership_history import OwnershipRecord
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
-from coordinator.core.planner import Move, MoveEvaluator, PlanShard, RejectionRule, ShardHold
+from coordinator.core.planner import (
+    Move,
+    MoveEvaluator,
+    PlanShard,
+    RejectionRule,
+    ShardHold,
+    by_pool,
+)
 from coordinator.core.queries.holds import why_idle
+from coordinator.core.state.limits import current_room, describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import Decision
 from coordinator.core.tracking.soft_state import SoftState
@@ -36,6 +44,7 @@ _TARGET_RULES: Final = (
     RejectionRule.OUTSCORED,
     RejectionRule.TOO_HEAVY,
     RejectionRule.NOT_COLDER,
+    RejectionRule.NO_ROOM,
 )
 """Rules that depend on the target. The others apply to every target."""
 
@@ -175,8 +184,15 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
         return _assignment_wait(namespace, soft, shard, now)
     record = namespace.executors.get(shard.executor)
     if record is not None and namespace.is_draining(record):
-        return f"{shard.executor} is draining or leaving, so the shard will be moved"
-    return ""
+        why = f"{shard.executor} is draining or leaving"
+    elif (room := current_room(namespace)) and not room.serves(
+        shard.executor, pool := namespace.pools.of_key(shard.key)
+    ):
+        why = f"{shard.executor} is not in pool {pool!r}"
+    else:
+        return ""
+    wait = describe_wait(namespace, shard.key)
+    return f"{why}, but {wait}" if wait else f"{why}, so the shard will be moved"
 
 
 def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, now: float) -> str:
@@ -192,6 +208,8 @@ def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, n
         )
     if namespace.executors and now < starts_at:
         return f"assignment starts in {ceil(starts_at - now)} s"
+    if shard.reserved is None and (wait := describe_wait(namespace, shard.key)):
+        return wait
     if namespace.executors and shard.cause is Cause.FAILED:
         return "its start is retried automatically, with backoff"
     return "it will be assigned as soon as an executor is available"
@@ -224,7 +242,11 @@ def _rejected_targets(
     options = base_plan_options(namespace, soft, now)
     totals = fleet.weights(by_count=counts_shards(namespace.info.policy, fleet))
     evaluator = MoveEvaluator.of_totals(
-        fleet.executors, totals, options, 0.0 if plan is None else plan.typical
+        by_pool(fleet.executors)[namespace.pool_of(namespace.executors[owner])],
+        totals,
+        options,
+        0.0 if plan is None else plan.typical,
+        None if fleet.room is None else fleet.room.limits,
     )
     candidate = _to_plan_shard(namespace, soft, shard, fleet, now)
     cooldown_s = soft.balancer.cooldown_until.get(shard.key, now) - now

@@ -58,6 +58,7 @@ _REMEDIES: Final = {
     "cooldown": "Wait, or lower balancer.cooldown_s.",
     "budget": "Wait, or raise balancer.move_budget_ratio or balancer.max_in_flight.",
     "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`.",
+    "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
     "waiting": "Start replacements, wait for mass_failure_hold_s, or run `{proceed}`.",
     "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
     "indefinite": "If the silent executors are dead, run `{proceed}`.",
@@ -71,7 +72,12 @@ _REMEDIES: Final = {
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
 
-_LASTING_BLOCKS: Final = (BlockedReason.PINNED, BlockedReason.NO_TARGET, BlockedReason.STALE_DATA)
+_LASTING_BLOCKS: Final = (
+    BlockedReason.PINNED,
+    BlockedReason.NO_TARGET,
+    BlockedReason.STALE_DATA,
+    BlockedReason.CEILING,
+)
 
 
 class HoldKind(StrEnum):

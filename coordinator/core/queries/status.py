@@ -17,7 +17,7 @@ from coordinator.core.planner import (
     ShardLoads,
     hash_baseline_incrementally,
 )
-from coordinator.core.planner.bounds import compute_bound
+from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.failures.backoff import BackoffReason
@@ -146,7 +146,7 @@ def gather_balance_status(
     capacities = {
         executor.name: executor.capacity for executor in snapshot.executors if executor.is_open
     }
-    bound = yield from compute_bound(by_executor, capacities.values())
+    bound = yield from pooled_bound(snapshot.executors, snapshot.holdings.by_executor)
     hashed = yield from current_baseline(soft, by_executor, capacities, HASHED_MAX)
     measured = 0
     for part in namespace.shards.parts:

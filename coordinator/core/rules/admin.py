@@ -22,6 +22,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.types import Pause, TargetKind
 from coordinator.core.rules import reservations
+from coordinator.core.rules.limits import pin_conflict
 from coordinator.core.state.transaction import Transaction
 
 TARGETS_MAX: Final = 10_000
@@ -36,6 +37,8 @@ def set_policy(txn: Transaction, command: SetPolicy) -> Outcome:
             Reason.PRECONDITION_FAILED,
             f"the policy is at version {info.policy_version}, not {command.expected_version}",
         )
+    if conflict := pin_conflict(txn.base, command.policy):
+        return Refused(Reason.CONFLICT, conflict)
     if command.policy != info.policy:
         txn.info = replace(
             info,
@@ -228,6 +231,9 @@ def _differences(before: object, after: object, prefix: str = "") -> Iterator[st
         old, new = getattr(before, name), getattr(after, name)
         if is_dataclass(old):
             yield from _differences(old, new, f"{prefix}{name}.")
+        elif name == "pools":
+            changed = sorted({pool.name for pool in {*old} ^ {*new}})
+            yield from (f"pool {pool}" for pool in changed)
         elif old != new:
             yield f"{prefix}{name} {old} -> {new}"
 

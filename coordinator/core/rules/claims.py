@@ -51,7 +51,7 @@ def adopt(txn: Transaction, command: AdoptClaims) -> Outcome:
         if room > 0 or not is_new:
             result = _apply_claim(txn, record, claim, command)
         counts[result] += 1
-        room -= is_new and result is ClaimResult.ADOPTED
+        room -= is_new and claim.key in txn.shards
     for kind, count in (
         (EventKind.CLAIMS_ADOPTED, counts[ClaimResult.ADOPTED]),
         (EventKind.CLAIMS_REFUSED, counts[ClaimResult.REFUSED]),
@@ -81,6 +81,11 @@ def _apply_claim(
     if result in (ClaimResult.ADOPTED, ClaimResult.LIFTED):
         shard = shard or Shard(key=claim.key)
         owner = record.id if result is ClaimResult.ADOPTED else shard.executor or ""
+        # A running shard is adopted despite pools and ceilings, and then leaves by handoff.
+        if not command.is_held and owner != shard.executor and txn.take_room(shard, owner):
+            txn.next_epoch = max(txn.next_epoch, claim.epoch + 1)
+            txn.put(shard)
+            return ClaimResult.REFUSED
         _grant_above(txn, shard, owner, claim.epoch, command.at_ms)
     if shard is not None and shard.executor not in (None, record.id):
         is_won = result is ClaimResult.ADOPTED

@@ -44,7 +44,7 @@ def assign(txn: Transaction, command: AssignShards) -> Outcome:
         shard = txn.shard(placement.key)
         if shard is None or shard.state is not ShardState.VACANT or shard.reserved is not None:
             continue
-        if txn.accepts(placement.executor):
+        if txn.admit(shard, placement.executor):
             is_imported = placement.executor == shard.imported_owner
             cause = Cause.IMPORTED if is_imported else command.cause
             txn.grant(shard, placement.executor, cause, command.at_ms)
@@ -78,9 +78,9 @@ def start(txn: Transaction, command: StartHandoffs) -> Outcome:
         shard = txn.shard(handoff.key)
         if shard is None or shard.state is not ShardState.OWNED or shard.epoch != handoff.epoch:
             continue
-        if handoff.target == shard.executor or not txn.accepts(handoff.target):
-            continue
         if shard.pin is not None and shard.pin != handoff.target and handoff.cause is Cause.BALANCE:
+            continue
+        if handoff.target == shard.executor or not txn.admit(shard, handoff.target):
             continue
         begin(txn, shard, handoff.target, handoff.cause, command.at_ms, note=handoff.note)
         count += 1
@@ -131,6 +131,8 @@ def move(txn: Transaction, command: MoveShard) -> Outcome:
         return Refused(Reason.CONFLICT, f"shard {command.key!r} is pinned to {shard.pin!r}")
     if shard.state in HANDOFF_STATES:
         return Refused(Reason.CONFLICT, f"shard {command.key!r} is being moved already")
+    if obstacle := txn.take_room(shard, command.target):
+        return Refused(Reason.CONFLICT, obstacle)
     txn.emit(
         EventKind.MOVE_ORDERED,
         command.at_ms,
@@ -211,7 +213,7 @@ def finish_overdue(txn: Transaction, command: FinishOverdue) -> Outcome:
 def complete(txn: Transaction, shard: Shard, at_ms: int) -> None:
     """Grant a shard to its handoff target, or free it. Its owner must be unable to act."""
     cause = shard.next_cause or Cause.OPERATOR
-    if shard.fate is None and shard.target is not None and txn.accepts(shard.target):
+    if shard.fate is None and shard.target is not None and txn.admit(shard, shard.target):
         txn.grant(shard, shard.target, cause, at_ms)
     else:
         txn.free(shard, cause)
@@ -258,7 +260,7 @@ def acknowledge(txn: Transaction, command: Acknowledge) -> Outcome:
 
 def _handle_prepared(txn: Transaction, shard: Shard, command: Acknowledge) -> None:
     """Tell the owner to stop, or abort if the target can no longer receive shards."""
-    if txn.accepts(command.executor):
+    if txn.admit(shard, command.executor):
         txn.put(shard.replace(state=ShardState.RELEASING, is_warm=True))
     else:
         return_to_owner(txn, shard, command.at_ms, why="the target takes no shards any more")

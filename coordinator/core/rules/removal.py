@@ -56,8 +56,8 @@ def vacate(
             shard = crash.add_strike(shard)
         is_withheld = crash is not None and crash.withholds(shard)
         can_assign = shard.fate is None and not is_withheld
-        candidates = (placements.get(key), shard.target) if can_assign else ()
-        owner = next(filter(txn.accepts, filter(None, candidates)), None)
+        candidates = dict.fromkeys((placements.get(key), shard.target)) if can_assign else ()
+        owner = next((name for name in candidates if name and txn.admit(shard, name)), None)
         if owner is None:
             txn.free(shard, cause)
             freed.append(shard)
@@ -90,6 +90,8 @@ def transfer_to_successor(
             txn.free(shard, Cause.LOST)
         elif shard.state is ShardState.RELEASING:
             complete(txn, shard, removal.at_ms)
+        elif txn.take_room(shard, record.id):
+            txn.free(shard, Cause.LIMIT)
         else:
             txn.grant(shard, record.id, Cause.RESTART, removal.at_ms)
     return len(keys)

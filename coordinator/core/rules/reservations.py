@@ -78,7 +78,11 @@ def use(txn: Transaction, record: Executor, at_ms: int) -> None:
     txn.reservations[record.id] = None
     keys = sorted(txn.base.reserved(record.id))
     for key in keys:
-        txn.grant(txn.base.shards[key], record.id, Cause.RESTART, at_ms)
+        shard = txn.base.shards[key]
+        if txn.take_room(shard, record.id):
+            txn.free(shard, Cause.LIMIT)
+        else:
+            txn.grant(shard, record.id, Cause.RESTART, at_ms)
     txn.emit(
         EventKind.RESERVATION_USED,
         at_ms,

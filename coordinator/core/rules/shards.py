@@ -127,6 +127,8 @@ def pin(txn: Transaction, command: PinShard) -> Outcome:
     is_restarting = command.executor in txn.base.reservations
     if txn.executor(command.executor) is None and not is_restarting:
         return Refused(Reason.EXECUTOR_NOT_FOUND, f"no executor {command.executor!r}")
+    if not is_restarting and (obstacle := txn.take_room(shard, command.executor)):
+        return Refused(Reason.CONFLICT, obstacle)
     return set_pin(txn, shard, command)
 
 

@@ -26,6 +26,7 @@ class ChangeSet:
     cordons: dict[Target, Cordon | None] = field(default_factory=dict)
     reservations: dict[str, Reservation | None] = field(default_factory=dict)
     closed: list[tuple[str, str, CloseCause]] = field(default_factory=list)
+    memory: dict[str, int] = field(default_factory=dict)
     info: Namespace | None = None
     events: list[Event] = field(default_factory=list)
 
@@ -39,6 +40,7 @@ class ChangeSet:
             or self.cordons
             or self.reservations
             or self.closed
+            or self.memory
             or self.info is not None
             or self.events
         )

@@ -14,6 +14,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, find_covering,
 from coordinator.core.model.events import Event, EventRing
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRecord
+from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
 from coordinator.core.model.shard import HANDOFF_STATES, UNMARKED, Shard, ShardState
 from coordinator.core.model.types import (
     CloseCause,
@@ -31,6 +32,7 @@ from coordinator.core.state.assignments import (
 )
 from coordinator.core.state.changes import ChangeRing, ChangeSet
 from coordinator.core.state.indexes import KeyOrder, index_add, index_remove
+from coordinator.core.state.memory import ShardMemory
 from coordinator.core.state.strike_index import StrikeIndex
 from coordinator.core.state.table import ShardObserver, ShardsView, Table, merge
 
@@ -60,6 +62,7 @@ class NamespaceImage:
     tenures: tuple[OwnershipRecord, ...] = ()
     forgotten_ms: int | None = None
     """The time of the newest dropped ownership record."""
+    memory: Mapping[str, int] = field(default_factory=dict)
 
 
 class NamespaceState:
@@ -71,6 +74,7 @@ class NamespaceState:
         "_observers",
         "_owned",
         "_reserved",
+        "_with_ceiling",
         "closed",
         "cordons",
         "drains",
@@ -83,7 +87,9 @@ class NamespaceState:
         "info",
         "key_order",
         "loads",
+        "memory",
         "pinned",
+        "pools",
         "reservations",
         "revision",
         "ring",
@@ -117,6 +123,9 @@ class NamespaceState:
         self.events = EventRing()
         self.tenures = OwnershipHistory()
         self.loads = SavedLoads()
+        self.memory = ShardMemory()
+        self.pools = PoolMap(info.policy.pools)
+        self._with_ceiling: set[str] = set()
         self._owned: dict[str, dict[str, int]] = {}
         self.key_order = KeyOrder(self._owned)
         self._incoming: dict[str, dict[str, None]] = {}
@@ -145,6 +154,23 @@ class NamespaceState:
     def has_owners(self) -> bool:
         """Whether any shard is owned."""
         return bool(self._owned)
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether any pool or ceiling restricts placement."""
+        policy = self.info.policy
+        return bool(
+            policy.pools
+            or policy.max_shards_per_executor
+            or policy.max_memory_per_executor
+            or self._with_ceiling
+        )
+
+    def pool_of(self, executor: Executor) -> str:
+        """Return the name of the executor's pool."""
+        if not self.pools.pools:
+            return DEFAULT_POOL
+        return self.pools.of_executor(executor.profile.zone, executor.profile.labels)
 
     def drain_of(self, executor: Executor) -> Drain | None:
         """Return the executor's own drain, or else that of its host or zone."""
@@ -244,6 +270,10 @@ class NamespaceState:
         """Write a change set as `revision`."""
         if changes.info is not None:
             self.info = changes.info
+            if self.info.policy.pools != self.pools.pools:
+                self.pools = PoolMap(self.info.policy.pools)
+        self.load_memory(changes.memory.items())
+        self.memory.before_write(self.shards, changes.shards)
         for executor, incarnation, cause in changes.closed:
             self.closed[executor, incarnation] = cause
         while len(self.closed) > CLOSED_MAX:
@@ -265,7 +295,10 @@ class NamespaceState:
         self, changes: ChangeSet, affected: dict[str, None], revision: int
     ) -> None:
         self.ending.difference_update(changes.executors)
+        self._with_ceiling.difference_update(changes.executors)
         for executor, record in changes.executors.items():
+            if record is not None and record.profile.has_ceiling:
+                self._with_ceiling.add(executor)
             if assignment_identity(record) != assignment_identity(self.executors.get(executor)):
                 affected[executor] = None
             if record is None:
@@ -377,6 +410,7 @@ class NamespaceState:
             forgotten=self.events.forgotten,
             reservations=tuple(self.reservations.values()),
             loads=self.loads,
+            memory=self.memory.frozen(),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -397,6 +431,7 @@ class NamespaceState:
             tenures=image.tenures,
         )
         state.load(image.shards)
+        state.load_memory(image.memory.items())
         return state
 
     def load_records(
@@ -413,6 +448,8 @@ class NamespaceState:
         """Add records other than shards. Use only before the namespace has readers."""
         for record in executors:
             self.executors[record.id] = record
+            if record.profile.has_ceiling:
+                self._with_ceiling.add(record.id)
             self._assignment_revisions[record.id] = self.revision
             if record.ending is not None:
                 self.ending.add(record.id)
@@ -428,3 +465,9 @@ class NamespaceState:
         for shard in shards:
             self.shards[shard.key] = shard
             self._index(shard)
+
+    def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
+        """Set the memory of shards that are already loaded."""
+        for key, memory in sizes:
+            if (shard := self.shards.get(key)) is not None:
+                self.memory.record(shard, memory)

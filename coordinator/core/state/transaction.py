@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 
 from coordinator.core.model.actions import UndoState
+from coordinator.core.model.eligibility import Room
 from coordinator.core.model.events import TEXT_CHARS_MAX, Event, EventKind
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import Executor
 from coordinator.core.state.changes import ChangeSet
 from coordinator.core.state.claims import effective_epoch
+from coordinator.core.state.limits import describe_obstacle, live_limits
 from coordinator.core.state.namespace import NamespaceState
 
 
@@ -23,6 +25,7 @@ class Transaction(ChangeSet):
     loads: SavedLoads | None = None
     """A checkpoint update. It is committed alone and takes no revision, since clients never see
     it."""
+    _room: Room | None = None
 
     def shard(self, key: str) -> Shard | None:
         """Return a shard, including uncommitted changes."""
@@ -134,3 +137,26 @@ class Transaction(ChangeSet):
         """Whether the executor can receive shards, given its uncommitted record."""
         record = self.executor(executor)
         return record is not None and self.base.accepts(record)
+
+    def admit(self, shard: Shard, executor: str) -> bool:
+        """Whether the executor can receive this shard. If so, it counts toward the ceilings."""
+        return self.accepts(executor) and not self.take_room(shard, executor)
+
+    def take_room(self, shard: Shard, executor: str) -> str:
+        """Count a shard toward a registered executor's ceilings, or return why it may not go there.
+
+        A refused shard stops counting there, so the caller must take it away or refuse the command.
+        """
+        if self._room is None:
+            base, changed = self.base, self.executors
+            joining = changed.get(executor)
+            if not (base.has_limits or (joining and joining.profile.has_ceiling)):
+                return ""
+            self._room = Room(
+                live_limits(base, lambda name: changed.get(name) or base.executors[name])
+            )
+        if executor in (shard.executor, shard.target):
+            self._room.remove(shard.key, executor)
+        if self._room.admit(shard.key, executor):
+            return ""
+        return describe_obstacle(self._room, shard.key, executor)

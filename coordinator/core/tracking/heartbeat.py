@@ -40,6 +40,8 @@ class Heartbeat:
     shards: Mapping[str, ReportedShard] | None
     starting: Collection[str] = ()
     """Keys in `shards` whose start has not completed. Older kits report none."""
+    memory: Mapping[str, int] | None = None
+    """The memory of the shards that report it, by key."""
     declares_capacity: bool = False
     """Whether the heartbeat named `capacity`; otherwise the profile holds the default."""
     process: ProcessSignals | None = None

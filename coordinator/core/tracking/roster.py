@@ -115,5 +115,6 @@ def to_plan_executor(
             and namespace.return_window_s(executor) <= 0.0
         ),
         zone=executor.profile.zone,
+        pool=namespace.pool_of(executor),
         in_flight=leaving + len(namespace.incoming(executor.id)),
     )

@@ -24,6 +24,7 @@ from coordinator.core.tracking.failures.start_failures import StartFailureTracke
 from coordinator.core.tracking.handoffs import HandoffTracker
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
 from coordinator.core.tracking.leases import LeaseTracker
+from coordinator.core.tracking.limits import LimitTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.reports import ExecutorReports
@@ -83,6 +84,7 @@ class SoftState:
         self.parks = ParkRetries()
         self.mass_failure = MassFailureTracker(self.roster, self.reports.sequences)
 
+        self.limits = LimitTracker()
         self.handoffs = HandoffTracker()
         self.starts = PendingStarts()
         self.samples = BalanceSamples()
@@ -223,6 +225,8 @@ class SoftState:
             self.claims.record_last_held(namespace, heartbeat)
         self._record_starts(namespace, heartbeat)
         self.reports.record(namespace, heartbeat)
+        if heartbeat.memory:
+            self.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
         return True
 
     def _record_starts(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:

@@ -34,6 +34,7 @@ from coordinator.core.planner import (
     PlanOptions,
     RampAllowance,
     StopReason,
+    by_pool,
     list_rejections,
     plan_incrementally,
 )
@@ -294,13 +295,16 @@ def base_plan_options(namespace: NamespaceState, soft: SoftState, now: float) ->
 def _ramps(snapshot: PlannerInput, limits: Mapping[str, FillLimit]) -> dict[str, RampAllowance]:
     """How much each newly joined executor may receive now."""
     by_executor = snapshot.holdings.by_executor
-    fair = FairShare.of(
-        fsum(held.total for held in by_executor.values()),
-        sum(len(held.keys) for held in by_executor.values()),
-        snapshot.executors,
-    )
+    fair = {
+        name: FairShare.of(
+            fsum(by_executor[executor.name].total for executor in pool),
+            sum(len(by_executor[executor.name].keys) for executor in pool),
+            pool,
+        )
+        for name, pool in by_pool(snapshot.executors).items()
+    }
     return {
-        name: fair.ramp(
+        name: fair[executor.pool].ramp(
             executor, limits[name], by_executor[name].total, len(by_executor[name].keys)
         )
         for executor in snapshot.executors

@@ -20,6 +20,7 @@ from coordinator.core.planner import (
     ShardLoads,
     run_to_completion,
 )
+from coordinator.core.state.limits import frozen_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.totals import held_keys, moving_out
 from coordinator.core.tracking.roster import to_plan_executor
@@ -175,6 +176,7 @@ class _InputBuilder:
             by_executor={name: self._shard_loads[name] for name in present},
             holds=self._holds([] if by_count else present),
             bans=soft.failures.all_bans({member.name for member in executors if member.is_open}),
+            limits=frozen_limits(namespace),
         )
         stale_ratio = 1.0 - fresh / held if held and not by_count else 0.0
         return PlannerInput(executors, holdings, stale_ratio, by_count)

@@ -13,6 +13,7 @@ from coordinator.core.controller.health import backed_off
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import UNMARKED, Cause
 from coordinator.core.model.types import HandoffStart
+from coordinator.core.planner import by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import parked_max
 from coordinator.core.tracking.soft_state import SoftState
@@ -53,7 +54,14 @@ def _probe_fleet(
         return None
     soft.balancer.fleet_probe = (now, DELAY_MAX_S)
     fleet = build_fleet(namespace, soft, now)
-    target = min(fleet.open_executors, key=fleet.counts.__getitem__, default="")
+    targets = (
+        executor.name
+        for pool in by_pool(fleet.open_executors.values()).values()
+        for executor in pool
+        if len(pool) > 1
+        and (fleet.room is None or fleet.room.usage(executor.name).largest_fit >= 0)
+    )
+    target = min(targets, key=fleet.counts.__getitem__, default="")
     return _lightest_move(namespace, soft, fleet, target) if target else None
 
 
@@ -71,16 +79,19 @@ def _lightest_move(
 ) -> HandoffStart | None:
     """Choose the probe: a light shard that is not known to fail.
 
-    It is taken from the executor with the most shards.
+    It is taken from the executor with the most shards in the target's pool.
     """
-    sources = (name for name in fleet.open_executors if name != target)
+    pool = namespace.pool_of(namespace.executors[target])
+    sources = (e.name for e in fleet.open_executors.values() if e.name != target and e.pool == pool)
     source = max(sources, key=fleet.counts.__getitem__, default="")
     shards = (namespace.shards[key] for key in islice(namespace.owned(source), CANDIDATES_MAX))
     shard = min(
         (
             candidate
             for candidate in shards
-            if candidate.pin is None and candidate.key not in namespace.in_flight
+            if candidate.pin is None
+            and candidate.key not in namespace.in_flight
+            and fleet.allows(candidate.key, target)
         ),
         key=lambda candidate: (
             candidate.marks is not UNMARKED,

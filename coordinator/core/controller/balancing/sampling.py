@@ -4,7 +4,8 @@ from typing import Final
 
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.model.balance_series import BalancePoint
-from coordinator.core.planner import FleetStats, best_possible
+from coordinator.core.planner import FleetStats, ShardLoads, run_to_completion
+from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.totals import held_keys, moving_out
 from coordinator.core.tracking.soft_state import SoftState
@@ -35,22 +36,21 @@ def take_sample(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         distribution = load_distribution(fleet)
         figures = distribution.figures
         if len(namespace.shards) <= BOUND_MAX:
-            bound = _bound(namespace, soft, fleet, distribution.open_capacities)
+            bound = _bound(namespace, soft, fleet)
     soft.samples.sampled_at = now
     soft.samples.recent.add(_point(namespace, soft, figures, bound, at_ms))
 
 
-def _bound(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, capacities: dict[str, float]
-) -> float | None:
+def _bound(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> float | None:
     """The highest utilisation under the best placement; None if no executor is open."""
     leaving = moving_out(namespace)
-    keys = [key for executor in fleet.loads for key in held_keys(namespace, executor, leaving)]
-    loads = soft.loads.loads_of(keys)
-    known = {
-        key: fleet.mean if load is None else load for key, load in zip(keys, loads, strict=True)
-    }
-    return best_possible(known, list(capacities.values())).max if capacities else None
+    held: dict[str, ShardLoads] = {}
+    for executor in fleet.loads:
+        keys = held_keys(namespace, executor, leaving)
+        loads = [fleet.mean if load is None else load for load in soft.loads.loads_of(keys)]
+        held[executor] = ShardLoads.of(keys, loads)
+    bound = run_to_completion(pooled_bound(fleet.executors, held))
+    return bound.max if fleet.open_executors else None
 
 
 def _point(

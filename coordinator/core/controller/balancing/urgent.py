@@ -1,5 +1,6 @@
 """Detects urgent imbalance in a balancing pass, and prepares the planner's input for it."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import fsum, hypot
 from typing import Final
@@ -7,7 +8,7 @@ from typing import Final
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.model.shard import Cause
-from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason
+from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.loads.tracker import RecentLoad
@@ -39,7 +40,12 @@ def observe(
     urgency, by_executor = soft.balancer.urgency, snapshot.holdings.by_executor
     balancer = namespace.info.policy.balancer
     members = tuple(
-        (executor.name, namespace.executors[executor.name].incarnation, executor.capacity)
+        (
+            executor.name,
+            namespace.executors[executor.name].incarnation,
+            executor.capacity,
+            executor.pool,
+        )
         for executor in snapshot.executors
         if executor.is_open
     )
@@ -97,9 +103,10 @@ def _overloaded(
 ) -> dict[str, bool]:
     """Map each overloaded executor that moves could relieve to whether it is saturated."""
     balancer = namespace.info.policy.balancer
-    if not any(executor.is_open for executor in executors):
+    floors = _utilisation_floors(executors, recent)
+    if not floors:
         return {}
-    best = max(_utilisation_floors(executors, recent).values())
+    best = {pool: max(by_name.values()) for pool, by_name in floors.items()}
     # A longer horizon is a request to ignore shorter shifts, such as a daily cycle.
     follows_shifts = balancer.smoothing_horizon_s <= _DEFAULT_HORIZON_S
     saturated = {
@@ -108,9 +115,9 @@ def _overloaded(
         if soft.is_saturated(namespace, name)
     }
     excess = {
-        executor.name: recent[executor.name].total / executor.capacity / best - 1.0
+        executor.name: recent[executor.name].total / executor.capacity / best[executor.pool] - 1.0
         for executor in executors
-        if follows_shifts and best > 0.0
+        if follows_shifts and best.get(executor.pool)
     }
     hot = soft.balancer.urgency.find_hot(excess, balancer.start_gap)
     return dict.fromkeys(hot, False) | saturated
@@ -118,27 +125,40 @@ def _overloaded(
 
 def _utilisation_floors(
     executors: tuple[PlanExecutor, ...], recent: dict[str, RecentLoad]
+) -> dict[str, dict[str, float]]:
+    """Return `_pool_floors` for each pool that has an open executor."""
+    return {
+        name: _pool_floors(pool, recent)
+        for name, pool in by_pool(executors).items()
+        if any(executor.is_open for executor in pool)
+    }
+
+
+def _pool_floors(
+    executors: Sequence[PlanExecutor], recent: dict[str, RecentLoad]
 ) -> dict[str, float]:
     """Return the lowest utilisation that balancing can aim for on each executor.
 
-    This is the higher of two values: the fleet's mean utilisation, and the utilisation that the
+    This is the higher of two values: the pool's mean utilisation, and the utilisation that the
     executor's heaviest shard alone would cause on the largest executor.
     """
     capacities = {executor.name: executor.capacity for executor in executors if executor.is_open}
     mean = fsum(recent[name].total for name in capacities) / fsum(capacities.values())
     largest = max(capacities.values())
-    return {name: max(mean, load.top / largest) for name, load in recent.items()}
+    return {executor.name: max(mean, recent[executor.name].top / largest) for executor in executors}
 
 
 def find_relievable(
     balancer: BalancerPolicy, executors: tuple[PlanExecutor, ...], recent: dict[str, RecentLoad]
 ) -> list[str]:
-    """List the executors that moves could relieve. At least one executor must be open."""
+    """List the executors that moves could relieve."""
     floors, tolerance = _utilisation_floors(executors, recent), 1.0 + balancer.stop_gap / 2
     return [
         executor.name
         for executor in executors
-        if recent[executor.name].total / executor.capacity > floors[executor.name] * tolerance
+        if executor.pool in floors
+        and recent[executor.name].total / executor.capacity
+        > floors[executor.pool][executor.name] * tolerance
     ]
 
 
@@ -192,16 +212,25 @@ def _is_due(namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, 
         return False
     if urgency.trigger is not None or urgency.has_changed(now) or snapshot.is_by_count:
         return True
-    return _has_underused(snapshot, trusts_loads=now >= soft.balancer.tuning_from)
+    return any(
+        _has_underused(snapshot, pool, trusts_loads=now >= soft.balancer.tuning_from)
+        for pool in by_pool(snapshot.executors).values()
+    )
 
 
-def _has_underused(snapshot: PlannerInput, *, trusts_loads: bool) -> bool:
+def _has_underused(
+    snapshot: PlannerInput, pool: Sequence[PlanExecutor], *, trusts_loads: bool
+) -> bool:
     """Whether an open executor is empty, or has under half its share of both shards and load.
 
-    This finds the unfinished work of a previous leader.
+    This finds the unfinished work of a previous leader. Full executors do not count.
     """
+    limits = snapshot.holdings.limits
     held = [
-        (s.capacity, snapshot.holdings.by_executor[s.name]) for s in snapshot.executors if s.is_open
+        (s.capacity, snapshot.holdings.by_executor[s.name])
+        for s in pool
+        if s.is_open
+        and (limits is None or limits.usage[s.name].largest_fit >= limits.default_memory)
     ]
     capacity = fsum(size for size, _ in held)
     shards = sum(len(shard_loads.keys) for _, shard_loads in held)

@@ -52,10 +52,17 @@ class StartFailureTracker:
     def __len__(self) -> int:
         return len(self._shards)
 
+    def __contains__(self, key: str) -> bool:
+        return key in self._shards
+
+    def is_recorded(self, shard: Shard) -> bool:
+        """Whether the failed start under the shard's current epoch has been counted."""
+        return shard.key in self._shards and self._shards[shard.key].last_epoch == shard.epoch
+
     def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> None:
-        """Count the failed start that left `shard` unassigned, once per epoch."""
+        """Count the failed start that left `shard` unassigned, unless `is_recorded`."""
         known = self._shards.setdefault(shard.key, _Failures(now))
-        if known.last_epoch == shard.epoch or shard.previous is None:
+        if self.is_recorded(shard) or shard.previous is None:
             return
         known.first_epoch = known.first_epoch or shard.epoch
         known.last_epoch, known.last_at = shard.epoch, now

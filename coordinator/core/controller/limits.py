@@ -1,0 +1,101 @@
+"""Replicates shard memory, and selects the shards that pools and ceilings let in or force out."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final
+
+from coordinator.core.commands import Command, RecordMemory
+from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.imported import awaited_executors
+from coordinator.core.model.eligibility import Room
+from coordinator.core.model.shard import Shard, ShardState
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.limits import PoolIndex
+from coordinator.core.tracking.soft_state import SoftState
+
+SIZES_MAX: Final = 500
+"""Shards per command: 500 keys of 256 bytes fit in a quarter of a log entry."""
+
+RECORD_INTERVAL_S: Final = 1.0
+"""Time between commands that are not full."""
+
+
+def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
+    """Replicate the next changed sizes. If the command is lost, heartbeats report them again."""
+    pending = soft.limits.unrecorded
+    if not pending or (len(pending) < SIZES_MAX and now < soft.limits.next_record_at):
+        return []
+    soft.limits.next_record_at = now + RECORD_INTERVAL_S
+    sizes = tuple((key, pending.pop(key)) for key in [*islice(pending, SIZES_MAX)])
+    return [RecordMemory(namespace=namespace.info.name, sizes=sizes)]
+
+
+def keys_that_fit(
+    namespace: NamespaceState, index: PoolIndex, room: Room, executors: Iterable[str], at_ms: int
+) -> Iterator[str]:
+    """Yield the unassigned shards that fit on one of the executors, without reading the others.
+
+    Shards that leave their empty pool come last, and those with a registered imported owner first.
+    """
+    fits, awaited = room.largest_fits(executors), awaited_executors(namespace, at_ms)
+    groups = sorted(
+        (pool in room.limits.unrestricted, owner not in namespace.executors, pool, owner)
+        for pool, owner in index.unassigned
+        if owner not in awaited
+    )
+    for _, _, pool, owner in groups:
+        yield from index.unassigned[pool, owner].up_to(fits[pool])
+
+
+def has_violations(namespace: NamespaceState, index: PoolIndex, room: Room) -> bool:
+    """Whether a shard runs outside its pool, or an executor is above a ceiling."""
+    return any(index.outside.values()) or any(
+        room.usage(name).is_over for name in namespace.executors
+    )
+
+
+def shards_to_evict(
+    namespace: NamespaceState, index: PoolIndex, fleet: Fleet, room: Room, count: int
+) -> list[Shard]:
+    """Return up to `count` shards that must leave their owners and fit on another executor.
+
+    Shards outside their pool go first, since that may also bring their owners under the ceiling.
+    """
+    fits = room.largest_fits(fleet.open_executors)
+    sources = {executor.name: executor.pool for executor in fleet.executors if executor.is_source}
+    outside = (
+        shard
+        for pool, keys in index.outside.items()
+        if fits[pool] >= 0 and pool not in room.limits.unrestricted
+        for key in keys
+        if room.limits.memory_of(key) <= fits[pool]
+        and (shard := namespace.shards[key]).state is ShardState.OWNED
+        and shard.executor in sources
+        and not room.serves(shard.executor, pool)
+    )
+    guests_fit = any(fits[pool] >= 0 for pool in fits if pool in room.limits.unrestricted)
+    excess = (
+        shard
+        for name, pool in sources.items()
+        if room.usage(name).is_over and (fits[pool] >= 0 or guests_fit)
+        for shard in _excess(namespace, room, name, fits)
+    )
+    return [*islice(outside, count)] or [*islice(excess, count)]
+
+
+def _excess(
+    namespace: NamespaceState, room: Room, executor: str, fits: Mapping[str, float]
+) -> Iterator[Shard]:
+    """Yield shards until the executor is within its ceilings: largest first, pinned ones last."""
+    usage, owned, memory_of = room.usage(executor), namespace.owned(executor), room.limits.memory_of
+    for key in owned.keys() & namespace.in_flight.keys():
+        usage = usage.plus(-1, -memory_of(key))
+    movable = (
+        key
+        for key in owned
+        if memory_of(key) <= fits[namespace.pools.of_key(key)] and key not in namespace.in_flight
+    )
+    for key in sorted(movable, key=lambda key: (key in namespace.pinned, -memory_of(key), key)):
+        if usage.shards > usage.max_shards or (usage.is_over and memory_of(key)):
+            usage = usage.plus(-1, -memory_of(key))
+            yield namespace.shards[key]

@@ -1,0 +1,40 @@
+"""Rules that record shard memory, and that keep a policy consistent with existing pins."""
+
+from collections import Counter
+
+from coordinator.core.commands import Applied, Outcome, RecordMemory
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.pools import PoolMap
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.transaction import Transaction
+
+
+def record_memory(txn: Transaction, command: RecordMemory) -> Outcome:
+    """Store the sizes of the shards that still have an owner."""
+    for key, memory in command.sizes:
+        shard = txn.shard(key)
+        if shard is not None and shard.executor is not None:
+            txn.memory[key] = memory
+    return Applied(count=len(txn.memory))
+
+
+def pin_conflict(namespace: NamespaceState, policy: Policy) -> str:
+    """Describe a pin that the policy's new pools or shard ceiling forbid. Empty if none."""
+    old, ceiling = namespace.info.policy, policy.max_shards_per_executor
+    if (old.pools, old.max_shards_per_executor) == (policy.pools, ceiling):
+        return ""
+    pools, counts = PoolMap(policy.pools), Counter[str]()
+    for key in sorted(namespace.pinned):
+        record = namespace.executors.get(namespace.shards[key].pin or "")
+        if record is None:
+            continue
+        pool = pools.of_executor(record.profile.zone, record.profile.labels)
+        if pool != pools.of_key(key):
+            return (
+                f"shard {key!r} would be in pool {pools.of_key(key)!r}, but is pinned to"
+                f" {record.id!r} in pool {pool!r}; unpin it first"
+            )
+        counts[record.id] += 1
+        if ceiling is not None and counts[record.id] > ceiling:
+            return f"more than {ceiling} shards are pinned to {record.id!r}; unpin some first"
+    return ""

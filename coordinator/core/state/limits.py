@@ -1,0 +1,115 @@
+"""Reads pools, ceilings and their use from the replicated state, and describes obstacles."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cached_property
+from math import inf
+
+from coordinator.core.model.eligibility import Limits, Obstacle, Room, Usage
+from coordinator.core.model.types import Executor
+from coordinator.core.state.namespace import NamespaceState
+
+
+def current_room(namespace: NamespaceState) -> Room | None:
+    """Return a `Room` that is valid until the next commit, or None if there are no limits."""
+    return Room(live_limits(namespace)) if namespace.has_limits else None
+
+
+def live_limits(namespace: NamespaceState, find: Callable[[str], Executor] | None = None) -> Limits:
+    """Return limits that read each executor on first use. `find` may supply its record."""
+    policy = namespace.info.policy
+    allowed = Usage(
+        max_shards=policy.max_shards_per_executor or inf,
+        max_memory=policy.max_memory_per_executor or inf,
+    )
+    return Limits(
+        usage=_LazyUsage(namespace, find or namespace.executors.__getitem__, allowed),
+        memory=namespace.memory.by_key,
+        default_memory=policy.default_shard_memory,
+        pools=namespace.pools,
+        unrestricted=_Unrestricted(namespace),
+        new_executor=allowed,
+    )
+
+
+def frozen_limits(namespace: NamespaceState) -> Limits | None:
+    """Return limits that later commits do not change, or None if there are none."""
+    if not namespace.has_limits:
+        return None
+    live = live_limits(namespace)
+    return replace(
+        live,
+        usage={name: live.usage[name] for name in namespace.executors},
+        memory=namespace.memory.frozen(),
+        unrestricted={pool for pool in live.pools.names if pool in live.unrestricted},
+    )
+
+
+class _LazyUsage(dict[str, Usage]):
+    """Computes usage on demand: most commands involve few executors."""
+
+    def __init__(
+        self, namespace: NamespaceState, find: Callable[[str], Executor], allowed: Usage
+    ) -> None:
+        self._namespace, self._find, self._allowed = namespace, find, allowed
+
+    def __missing__(self, name: str) -> Usage:
+        namespace, record = self._namespace, self._find(name)
+        shards = len(namespace.owned(name)) + len(namespace.incoming(name))
+        reported, memory = namespace.memory.totals.get(name, (0, 0))
+        usage = self[name] = Usage(
+            namespace.pool_of(record),
+            min(self._allowed.max_shards, record.profile.max_shards or inf),
+            min(self._allowed.max_memory, record.profile.max_memory or inf),
+            shards,
+            memory + (shards - reported) * namespace.info.policy.default_shard_memory,
+        )
+        return usage
+
+
+class _Unrestricted:
+    """The `anywhere` pools in which no executor accepts shards."""
+
+    def __init__(self, namespace: NamespaceState) -> None:
+        self._namespace = namespace
+
+    @cached_property
+    def _occupied(self) -> set[str]:
+        namespace = self._namespace
+        return {namespace.pool_of(namespace.executors[name]) for name in accepting(namespace)}
+
+    def __contains__(self, pool: object) -> bool:
+        return pool in self._namespace.pools.anywhere and pool not in self._occupied
+
+
+def accepting(namespace: NamespaceState) -> Iterator[str]:
+    """Yield the executors that are not drained, cordoned, leaving, evicted or restarting."""
+    return (name for name, record in namespace.executors.items() if namespace.is_eligible(record))
+
+
+def describe_wait(namespace: NamespaceState, key: str) -> str:
+    """Explain why the limits allow the shard on no executor. Empty if they allow it on one."""
+    room = current_room(namespace)
+    if room is None or (obstacle := room.why_waiting(key, accepting(namespace))) is None:
+        return ""
+    where = f" of pool {namespace.pools.of_key(key)!r}" if namespace.info.policy.pools else ""
+    memory = room.limits.memory_of(key)
+    return {
+        Obstacle.POOL: f"no executor{where} accepts shards",
+        Obstacle.MAX_SHARDS: f"every available executor{where} is at its shard ceiling",
+        Obstacle.MAX_MEMORY: f"no available executor{where} has {memory} of memory free",
+    }[obstacle]
+
+
+def describe_obstacle(room: Room, key: str, executor: str) -> str:
+    """Explain why the executor may not take the shard. Empty if it may."""
+    usage, limits = room.usage(executor), room.limits
+    return {
+        None: "",
+        Obstacle.POOL: f"shard {key!r} belongs to pool {limits.pools.of_key(key)!r}, but executor"
+        f" {executor!r} to pool {usage.pool!r}",
+        Obstacle.MAX_SHARDS: f"executor {executor!r} is at its ceiling of {usage.max_shards}"
+        " shards",
+        Obstacle.MAX_MEMORY: f"shard {key!r} needs {limits.memory_of(key)} of memory, but executor"
+        f" {executor!r} already uses {usage.memory} of {usage.max_memory}",
+    }[room.obstacle(key, executor)]
