@@ -257,6 +257,9 @@ def test_raw_json_test_covers_every_read_command():
     }
     asks_no_node = {path for path in commands() if path.split()[0] in {"profile", "completion"}}
     others = {
+        "backup save",
+        "backup verify",
+        "shard export",
         "shard lookup",
         "status",
         "cluster check",
