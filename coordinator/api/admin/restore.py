@@ -43,7 +43,9 @@ from coordinator.core.tracking.loads.seeding import seed_loads
 
 routes: Final = RouteTable()
 _BATCH_ERRORS: Final = ("shard_not_found", "quota_exceeded")
-_restore = partial(routes.action, f"{NS}/restore", response=None, statuses=(204,))
+_restore = partial(
+    routes.action, f"{NS}/restore", response=None, statuses=(204,), body_bytes_max=LIST_BYTES
+)
 
 
 @_restore("backup.begin_restore", method="PUT", errors=("namespace_exists", "quota_exceeded"))
@@ -69,7 +71,7 @@ async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
     return await submit_command(ctx, command, _no_content, would=would)
 
 
-@_restore("backup.restore_records", errors=_BATCH_ERRORS, body_bytes_max=LIST_BYTES)
+@_restore("backup.restore_records", errors=_BATCH_ERRORS)
 async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
     """Add the `records` of a backup page to a namespace."""
     body = ctx.body

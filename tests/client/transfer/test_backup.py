@@ -273,3 +273,21 @@ async def test_late_restore_returns_stopped_shards_and_keeps_drains(file):
         await cluster.advance(30)
         assert second.running().keys() == {"a", "b"}
         assert [drain.target for drain in await operator.drains(NS)] == ["executor/e3"]
+
+
+async def test_pools_and_ceilings_are_restored_and_override_a_saved_owner(file):
+    pool = {"name": "gold", "prefixes": ["gold-"], "labels": {"tier": "gold"}}
+    log = CallbackLog()
+    async with LocalCluster(policy={"pools": [pool], "max_shards_per_executor": 1}) as cluster:
+        operator = cluster.operator()
+        await operator.import_shards(NS, [ShardRecord(key, "e1") for key in ("gold-1", "a", "b")])
+        await operator.save_backup(file)
+        await lose_everything(cluster)
+        await operator.restore_backup(file)
+        async with (
+            log.executor(cluster.endpoints, NS, "e1"),
+            log.executor(cluster.endpoints, NS, "e2", labels={"tier": "gold"}),
+        ):
+            await cluster.advance(30)
+            assert cluster.owners()["gold-1"] == "e2"
+            assert sorted(cluster.owners().values()) == ["e1", "e2"]
