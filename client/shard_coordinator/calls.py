@@ -206,6 +206,36 @@ def change_policy(
     return replace(call, if_match=if_match)
 
 
+def pools(namespace: str) -> Call[views.PoolsPage]:
+    """List the pools of a namespace."""
+    return read_from_leader(f"{namespace_path(namespace)}/pools", views.PoolsPage)
+
+
+def set_pool(
+    current: views.NamespaceView, pool: views.Pool, reason: str
+) -> Call[views.NamespaceView]:
+    """Add or replace one pool, unless the policy has changed since `current` was read."""
+    rules = {other.name: other for other in (*current.policy.pools, pool)}
+    return change_policy(
+        current.namespace, {"pools": [*rules.values()]}, f'"{current.policy_version}"', reason
+    )
+
+
+def delete_pool(current: views.NamespaceView, name: str, reason: str) -> Call[views.NamespaceView]:
+    """Remove one pool, unless the policy has changed since `current` was read."""
+    rules = [*current.policy.pools]
+    rules.remove(find_pool(current, name))
+    return change_policy(current.namespace, {"pools": rules}, f'"{current.policy_version}"', reason)
+
+
+def find_pool(current: views.NamespaceView, name: str) -> views.Pool:
+    """Return a pool's rule. Raises `NotFound` if there is none."""
+    for pool in current.policy.pools:
+        if pool.name == name:
+            return pool
+    raise errors.NotFound(f"namespace {current.namespace!r} has no rule for pool {name!r}")
+
+
 def delete_namespace(name: str, *, force: bool) -> Call[None]:
     """Delete a namespace and its shards. Requires `force` if it has live executors."""
     call = mutation("DELETE", namespace_path(name), type(None)).with_query(confirm=name)

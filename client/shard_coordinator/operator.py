@@ -113,6 +113,24 @@ class Operator:
         """Delete a namespace and its shards. Requires `force` if it has live executors."""
         await self._send(calls.delete_namespace(namespace, force=force))
 
+    # Pools
+
+    async def pools(self, namespace: str) -> list[views.PoolView]:
+        """List the pools, with their waiting shards."""
+        return (await self._send(calls.pools(namespace))).pools
+
+    async def set_pool(
+        self, namespace: str, pool: views.Pool, *, reason: str = ""
+    ) -> views.NamespaceView:
+        """Create or replace a pool. Fails if the policy is changed at the same time."""
+        return await self._send(calls.set_pool(await self.namespace(namespace), pool, reason))
+
+    async def delete_pool(
+        self, namespace: str, name: str, *, reason: str = ""
+    ) -> views.NamespaceView:
+        """Delete a pool's rule. Its shards keep running."""
+        return await self._send(calls.delete_pool(await self.namespace(namespace), name, reason))
+
     # Executors
 
     async def executors(

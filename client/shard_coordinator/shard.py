@@ -11,6 +11,8 @@ from shard_coordinator.lease import Lease
 
 # The largest load that the API accepts.
 LOAD_MAX: Final = 1e12
+# The largest memory value that the API accepts.
+MEMORY_MAX: Final = 2**53 - 1
 
 
 class LoadMeter:
@@ -84,6 +86,7 @@ class HandleState:
         "is_started",
         "key",
         "lease",
+        "memory",
         "meter",
         "was_prepared",
     )
@@ -97,6 +100,7 @@ class HandleState:
         self.ends_at = math.inf  # finite once lease renewals no longer cover this shard
         self.was_prepared = False
         self.meter = LoadMeter(now)
+        self.memory: int | None = None
         self.handle: Shard | None = None
 
 
@@ -169,6 +173,12 @@ class Shard:
     def set_load(self, level: float) -> None:
         """Set the load until the next call, in the unit of the executor's `capacity`."""
         self._state.meter.set(_validate_load(level), self._clock())
+
+    def set_memory(self, amount: float) -> None:
+        """Report the shard's memory in the unit of the memory ceiling. It is rounded up."""
+        if not 0 <= amount <= MEMORY_MAX:
+            raise ValueError(f"memory must be between 0 and {MEMORY_MAX}, got {amount!r}")
+        self._state.memory = math.ceil(amount)
 
 
 def _validate_load(load: float) -> float:

@@ -146,6 +146,10 @@ class ExecutorView(Struct, frozen=True):
     warning: str = ""  # a risk of the requested action
     silent: bool | None = None  # no heartbeat for half a lease
     backed_off: str | None = None  # why it gets no shards: failed_starts or crashes
+    pool: str = "default"
+    max_shards: int | None = None
+    max_memory: int | None = None
+    memory: int = 0
 
 
 class ReturningExecutor(Struct, frozen=True):
@@ -277,6 +281,9 @@ class ShardView(Struct, frozen=True):
     decision: str | None = None  # ID of the balancing decision that placed it
     history: list["EventView"] = []  # recent events, newest first
     then: ShardThen | None = None  # the owner at the requested time
+    # Every node sets these.
+    pool: str = "default"
+    memory: int | None = None
 
 
 class ShardsPage(Struct, frozen=True):
@@ -603,6 +610,43 @@ class CapacityRow(Struct, frozen=True):
     moves: int = 0
     spread: float = 0.0
     is_enough: bool | None = None
+    unplaced: int = 0
+
+
+class ZoneLossView(Struct, frozen=True):
+    """The simulated loss of the zone with the most capacity."""
+
+    zone: str = ""
+    executors: int = 0
+    unplaced: int = 0
+    hottest: float = 0.0
+    mark: float | None = None
+    survives: bool = False
+
+
+class PoolView(Struct, frozen=True):
+    """The state of a pool. Its rule is in `Policy.pools`."""
+
+    pool: str
+    executors: int = 0
+    available: int = 0
+    shards: int = 0
+    load: float = 0.0
+    memory: int = 0
+    waiting: int = 0  # unassigned shards that no executor may take
+    waiting_reason: str | None = None  # pool, max_shards or max_memory
+    waiting_why: str | None = None
+    waiting_example: str | None = None
+    outside: int = 0  # its shards that run in another pool
+    over_ceiling: int = 0  # executors above a ceiling
+    needed: int | None = None
+
+
+class PoolsPage(Struct, frozen=True):
+    """The pools of a namespace."""
+
+    pools: list[PoolView]
+    has_limits: bool = False
 
 
 class CapacityView(Struct, frozen=True):
@@ -622,6 +666,7 @@ class CapacityView(Struct, frozen=True):
     unmeasured_ratio: float = 0.0
     table: list[CapacityRow] = []
     has_capacity: bool = True  # if not, utilisation is plain load
+    zone_loss: ZoneLossView | None = None
 
 
 class RealisedView(Struct, frozen=True):

@@ -212,6 +212,20 @@ groups:
         annotations:
           summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts or crashes."
           runbook: docs/runbook.md#shardcoordinatorexecutorbackedoff
+      - alert: ShardCoordinatorShardsWaiting
+        expr: max by (namespace, reason) (shard_coordinator_shards_waiting) > 0
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} fit on no executor ({{ $labels.reason }})."
+          runbook: docs/runbook.md#shardcoordinatorshardswaiting
+      - alert: ShardCoordinatorShardsMisplaced
+        expr: max by (namespace) (shard_coordinator_hold{kind="misplaced"}) == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Shards in {{ $labels.namespace }} run outside their pool or above a ceiling."
+          runbook: docs/runbook.md#shardcoordinatorshardsmisplaced
       - alert: ShardCoordinatorBalanceSkipped
         expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1
         for: 15m
@@ -238,7 +252,7 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.namespace }} needs {{ $value | humanize }} executors to stay under its high mark."
+          summary: "{{ $labels.namespace }} needs {{ $value | humanize }} executors to stay under its high mark and ceilings."
           runbook: docs/runbook.md#shardcoordinatorcapacityshort
       - alert: ShardCoordinatorExecutorsSaturated
         expr: max by (job, cluster, namespace) (shard_coordinator_executors_saturated) > 0

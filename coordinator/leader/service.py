@@ -29,6 +29,7 @@ from coordinator.core.controller.membership import close_command, join_command
 from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.shard import Fate
 from coordinator.core.model.types import CloseCause
+from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
@@ -395,9 +396,11 @@ class LeaderService:
                 if isinstance(outcome, Refused):
                     return outcome
                 continue
-            # A reservation can last long, and waiting for it would tie up long-poll slots.
+            # A reservation or a lack of room can last long, and would tie up long-poll slots.
             is_reserved = shard.reserved is not None
             if shard.executor is not None or shard.fate is Fate.PARKED or is_reserved:
+                return None
+            if describe_wait(state, key):
                 return None
             left_s = deadline - self._clock.monotonic()
             if not await self._store.watches.wait((namespace, None), state.revision, left_s):

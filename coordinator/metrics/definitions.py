@@ -98,8 +98,16 @@ LEADER_GAUGES: Final[Definitions] = {
         _BY_NAMESPACE,
     ),
     "executors_needed": (
-        "Fewest executors that keep load under high_mark; absent if it is unset or unreachable",
+        "Fewest executors within high_mark and the ceilings; absent if unset or unreachable",
         _BY_NAMESPACE,
+    ),
+    "pool_executors_needed": (
+        "The part of executors_needed that one pool needs; only if pools are configured",
+        ("namespace", "pool"),
+    ),
+    "shards_waiting": (
+        "Unassigned shards that pools and ceilings allow on no executor",
+        ("namespace", "reason"),
     ),
     "heartbeat_age_max_seconds": (
         "Longest time since any executor's last heartbeat",

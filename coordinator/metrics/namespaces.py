@@ -8,10 +8,12 @@ from typing import Final
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.controller.poison import count_parked, count_suspected
 from coordinator.core.controller.strays import find_strays
+from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import ShardState
 from coordinator.core.planner import BlockedReason
 from coordinator.core.planner.whatif import executors_for_load
 from coordinator.core.queries.holds import HoldKind, list_holds
+from coordinator.core.queries.pools import pool_statuses, total_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import unowned_count
@@ -100,6 +102,7 @@ def add_soft_state(
     fleet = build_fleet(namespace, soft, now)
     _add_leases(families, name, namespace, soft, now)
     _add_balance(families, name, namespace, soft, fleet)
+    _add_limits(families, name, namespace, soft, fleet)
     _add_leader_stats(families, name, soft, now)
     return LeaderView(
         namespace,
@@ -170,11 +173,27 @@ def _add_balance(
             "balance_blocked", {reason: reason is blocked for reason in BlockedReason}, name
         )
     mark = namespace.info.policy.balancer.high_mark
-    if mark is not None:
+    if mark is not None and not namespace.has_limits:
         capacities = list(distribution.open_capacities.values())
         executors = executors_for_load(figures.total, heaviest, capacities, mark)
         if executors is not None:
             families.add("executors_needed", executors, name)
+
+
+def _add_limits(
+    families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState, fleet: Fleet
+) -> None:
+    """Add the waiting shards, and the executors needed under pools and ceilings."""
+    if soft.limits.is_indexing:
+        return  # partial counts could make an autoscaler remove executors
+    pools = pool_statuses(namespace, soft, fleet) if namespace.has_limits else []
+    waiting = {why.value: sum(p.waiting for p in pools if p.obstacle is why) for why in Obstacle}
+    families.add_by_label("shards_waiting", waiting, name)
+    if (needed := total_needed(pools)) is not None:
+        families.add("executors_needed", needed, name)
+    if namespace.info.policy.pools:
+        by_pool = {pool.name: pool.needed for pool in pools if pool.needed is not None}
+        families.add_by_label("pool_executors_needed", by_pool, name)
 
 
 def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now: float) -> None:

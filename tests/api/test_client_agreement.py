@@ -19,6 +19,8 @@ from tests.api.nodes import route_of
 
 REF = protocol.EpochRef("a", 1)
 NS = "ns"
+POOL = views.Pool("eu", prefixes=("eu/",), zones=("eu",))
+POOLED = views.NamespaceView(namespace=NS, kind="open", policy=views.Policy(pools=(POOL,)))
 SAMPLES: dict[str, list[Call[Any]]] = {
     "heartbeat": [
         calls.heartbeat(
@@ -79,6 +81,9 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     ],
     "drain_zone": [calls.drain_zone(NS, "z", "why", force=True, expires_in_s=60.0)],
     "zone_verb": [calls.zone_verb(NS, "z", verb, "why") for verb in get_args(calls.Verb)],
+    "pools": [calls.pools(NS)],
+    "set_pool": [calls.set_pool(POOLED, POOL, "why")],
+    "delete_pool": [calls.delete_pool(POOLED, "eu", "why")],
     "drains": [calls.drains(NS)],
     "drain": [calls.drain(NS, "d-1")],
     "shards": [
@@ -156,6 +161,7 @@ def test_every_request_of_the_client_is_sampled():
         and not name.startswith("_")
     }
     helpers = {
+        "find_pool",
         "mutation",
         "namespace_path",
         "shard_path",

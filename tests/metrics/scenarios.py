@@ -126,6 +126,14 @@ SCENARIOS: Final = {
     "ExecutorBackedOff": Scenario(
         10, {f'{P}hold{{namespace="orders",kind="backed_off"}}': 1}, labels=IN_ORDERS
     ),
+    "ShardsWaiting": Scenario(
+        2,
+        {f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
+        labels=IN_ORDERS | {"reason": "pool"},
+    ),
+    "ShardsMisplaced": Scenario(
+        15, {f'{P}hold{{namespace="orders",kind="misplaced"}}': 1}, labels=IN_ORDERS
+    ),
     "BalanceSkipped": Scenario(
         15, {f'{P}hold{{namespace="orders",kind="skipped"}}': 1}, labels=IN_ORDERS
     ),

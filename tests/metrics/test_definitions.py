@@ -6,6 +6,7 @@ from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, METRIC
 
 UNITS = {"seconds", "bytes", "ratio"}
 COUNTED = {
+    "shards_waiting", "pool_executors_needed",
     # Counts need no unit.
     "raft_term", "raft_members", "raft_peers_connected", "raft_commit_index", "raft_applied_index",
     "raft_log_entries", "watch_waiters", "watch_waiters_max", "http_connections",
@@ -47,6 +48,7 @@ def test_counter_and_histogram_names() -> None:
 def test_labels_are_a_fixed_set_without_shard_keys() -> None:
     labels = {label for _, labels in METRICS.values() for label in labels}
     assert labels == {
+        "pool",
         "namespace", "executor", "state", "reason", "outcome", "rule", "route", "code",
         "level", "version", "kind",
     }  # fmt: skip

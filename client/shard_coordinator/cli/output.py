@@ -98,6 +98,8 @@ EXECUTORS: Final = TableLayout(
         Column("USED", _utilisation),
         Column("HEARTBEAT", _seconds("heartbeat_age_s")),
         field_column("zone", wide=True),
+        field_column("pool", wide=True),
+        field_column("memory", wide=True),
         field_column("version", wide=True),
         field_column("capacity", wide=True),
         field_column("drain", wide=True),

@@ -69,6 +69,8 @@ class Executor:
         address: Where callers reach this process. Routers receive it unchanged.
         capacity: The load that this executor can carry. Defaults to one core with a `recorder`, and
             otherwise to no declared limit.
+        max_shards: The most shards that this executor is given, if lower than the policy's limit.
+        max_memory: The same for the total of `Shard.set_memory`.
         loads: Returns the load of each shard, replacing `Shard.add_load` and `Shard.set_load`.
         recorder: Reports each shard's CPU use as its load.
         backlog: Returns the amount of queued work. Must not block.
@@ -106,6 +108,8 @@ class Executor:
         capacity: float = UNDECLARED_CAPACITY,
         version: str = "",
         labels: Mapping[str, str] | None = None,
+        max_shards: int | None = None,
+        max_memory: int | None = None,
         loads: LoadsCallback | None = None,
         recorder: LoadRecorder | None = None,
         backlog: BacklogCallback | None = None,
@@ -130,7 +134,16 @@ class Executor:
         if recorder is not None and capacity is UNDECLARED_CAPACITY:
             capacity = 1.0  # a recorder measures in cores, so this declares one core
         self._profile: Final = ExecutorProfile(
-            namespace, name, host, address, zone, capacity, version, dict(labels or {})
+            namespace,
+            name,
+            host,
+            address,
+            zone,
+            capacity,
+            version,
+            dict(labels or {}),
+            max_shards,
+            max_memory,
         )
         rng = rng or random.Random()
         self._components: Final = build_components(

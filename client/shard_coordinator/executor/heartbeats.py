@@ -141,7 +141,7 @@ class HeartbeatSender:
             response = await self._connection.once(call, timeout_s=timeout_s)
             renewal = decoded_answer(call, response)
         except errors.Invalid:
-            if not heartbeat.starting:
+            if not (heartbeat.starting or heartbeat.memory):
                 raise
             # An older node leads now, or the `starting` field made the body too large. Loads stay
             # unacknowledged, so the repeated heartbeat includes them.
@@ -197,6 +197,9 @@ class HeartbeatSender:
             capacity=profile.capacity,
             version=profile.version,
             labels=dict(profile.labels),
+            max_shards=profile.max_shards,
+            max_memory=profile.max_memory,
+            memory=self._runner.memory() if self._sends_starting else {},
             process=self._monitor.read(now),
         )
 

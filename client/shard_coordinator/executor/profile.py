@@ -18,3 +18,5 @@ class ExecutorProfile:
     capacity: float = UNDECLARED_CAPACITY
     version: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
+    max_shards: int | None = None
+    max_memory: int | None = None

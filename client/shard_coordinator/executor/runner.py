@@ -222,6 +222,10 @@ class ShardRunner:
             held[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
         return held
 
+    def memory(self) -> dict[str, int]:
+        """Return the memory of the shards that have set it."""
+        return {key: s.memory for key, s in self._shards.items() if s.memory is not None}
+
     def add_loads(self, amounts: Mapping[str, float]) -> None:
         """Add load to every held shard, counting missing keys as zero."""
         for key in self.reconciler.held():

@@ -172,7 +172,12 @@ def capacity_row(result: ScenarioResult, high_mark: float | None) -> CapacityRow
         static_hash=result.hash_baseline.modulo.hottest_utilisation,
         moves=result.displaced + len(result.plan.moves),
         spread=after.spread,
-        is_enough=None if high_mark is None else after.hottest_utilisation <= high_mark,
+        unplaced=result.unplaced,
+        is_enough=False
+        if result.unplaced
+        else None
+        if high_mark is None
+        else after.hottest_utilisation <= high_mark,
     )
 
 

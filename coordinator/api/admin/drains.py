@@ -32,6 +32,7 @@ from coordinator.core.commands import Applied, EndCordon, EndDrain, StartCordon,
 from coordinator.core.model.actions import Drain, Target
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
+from coordinator.core.state.limits import accepting, current_room
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
@@ -166,10 +167,19 @@ def _drain_view(namespace: NamespaceState, drain: Drain) -> DrainView:
         for key in namespace.owned(executor.id)
     ]
     has_target = any(namespace.accepts(executor) for executor in namespace.executors.values())
+    room = current_room(namespace)
+    fits = {} if room is None else room.largest_fits(accepting(namespace))
+
+    def why_no_target(key: str) -> str:
+        if not has_target:
+            return "no_target"
+        has_room = room is None or room.limits.memory_of(key) <= fits[namespace.pools.of_key(key)]
+        return "" if has_room else "no_room"
+
     blocked = [
         BlockedShard(key=shard.key, reason=reason)
         for shard in left
-        if (reason := _why_blocked(namespace, shard, has_target=has_target))
+        if (reason := _why_blocked(namespace, shard, why_no_target(shard.key)))
     ]
     return DrainView(
         id=drain.id,
@@ -186,7 +196,7 @@ def _drain_view(namespace: NamespaceState, drain: Drain) -> DrainView:
     )
 
 
-def _why_blocked(namespace: NamespaceState, shard: Shard, *, has_target: bool) -> str:
+def _why_blocked(namespace: NamespaceState, shard: Shard, otherwise: str) -> str:
     """Return why a drain cannot move the shard, or "" if it can."""
     if shard.overdue:
         return "release_overdue"
@@ -194,4 +204,4 @@ def _why_blocked(namespace: NamespaceState, shard: Shard, *, has_target: bool) -
         return ""
     if shard.pin is not None and shard.pin == shard.executor:
         return "pinned"
-    return "" if has_target else "no_target"
+    return otherwise

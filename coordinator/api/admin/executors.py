@@ -1,5 +1,6 @@
 """Routes that list, show and evict executors."""
 
+from math import inf
 from typing import Any, Final, get_args
 
 import msgspec
@@ -26,6 +27,7 @@ from coordinator.core.model.actions import Cordon
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStatus
 from coordinator.core.queries.status import ExecutorStats, all_executor_stats, executor_stats
+from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
@@ -152,6 +154,7 @@ def _executor_view(
 ) -> ExecutorView:
     profile, drain = executor.profile, namespace.drain_of(executor)
     owned = namespace.owned(executor.id)
+    usage = live_limits(namespace, lambda _: executor).usage[executor.id]
     signals = None
     if stats and (process := stats.process):
         signals = ProcessSignals(process.cpu_cores, process.event_loop_lag_s, process.backlog)
@@ -164,6 +167,10 @@ def _executor_view(
         zone=profile.zone,
         version=profile.version,
         labels=dict(profile.labels),
+        pool=usage.pool,
+        max_shards=None if usage.max_shards == inf else int(usage.max_shards),
+        max_memory=None if usage.max_memory == inf else int(usage.max_memory),
+        memory=usage.memory,
         capacity=profile.capacity,
         load=stats.load if stats else None,
         utilisation=stats.load / profile.capacity if stats and stats.has_capacity else None,

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from math import ceil
 from typing import Final
 
@@ -23,11 +24,13 @@ from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.schemas.plans import (
     SIMULATED_EXECUTORS_MAX,
     CapacityResponse,
+    CapacityRow,
     DecisionResponse,
     HistoryResponse,
     PlanResponse,
     WhatIfRequest,
     WhatIfResponse,
+    ZoneLossView,
 )
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
@@ -37,12 +40,13 @@ from coordinator.core.controller.balancing.urgent import (
     has_work,
     urgent_inputs,
 )
-from coordinator.core.controller.fleet import is_by_count
+from coordinator.core.controller.fleet import build_fleet, is_by_count
 from coordinator.core.model.policy import Policy
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
     PlanOptions,
+    PlanShard,
     Rejection,
     Scenario,
     StopReason,
@@ -50,6 +54,7 @@ from coordinator.core.planner import (
 )
 from coordinator.core.planner.whatif import (
     executors_needed,
+    largest_zone,
     resized,
     simulate_scenario,
     simulate_sizes,
@@ -57,6 +62,7 @@ from coordinator.core.planner.whatif import (
     without_limits,
     without_temporary_holds,
 )
+from coordinator.core.queries.pools import pool_statuses, total_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs, replay_plan
 from coordinator.leader.plan_worker import WORK_MAX
@@ -141,7 +147,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     has_load = any(shards.total for shards in inputs.holdings.by_executor.values())
     by_count = is_by_count(policy, has_load=has_load)
     inputs = replace(inputs, is_by_count=by_count).weighted()
-    current = without_temporary_holds(Scenario(inputs.executors, inputs.holdings))
+    current, waiting = Scenario(inputs.executors, inputs.holdings), _waiting_keys(namespace)
     tuning = without_limits(_simulation_options(policy, inputs), current.shards)
     balancer = policy.balancer
     stop_gap = 0.0 if by_count else balancer.stop_gap
@@ -149,11 +155,12 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     is_due = urgent_inputs(namespace, soft, inputs, tuning, ctx.app.clock.monotonic()) is not None
 
     def simulate() -> WhatIfResponse:
-        changed = without_executors(current, removed)
+        settled = _at_rest(current, waiting)
+        changed = without_executors(settled, removed)
         if body.executors is not None:
             changed = resized(changed, body.executors)
         required = _count_required_moves(current, changed)
-        options = urgent if is_due or by_count or changed.executors != current.executors else tuning
+        options = urgent if is_due or by_count or changed.executors != settled.executors else tuning
         result = simulate_scenario(changed, options, displaced=required)
         if options is urgent and not (result.plan.moves and result.plan.stop is StopReason.LEVEL):
             options, result = tuning, simulate_scenario(changed, tuning, displaced=required)
@@ -191,9 +198,20 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     capacities = [member.capacity for member in scenario.open_executors]
     sizes = _parse_sizes(ctx.query.get("executors"), max(1, len(capacities)), scenario.shards)
     options = _simulation_options(namespace.info.policy, inputs)
-    results = await run_simulation(ctx, lambda: list(simulate_sizes(scenario, sizes, options)))
-    high_mark = namespace.info.policy.balancer.high_mark
-    rows = [capacity_row(result, high_mark) for result in results]
+    high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
+    full = 1.0 if soft.has_capacities(namespace) else None
+    needed = None if high_mark is None else executors_needed(scenario, high_mark)
+    if namespace.has_limits:
+        fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
+        needed = total_needed(pool_statuses(namespace, soft, fleet))
+
+    def simulate() -> tuple[list[CapacityRow], ZoneLossView | None]:
+        settled = _at_rest(scenario, waiting)
+        results = simulate_sizes(settled, sizes, options)
+        rows = [capacity_row(result, high_mark) for result in results]
+        return rows, _zone_loss(settled, options, high_mark or full)
+
+    rows, zone_loss = await run_simulation(ctx, simulate)
     saturated = [name for name in sorted(namespace.executors) if soft.is_saturated(namespace, name)]
     fair_share = scenario.load / len(capacities) if capacities else 0.0
     response = CapacityResponse(
@@ -205,12 +223,13 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
         floor=max(fair_share, scenario.heaviest),
         heaviest_shard=scenario.heaviest,
         high_mark=high_mark,
-        needed=None if high_mark is None else executors_needed(scenario, high_mark),
+        needed=needed,
         needed_planned=next((row.executors for row in rows if row.is_enough), None),
         lower_bound=bool(saturated),
         saturated=saturated,
         unmeasured_ratio=inputs.stale_ratio,
         table=rows,
+        zone_loss=zone_loss,
     )
     return ctx.respond_read(response, namespace)
 
@@ -265,6 +284,36 @@ async def show_decision(ctx: RequestContext[None]) -> web.Response:
         replayed=replayed,
     )
     return ctx.respond_read(response, namespace)
+
+
+def _waiting_keys(namespace: NamespaceState) -> list[str]:
+    """The unassigned shards, if limits can keep them waiting."""
+    return [*chain(namespace.vacant, *namespace.imported.values())] if namespace.has_limits else []
+
+
+def _at_rest(scenario: Scenario, waiting: list[str]) -> Scenario:
+    """Complete the handoffs, and add the waiting shards with the mean load."""
+    mean = scenario.load / max(1, scenario.shards)
+    shards = tuple(PlanShard(key, mean) for key in waiting)
+    return replace(without_temporary_holds(scenario), waiting=shards)
+
+
+def _zone_loss(scenario: Scenario, options: PlanOptions, mark: float | None) -> ZoneLossView | None:
+    zone = largest_zone(scenario)
+    if zone is None:
+        return None
+    lost = {executor.name for executor in scenario.executors if executor.zone == zone}
+    after = without_executors(scenario, lost)
+    plan = simulate_scenario(after, without_limits(options, after.shards)).plan
+    hottest = plan.after.hottest_utilisation
+    return ZoneLossView(
+        zone=zone,
+        executors=len(lost),
+        unplaced=after.unplaced,
+        hottest=hottest,
+        mark=mark,
+        survives=not after.unplaced and (mark is None or hottest <= mark),
+    )
 
 
 def _removed_executors(namespace: NamespaceState, body: WhatIfRequest) -> frozenset[str]:

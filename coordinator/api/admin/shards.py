@@ -141,6 +141,8 @@ def _shard_view(
         epoch=shard.epoch,
         next=shard.target,
         load=stats.load if stats else None,
+        memory=namespace.memory.by_key.get(shard.key),
+        pool=namespace.pools.of_key(shard.key),
         pinned=shard.pin,
         pinned_until=_optional_timestamp(shard.pin_until_ms),
         pin_reason=shard.pin_note,

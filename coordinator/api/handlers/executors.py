@@ -111,6 +111,7 @@ def _to_heartbeat(
         profile=_profile(body),
         shards=body.shards,
         starting=body.shards.keys() & body.starting if body.starting and body.shards else (),
+        memory=body.memory,
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),
         predecessor_dead=body.predecessor_dead,
@@ -193,6 +194,8 @@ def _profile(body: HeartbeatRequest) -> ExecutorProfile:
         version=body.version,
         labels=tuple(sorted(body.labels.items())) if body.labels else (),
         status=body.status,
+        max_shards=body.max_shards,
+        max_memory=body.max_memory,
         # This field is ignored unless the executor is leaving. Rejecting the heartbeat instead
         # would cost the lease.
         back_within_s=(body.back_within_s or 0.0) if is_leaving else 0.0,

@@ -17,6 +17,7 @@ from coordinator.api.schemas.data_plane import NextOwner, OwnerResponse
 from coordinator.core.commands import Refused
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.routing import is_routable
 
@@ -46,6 +47,8 @@ def _owner_response(app: AppContext, namespace: NamespaceState, shard: Shard) ->
         detail = f"shard {shard.key!r} has no owner at the moment"
         if shard.reserved:
             detail += f": it is reserved for {shard.reserved!r}, which is restarting"
+        elif wait := describe_wait(namespace, shard.key):
+            detail += f": {wait}"
         raise ApiError("shard_unassigned", detail)
     target = None if shard.target is None else namespace.executors.get(shard.target)
     next_owner = None

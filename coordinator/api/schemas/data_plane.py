@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from coordinator.config.policy import LeaseSeconds
-from coordinator.core.model.policy import LeaseLoss
+from coordinator.config.policy import LeaseSeconds, ShardCount
+from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
 from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
 Incarnation = Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{1,64}$(?!\n)")]
@@ -48,11 +48,16 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """An earlier incarnation with this name whose process has provably exited."""
     host: HostName = ""  #: The machine's name, for host drains.
     address: ShortText = ""  #: Where routers reach this executor.
-    zone: ShortText = ""  #: The executor's zone, for information.
+    zone: ShortText = ""  #: The executor's zone. Pools can select by it.
     capacity: Capacity | UnsetType = UNSET
     """The load this executor can carry. If omitted, its relative size is 1 with no load limit."""
     version: ShortText = ""  #: The executor's software version, used to detect deploys.
-    labels: Annotated[dict[str, str], Meta(max_length=32)] = {}  #: Descriptive key-value pairs.
+    labels: Annotated[dict[str, str], Meta(max_length=32)] = {}  #: Pools can select by these.
+    max_shards: ShardCount | None = None  #: Lowers `max_shards_per_executor` for this executor.
+    max_memory: Annotated[int, Meta(ge=1, le=MEMORY_MAX)] | None = None
+    """Lowers `max_memory_per_executor` for this executor."""
+    memory: dict[str, Annotated[int, Meta(ge=0, le=MEMORY_MAX)]] | None = None
+    """The memory of held shards, by key. An omitted shard keeps its last value."""
     process: ProcessSignals | None = None  #: Saturation signals.
     shards: dict[str, HeldShard] | None = None
     """Every held shard, by key. Omitted means unchanged, but a recovering namespace returns 503

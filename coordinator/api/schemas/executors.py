@@ -53,6 +53,10 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     zone: str  #: Its reported zone.
     version: str  #: Its reported software version.
     labels: dict[str, str]  #: Its reported labels.
+    pool: str  #: The pool that its zone and labels select.
+    max_shards: int | None  #: Its shard ceiling: the lower of its own and the policy's.
+    max_memory: int | None  #: Its memory ceiling: the lower of its own and the policy's.
+    memory: int  #: Total memory of its shards, including incoming ones.
     capacity: float  #: The load it can carry; 1 if undeclared.
     load: float | None  #: Total smoothed load of its shards, in capacity units.
     utilisation: float | None  #: Load divided by capacity; null if capacity is undeclared.
@@ -113,7 +117,7 @@ class BlockedShard(Struct, frozen=True, kw_only=True):
     """A shard that a drain cannot move."""
 
     key: str  #: Shard key.
-    reason: str  #: `pinned`, `release_overdue` or `no_target`.
+    reason: str  #: `pinned`, `release_overdue`, `no_target`, or `no_room` under a pool or ceiling.
 
 
 class DrainView(Struct, frozen=True, kw_only=True):

@@ -98,7 +98,20 @@ class CapacityRow(Struct, frozen=True, kw_only=True):
     static_hash: float  #: Highest utilisation under `blake2s(key) % n`.
     moves: int  #: Number of moves, including those off removed executors.
     spread: float  #: Standard deviation of executor utilisation, divided by the mean.
-    is_enough: bool | None  #: Whether `planned` is at most `high_mark`; null without a mark.
+    unplaced: int  #: Number of shards that pools and ceilings would leave waiting.
+    is_enough: bool | None
+    """False if shards would wait. Otherwise whether `planned` is at most `high_mark`, or null."""
+
+
+class ZoneLossView(Struct, frozen=True, kw_only=True):
+    """The simulated loss of the zone with the most capacity."""
+
+    zone: str  #: The zone.
+    executors: int  #: Number of its executors.
+    unplaced: int  #: Number of shards that no remaining executor could take.
+    hottest: float  #: Highest utilisation after failover and balancing.
+    mark: float | None  #: `high_mark`, or else 1 if capacity is declared.
+    survives: bool  #: Whether every shard would run, and `hottest` is within `mark` if that is set.
 
 
 class CapacityResponse(Struct, frozen=True, kw_only=True):
@@ -113,12 +126,14 @@ class CapacityResponse(Struct, frozen=True, kw_only=True):
     heaviest_shard: float  #: The highest load of a single shard.
     high_mark: float | None  #: The policy's `balancer.high_mark`.
     needed: int | None
-    """Minimum fleet size for `high_mark`; null without a mark or if one shard alone exceeds it."""
+    """Minimum fleet size for `high_mark` and the ceilings; null if neither is set. Without pools
+    and ceilings, also null if one shard alone exceeds the mark."""
     needed_planned: int | None  #: The smallest fleet in `table` that stays within `high_mark`.
     lower_bound: bool  #: An executor is saturated, so real demand is higher than measured.
     saturated: list[str]  #: Names of the saturated executors.
     unmeasured_ratio: float  #: Fraction of shards whose load is unknown or stale.
     table: list[CapacityRow]  #: One row per simulated fleet size.
+    zone_loss: ZoneLossView | None  #: Null if no executor reports a zone.
 
 
 class RealisedView(Struct, frozen=True, kw_only=True):

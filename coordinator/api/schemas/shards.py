@@ -79,6 +79,8 @@ class ShardView(Struct, frozen=True, kw_only=True):
     epoch: int  #: The fencing token. It increases each time the shard is assigned.
     next: str | None  #: The next owner, during a handoff.
     load: float | None  #: Smoothed load; null if unmeasured or the cluster has no leader.
+    memory: int | None  #: Reported memory. It is recorded only if a pool or ceiling is configured.
+    pool: str  #: The pool that its key selects.
     pinned: str | None  #: The executor that the shard is pinned to.
     pinned_until: str | None  #: When the pin expires; null if it does not.
     pin_reason: str  #: The operator's reason for the pin.

@@ -5,11 +5,12 @@ action.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.planner import by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -37,6 +38,8 @@ class Headroom:
     """The remaining executors' mean utilisation after this and earlier drains; 0 if none remain."""
     mark: float | None
     """The highest acceptable mean; None if capacities are not declared in the unit of loads."""
+    lacks_room: bool = False
+    """Whether the shards exceed what the remaining executors' ceilings allow in total."""
 
     @property
     def overload(self) -> str:
@@ -45,6 +48,8 @@ class Headroom:
             return ""
         if not self.executors:
             return f"no other executor can take its {self.shards} shards"
+        if self.lacks_room:
+            return f"its {self.shards} shards do not fit under the remaining executors' ceilings"
         if self.mark is None or self.mean_after <= self.mark:
             return ""
         return (
@@ -57,18 +62,44 @@ class Headroom:
 def headroom_without(
     namespace: NamespaceState, soft: SoftState, gone: Collection[str], now: float
 ) -> Headroom:
-    """Compute the headroom after draining the executors in `gone`."""
+    """Compute the headroom after draining the executors in `gone`.
+
+    If the drain would overload a pool, the result describes that pool.
+    """
     fleet = build_fleet(namespace, soft, now)
+    for name, pool in by_pool(fleet.executors).items() if namespace.info.policy.pools else ():
+        part = _headroom(namespace, soft, replace(fleet, executors=tuple(pool)), gone)
+        if part.overload and (part.executors or name not in namespace.pools.anywhere):
+            return part
+    return _headroom(namespace, soft, fleet, gone)
+
+
+def _lacks_room(fleet: Fleet, sources: list[str], targets: list[str]) -> bool:
+    if fleet.room is None:
+        return False
+    moving, left = [*map(fleet.room.usage, sources)], [*map(fleet.room.usage, targets)]
+    slots = sum(max(0, usage.max_shards - usage.shards) for usage in left)
+    memory = sum(max(0, usage.largest_fit) for usage in left)
+    return (
+        sum(map(fleet.counts.__getitem__, sources)) > slots
+        or sum(u.memory for u in moving) > memory
+    )
+
+
+def _headroom(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, gone: Collection[str]
+) -> Headroom:
     left = [executor for name, executor in fleet.open_executors.items() if name not in gone]
     draining = [executor for executor in fleet.executors if executor.name in gone]
     load = fsum(fleet.loads[executor.name] for executor in draining)
     carried = fsum(fleet.loads[executor.name] for executor in left)
     # Count unfinished drains, or consecutive drains would use the same spare capacity.
-    pending = fsum(
-        fleet.loads[name]
-        for name, record in namespace.executors.items()
-        if name not in gone and namespace.is_draining(record)
-    )
+    earlier = [
+        e.name
+        for e in fleet.executors
+        if e.name not in gone and namespace.is_draining(namespace.executors[e.name])
+    ]
+    pending = fsum(fleet.loads[name] for name in earlier)
     capacity = fsum(executor.capacity for executor in left)
     before = capacity + fsum(executor.capacity for executor in draining)
     hottest = max(
@@ -90,4 +121,5 @@ def headroom_without(
         mean_before=(carried + load) / before if before else 0.0,
         mean_after=(carried + pending + load) / capacity if capacity else 0.0,
         mark=high_mark if high_mark is not None else FULL if is_absolute else None,
+        lacks_room=_lacks_room(fleet, earlier + [e.name for e in draining], [e.name for e in left]),
     )

@@ -25,6 +25,8 @@ from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason
+from coordinator.core.queries.pools import pool_statuses
+from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import RecentLoad
@@ -59,6 +61,10 @@ _REMEDIES: Final = {
     "budget": "Wait, or raise balancer.move_budget_ratio or balancer.max_in_flight.",
     "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`.",
     "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
+    "pool": "Start, undrain or uncordon an executor of the pool: see `{ctl} pool list`.",
+    "max_shards": "Add executors, or raise max_shards_per_executor or the executors' max_shards.",
+    "max_memory": "Add executors, or raise max_memory_per_executor or the executors' max_memory.",
+    "misplaced": "They move when an eligible executor has room: see `{ctl} pool list`.",
     "waiting": "Start replacements, wait for mass_failure_hold_s, or run `{proceed}`.",
     "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
     "indefinite": "If the silent executors are dead, run `{proceed}`.",
@@ -90,6 +96,8 @@ class HoldKind(StrEnum):
     PARKED = "parked"
     BACKED_OFF = "backed_off"
     SATURATED = "saturated"
+    NO_ROOM = "no_room"
+    MISPLACED = "misplaced"
     IMPORT = "import"
 
 
@@ -123,6 +131,7 @@ def list_holds(
     return [
         *_failover(namespace, soft, now, at_ms),
         *_imports(namespace, at_ms),
+        *_limits(namespace, soft, fleet),
         *_failing_starts(soft),
         *_passes(namespace, soft, fleet, now, at_ms),
         *_parks(namespace, soft, now),
@@ -194,6 +203,20 @@ def _imports(namespace: NamespaceState, at_ms: int) -> Iterator[NamespaceHold]:
         left_s = (namespace.info.import_wait_until_ms - at_ms) / 1000
         message = f"Imported shards wait {ceil(left_s)} s more for {_names(names)} to join."
         yield NamespaceHold(HoldKind.IMPORT, "not_joined", message, retry_in_s=left_s)
+
+
+def _limits(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> Iterator[NamespaceHold]:
+    pools = pool_statuses(namespace, soft, fleet) if namespace.has_limits else []
+    for obstacle in sorted({pool.obstacle for pool in pools if pool.obstacle}):
+        affected = [pool for pool in pools if pool.obstacle is obstacle]
+        count, key = sum(pool.waiting for pool in affected), affected[0].example or ""
+        message = f"{count} shard(s) wait, such as {key!r}: {describe_wait(namespace, key)}."
+        yield NamespaceHold(HoldKind.NO_ROOM, obstacle.value, message)
+    outside = sum(pool.outside for pool in pools if not pool.may_run_outside)
+    over = sum(pool.over_ceiling for pool in pools)
+    if outside or over:
+        message = f"{outside} shard(s) run outside their pool; {over} executor(s) exceed a ceiling."
+        yield NamespaceHold(HoldKind.MISPLACED, "misplaced", message)
 
 
 def _failing_starts(soft: SoftState) -> Iterator[NamespaceHold]:

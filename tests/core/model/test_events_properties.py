@@ -19,6 +19,7 @@ def facts(namespace: NamespaceState) -> dict[object, object]:
     found: dict[object, object] = {
         "policy": info.policy,
         "pause": info.pause,
+        "restore": info.is_restoring,
         "alarm": info.mass_failure,
     }
     for key, shard in namespace.shards.items():

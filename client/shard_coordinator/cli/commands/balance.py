@@ -5,7 +5,7 @@ from typing import Literal
 import click
 import msgspec
 
-from shard_coordinator import calls, errors
+from shard_coordinator import calls, errors, views
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
@@ -24,6 +24,7 @@ CAPACITY = TableLayout(
         field_column("planned"),
         field_column("static_hash", "HASH"),
         field_column("moves"),
+        field_column("unplaced", "WAITING"),
         field_column("is_enough", "ENOUGH"),
         field_column("spread", wide=True),
     ),
@@ -200,17 +201,23 @@ async def capacity(session: Session, executors: str | None) -> None:
     if not session.is_table:
         session.print_item(body, "needed")
         return
-    has_capacity = msgspec.json.decode(body).get("has_capacity", True)
-    session.print_item(
-        body, "needed", without=("table",) if has_capacity else ("table", "capacity")
-    )
+    estimate = msgspec.json.decode(body, type=views.CapacityView)
+    hidden = ("table", "zone_loss") if estimate.has_capacity else ("table", "zone_loss", "capacity")
+    session.print_item(body, "needed", without=hidden)
     session.print_list(body, CAPACITY, before="\n")
-    if not has_capacity:
+    if (loss := estimate.zone_loss) is not None:
+        limit = "no capacity is declared" if loss.mark is None else f"limit {loss.mark:g}"
+        print_data(
+            f"\nThe fleet {'survives' if loss.survives else 'does not survive'} the loss of its"
+            f" largest zone, {loss.zone!r}: {loss.unplaced} shards would wait, and the hottest"
+            f" executor would be at {loss.hottest:.3g} ({limit})."
+        )
+    if not estimate.has_capacity:
         print_status(
             "no capacity is declared, so the table shows load per executor: declare `capacity`,"
             " or set balancer.high_mark to the highest load that one executor should have"
         )
-    elif msgspec.json.decode(body).get("high_mark") is None:
+    elif estimate.high_mark is None and estimate.needed is None:
         print_status(
             "estimating the number of executors requires balancer.high_mark: set it with"
             f" `shardctl namespace update {session.namespace} --set balancer.high_mark=0.75`"

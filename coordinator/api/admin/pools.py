@@ -1,0 +1,43 @@
+"""The route that shows the state of pools and ceilings."""
+
+from typing import Final
+
+from aiohttp import web
+
+from coordinator.api.admin.leader_state import leader_view
+from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.dispatch.parameters import NS
+from coordinator.api.dispatch.route import LeaderForwarding
+from coordinator.api.schemas.pools import PoolsResponse, PoolView
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.queries.pools import pool_statuses
+from coordinator.core.state.limits import describe_wait
+
+routes: Final = RouteTable()
+
+
+@routes.read(f"{NS}/pools", "pools.list_all", PoolsResponse, leader=LeaderForwarding.REQUIRED)
+async def list_pools(ctx: RequestContext[None]) -> web.Response:
+    """List the pools, with their waiting shards."""
+    namespace, soft = leader_view(ctx)
+    fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
+    pools = [
+        PoolView(
+            pool=status.name,
+            executors=status.executors,
+            available=status.available,
+            shards=status.shards,
+            load=status.load,
+            memory=status.memory,
+            waiting=status.waiting,
+            waiting_reason=status.obstacle,
+            waiting_why=status.example and describe_wait(namespace, status.example),
+            waiting_example=status.example,
+            outside=status.outside,
+            over_ceiling=status.over_ceiling,
+            needed=status.needed,
+        )
+        for status in pool_statuses(namespace, soft, fleet)
+    ]
+    return ctx.respond_read(PoolsResponse(has_limits=namespace.has_limits, pools=pools), namespace)

@@ -1,0 +1,121 @@
+"""Reports each pool's size, waiting shards and need for executors, from totals and indexes."""
+
+from dataclasses import dataclass
+from math import fsum
+
+from coordinator.core.controller.fleet import Fleet
+from coordinator.core.model.eligibility import Obstacle, Room
+from coordinator.core.planner import PlanExecutor, by_pool
+from coordinator.core.planner.whatif import (
+    executors_for_ceilings,
+    executors_for_load,
+    typical_ceilings,
+)
+from coordinator.core.state.limits import accepting, live_limits
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.limits import UnassignedShards
+from coordinator.core.tracking.soft_state import SoftState
+
+
+@dataclass(frozen=True, slots=True)
+class PoolStatus:
+    """One pool as the leader sees it now."""
+
+    name: str
+    executors: int
+    available: int
+    """Executors that accept shards."""
+    shards: int
+    """Shards on the pool's executors. `load` and `memory` cover the same shards."""
+    load: float
+    memory: int
+    waiting: int
+    """Unassigned shards that the limits allow on no executor."""
+    obstacle: Obstacle | None
+    example: str | None
+    """The key of a waiting shard."""
+    outside: int
+    """Shards of this pool that run in another one."""
+    may_run_outside: bool
+    over_ceiling: int
+    """Executors above a ceiling."""
+    needed: int | None
+    """The fewest executors within `high_mark` and the ceilings; None if neither is set."""
+
+
+def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> list[PoolStatus]:
+    """Return the status of every pool, including the default one, sorted by name."""
+    room, index = Room(live_limits(namespace)), soft.limits.index
+    available = set(accepting(namespace))
+    fits, members = room.largest_fits(available), by_pool(fleet.executors)
+    unassigned: dict[str, list[UnassignedShards]] = {}
+    for (pool, _), group in index.unassigned.items() if index else ():
+        unassigned.setdefault(pool, []).append(group)
+    statuses = []
+    for pool in namespace.pools.names:
+        executors, groups = members.get(pool, []), unassigned.get(pool, [])
+        names = [executor.name for executor in executors]
+        stuck = [group for group in groups if group.sizes[-1] > fits[pool]]
+        example = next(stuck[0].up_to(stuck[0].sizes[-1])) if stuck else None
+        outside = len(index.outside.get(pool, ())) if index else 0
+        statuses.append(
+            PoolStatus(
+                name=pool,
+                executors=len(names),
+                available=len(available.intersection(names)),
+                shards=sum(fleet.counts[name] for name in names),
+                load=fsum(fleet.loads[name] for name in names),
+                memory=_memory(namespace, room, executors),
+                waiting=sum(group.count_above(fits[pool]) for group in stuck),
+                obstacle=None if example is None else room.why_waiting(example, available),
+                example=example,
+                outside=outside,
+                may_run_outside=pool in room.limits.unrestricted,
+                over_ceiling=sum(room.usage(name).is_over for name in names),
+                needed=_needed(namespace, fleet, executors, groups, outside=outside),
+            )
+        )
+    return statuses
+
+
+def total_needed(statuses: list[PoolStatus]) -> int | None:
+    """Sum `needed`. A pool without a number counts with its current size, unless none has one."""
+    if all(status.needed is None for status in statuses):
+        return None
+    return max(1, sum(s.available if s.needed is None else s.needed for s in statuses))
+
+
+def _memory(namespace: NamespaceState, room: Room, executors: list[PlanExecutor]) -> int:
+    """The executors' memory once the current handoffs are complete."""
+    names = {executor.name for executor in executors}
+    leaving = (key for key in namespace.in_flight if namespace.shards[key].executor in names)
+    return sum(room.usage(name).memory for name in names) - sum(map(room.limits.memory_of, leaving))
+
+
+def _needed(
+    namespace: NamespaceState,
+    fleet: Fleet,
+    executors: list[PlanExecutor],
+    unassigned: list[UnassignedShards],
+    *,
+    outside: int,
+) -> int | None:
+    room, mark = (
+        fleet.room or Room(live_limits(namespace)),
+        namespace.info.policy.balancer.high_mark,
+    )
+    absent = sum(map(len, unassigned)) + outside
+    shards = sum(fleet.counts[executor.name] for executor in executors) + absent
+    memory = _memory(namespace, room, executors) + sum(group.memory for group in unassigned)
+    typical = typical_ceilings(room.limits, executors)
+    needs = [executors_for_ceilings(shards, memory, typical)]
+    # Free memory can add up to enough while no single executor has enough.
+    free = [room.usage(executor.name).largest_fit for executor in executors if executor.is_open]
+    most = max(free, default=typical.max_memory)
+    if any(g.count_above(most) > g.count_above(typical.max_memory) for g in unassigned):
+        needs.append(len(free) + 1)
+    if mark is not None:
+        load = fsum(fleet.loads[executor.name] for executor in executors) + absent * fleet.mean
+        capacities = [executor.capacity for executor in executors]
+        needs.append(executors_for_load(load, 0.0, capacities, mark) if shards else 0)
+    return max((need for need in needs if need is not None), default=None)
