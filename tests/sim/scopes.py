@@ -71,7 +71,7 @@ SYSTEM: Final = Scope(
     run_seed=system.run_seed,
     script=lambda seed, _, only: system.Scenario(seed, only).script,
     outcome=system.Outcome,
-    counted=("starts", "orders", "answers", "terms"),
+    counted=("starts", "orders", "answers", "terms", "member_changes"),
     sources=("coordinator", "client", "tests/sim"),
     rules=tuple(rules.RULES),
 )

@@ -53,7 +53,7 @@ class Calm:
             return "the operator is not through"
         if self.leader() is None:
             return "there is not one leader"
-        if not all(place.is_admitted for place in self._nodes.values()):
+        if not all(place.is_admitted for place in self._nodes.values() if place.is_member):
             return "a node is not admitted"
         if (namespace := self.namespace()) is None:
             return "there is no namespace"

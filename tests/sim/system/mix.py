@@ -37,6 +37,8 @@ class Mix:
     poison_threshold: int
     mass_failure_ratio: float
     nodes: int
+    spares: int
+    """How many of the nodes are not members at first. Ignored without disks."""
     faults_s: float = FAULTS_S
 
     @property
@@ -97,7 +99,8 @@ def draw_mix(seed: int) -> Mix:
         has_locks=rng.random() < 0.5,
         poison_threshold=rng.choice([3, 20]),
         mass_failure_ratio=rng.choice([0.5, 1.0]),
-        nodes=rng.choice([3, 3, 5]),
+        nodes=(nodes := rng.choice([3, 3, 5])),
+        spares=rng.choice([0, 2] if nodes == 5 else [0, 0, 0, 2]),
     )
 
 

@@ -16,7 +16,8 @@ from coordinator.config.settings import Settings, parse_settings
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.durable import DurableLog
-from coordinator.node import Node
+from coordinator.consensus.patches.membership import REMOVED
+from coordinator.node import Node, StartError
 from tests.sim.cluster import SmallParts
 from tests.sim.disk import SimDisk
 from tests.sim.system.loop import Machine, Process
@@ -116,6 +117,8 @@ class NodePlace:
         self.process: Process | None = None
         self.has_broken_disk = False
         self.lives = 0
+        self.is_member = True
+        self.is_being_removed = False
         self.bootstrap = False
         """Whether the next process starts with `--bootstrap`."""
         self.past: list[tuple[Process, Node]] = []
@@ -145,7 +148,7 @@ class NodePlace:
 
     def boot(self) -> None:
         """Start a new process, with the node's disk if it has one."""
-        if self.process is not None:
+        if self.process is not None or not self.is_member:
             return
         if self.disk is not None:
             self.disk.fault = None
@@ -159,6 +162,15 @@ class NodePlace:
         process.receive(lambda: process.start(self._live(process), "life"))
 
     async def _live(self, process: Process) -> None:
+        try:
+            what = await self._run_node(process)
+        except StartError as error:
+            what = str(error)
+        if not self.has_broken_disk and not (self.is_being_removed and REMOVED in what):
+            self._failed(f"{process.name} ends itself: {what}")
+        self._lose_power()
+
+    async def _run_node(self, process: Process) -> str:
         node = self._make(self.disk)(
             self.settings,
             bootstrap=self.bootstrap,
@@ -170,10 +182,7 @@ class NodePlace:
         self.past.append((process, node))
         await node.start()
         assert node.fatal is not None
-        what = await node.fatal
-        if not self.has_broken_disk:
-            self._failed(f"{process.name} ends itself: {what}")
-        self._lose_power()
+        return await node.fatal
 
     def _is_gone(self) -> None:
         self.process = self.node = None

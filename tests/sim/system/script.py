@@ -12,6 +12,7 @@ from typing import Final
 
 from tests.sim.disk import Fault
 from tests.sim.faults import Event
+from tests.sim.system.members import MemberChanges
 from tests.sim.system.nodes import NodePlace, transfer
 from tests.sim.system.orders import ORDERS, order_of
 from tests.sim.system.programs import ExecutorProgram, Mood, OperatorProgram, Program
@@ -50,6 +51,7 @@ DISKS: Final = {
     "disk_breaks": 1,
     "disk_full": 1,
     "old_journals": 1.5,
+    "change_member": 8,
 }
 EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
 """Other lines of a random script may remove every executor that knows the highest epoch."""
@@ -138,6 +140,7 @@ class Injector:
 
     def __init__(self, cast: Cast) -> None:
         self.cast = cast
+        self.changes = MemberChanges(cast.nodes, cast.operator)
         self.crashes = 0
         self.partitions = 0
         self.is_over = False
@@ -294,14 +297,21 @@ class Injector:
         nodes = self.cast.nodes
         copies = {name: deepcopy(place.disk) for name, place in nodes.items()}
 
+        finished = self.changes.finished
+
         def restore() -> None:
+            if self.changes.started != finished:
+                return  # the copies belong to other members
             for name, disk in copies.items():
                 self._down(name, event.share * 4 * self.cast.lease_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
 
-        if all(place.remembers for place in nodes.values()):
+        if all(place.remembers for place in self.changes.members):
             self._later(event.span_s * self.cast.lease_s, restore)
+
+    def _change_member(self, event: Event) -> None:
+        self.changes.toggle(event.names[0])
 
     def _followers(self) -> list[str]:
         places = self.cast.nodes.values()

@@ -63,6 +63,7 @@ class Outcome:
     orders: int
     answers: int
     terms: int
+    member_changes: int
     settled_s: float
     """How long convergence took."""
     digest: str
@@ -162,6 +163,8 @@ class Scenario:
                 make=make,
                 failed=self.witness.fail,
             )
+        for name in names[len(names) - mix.spares :]:
+            places[name].is_member = not mix.has_disks
         return places
 
     def _make_executors(self) -> dict[str, ExecutorProgram]:
@@ -199,6 +202,7 @@ class Scenario:
             orders=self.operator.orders,
             answers=self.answers,
             terms=terms,
+            member_changes=injector.changes.finished,
             settled_s=round(self.settled_s, 3),
             digest=self.witness.digest,
         )
@@ -232,6 +236,8 @@ class Scenario:
         settled_at_s: float | None = None
         while not self._is_broken():
             lacking = self.calm.lacks()
+            if self.injector.changes.started > self.injector.changes.finished:
+                lacking = "a membership change is not finished"
             if lacking is not None:
                 settled_at_s = None
                 if world.now > calm_from_s + self.mix.bound_s:

@@ -89,3 +89,11 @@ def test_node_faults_stop_no_shard_and_lose_no_action(fault, nodes):
     assert not times(scenario, "stops")
     events = state_of(scenario).namespaces["jobs"].events
     assert EventKind.CORDON_STARTED in {event.kind for event in events}
+
+
+def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
+    names = ("n2", "n3", "n4", "n5", "n1", "n2")
+    changes = [line(FAULT_S + 2.5 * n, "change_member", name) for n, name in enumerate(names)]
+    scenario = run(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
+    assert [place.name for place in scenario.injector.changes.members] == ["n3", "n4", "n5"]
+    assert not times(scenario, "stops", until=30.0)

@@ -26,6 +26,7 @@ CALM = replace(
     delay_s=(0.0002, 0.002),
     executors=3,
     nodes=3,
+    spares=0,
     shards=8,
     lease_s=2.0,
     skew=0.0,

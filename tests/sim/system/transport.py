@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.transport import CONNECT_TIMEOUT_S, Response, TransportFailed
 from tests.sim.system.loop import Process
 
@@ -78,7 +79,7 @@ class SimTransport:
             self._stray(authority, request)
         was_sent = False
         try:
-            async with asyncio.timeout(timeout_s):
+            async with timeout(timeout_s):
                 link = await self._link(authority, timeout_s)
                 was_sent = True
                 response = await self._exchanged(link, authority, request)
@@ -95,7 +96,7 @@ class SimTransport:
         if idle is not None and idle.is_open:
             return idle
         host, _, port = authority.partition(":")
-        async with asyncio.timeout(min(CONNECT_TIMEOUT_S, timeout_s)):
+        async with timeout(min(CONNECT_TIMEOUT_S, timeout_s)):
             _, link = await self._process.loop.create_connection(Answering, host, int(port))
         assert isinstance(link, Answering)
         return link
@@ -116,7 +117,7 @@ class SimTransport:
         async def again(delay_s: float) -> None:
             await asyncio.sleep(delay_s)
             with contextlib.suppress(OSError, TimeoutError):
-                async with asyncio.timeout(STRAY_S):
+                async with timeout(STRAY_S):
                     link = await self._link(authority, STRAY_S)
                     await self._exchanged(link, authority, request)
 
