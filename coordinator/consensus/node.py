@@ -521,7 +521,7 @@ def _build_status(
     raft.update_clock()
     engine, snapshots = raft.engine, raft.snapshots
     created_at_s = snapshots.created_at_s
-    role = "learner" if raft.name == raft.quorum.latest.learner else ROLES[engine.role]
+    role = "learner" if raft.quorum.is_joining(raft.name) else ROLES[engine.role]
     return Status(
         name=raft.name,
         role="quarantined" if raft.is_quarantined else role,
@@ -558,7 +558,7 @@ def _build_peer_status(raft: RaftMember, links: LinkPool | None, peer: str) -> P
     return PeerStatus(
         name=peer,
         address=address,
-        is_learner=peer == raft.quorum.latest.learner,
+        is_learner=raft.quorum.is_joining(peer),
         connected=peer in raft.links,
         api_url=None if links is None else links.api_urls.get(peer),
         match_index=match_index,

@@ -168,7 +168,7 @@ class SimCluster:
         """Whether all members vote, follow one leader and have applied the same entries."""
         nodes = [self.nodes[name] for name in self.members if name in self.nodes]
         lists = [node.raft.quorum.latest for node in nodes]
-        if any(latest.learner or latest.voters != set(self.members) for latest in lists):
+        if any(latest.learner or latest.version != self.ledger.members.version for latest in lists):
             return False
         if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False

@@ -66,6 +66,10 @@ class Quorum:
         """Every member that may be campaigning, as far as this node knows."""
         return self.committed.candidates | self.latest.candidates
 
+    def is_joining(self, name: str) -> bool:
+        """Return whether `name` is a learner, or its promotion is not committed yet."""
+        return name in (self.committed.learner, self.latest.learner)
+
     def is_majority(self, names: Iterable[str]) -> bool:
         """Return whether these members include a majority of the voters."""
         return sum(name in self.voters for name in names) * 2 > len(self.voters)

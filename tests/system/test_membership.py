@@ -1,0 +1,132 @@
+"""Real nodes join, leave and lose their state while executors keep their shards."""
+
+import asyncio
+import contextlib
+import signal
+
+import pytest
+
+from bench.cluster import Nodes
+from bench.processes import Processes
+from shard_coordinator import Operator
+from tests.client.cli_run import run
+from tests.client.fleet import CallbackLog
+from tests.waiting import until
+
+pytestmark = pytest.mark.timeout(180)
+
+POLICY = {
+    "lease_ttl_s": 10.0,
+    "heartbeat_interval_s": 0.2,
+    "initial_hold_s": 0.0,
+    "balancer": {"mode": "off"},
+}
+
+
+@contextlib.asynccontextmanager
+async def serving(nodes):
+    """Yield an operator and a function that returns the running shards. None may ever stop."""
+    log = CallbackLog()
+    async with Operator(nodes.urls) as operator:
+        await operator.create_namespace("jobs", policy=POLICY)
+        async with (
+            log.executor(nodes.urls, "jobs", "e1") as one,
+            log.executor(nodes.urls, "jobs", "e2") as two,
+        ):
+
+            def running():
+                return {**one.running(), **two.running()}
+
+            await operator.declare_shards("jobs", [f"first-{number}" for number in range(20)])
+            await until(lambda: len(running()) == 20, 60)
+            yield operator, running
+            assert [line for line in log.lines if line[1] == "stop"] == []
+            assert len(log.lines) == len(running())
+
+
+async def shardctl(nodes, *arguments):
+    result = await asyncio.to_thread(
+        run, "cluster", *arguments, "--endpoints", ",".join(nodes.urls)
+    )
+    assert result.status == 0, result
+
+
+async def voters_become(nodes, names):
+    async with asyncio.timeout(60):
+        for name in names:
+            while True:
+                view = await nodes.view(name)
+                roles = {seen.node: seen.role for seen in view.nodes} if view else {}
+                if roles.keys() == set(names) and set(roles.values()) <= {"leader", "follower"}:
+                    break
+                await asyncio.sleep(0.05)
+
+
+async def declare_until(operator, stop):
+    keys = []
+    while not stop.is_set():
+        keys.append(f"key-{len(keys)}")
+        await operator.declare_shards("jobs", keys[-1:])
+        await asyncio.sleep(0.02)
+    return keys
+
+
+async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_path):
+    async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
+        nodes = Nodes(tmp_path, processes, 5, has_journal=True)
+        stack.push_async_callback(nodes.close)
+        spare = {name: nodes.raft.pop(name) for name in nodes.names[1:]}
+        await nodes.start("n1")
+        await nodes.ready(["n1"])
+        operator, running = await stack.enter_async_context(serving(nodes))
+        before, stop = running(), asyncio.Event()
+        writing = asyncio.create_task(declare_until(operator, stop))
+        try:
+            await operator.add_member("n2", api=nodes.api["n2"], raft=spare["n3"])  # a mistake
+            await operator.remove_member("n2")
+            for name, raft in spare.items():
+                await shardctl(nodes, "add-member", name, "--raft", raft, "--api", nodes.api[name])
+                nodes.raft[name] = raft
+                await nodes.start(name)
+                await voters_become(nodes, nodes.raft)
+            for removes_leader in (True, False, True, False):
+                leader = await nodes.leader()
+                name = leader if removes_leader else max(nodes.raft.keys() - {leader})
+                await shardctl(nodes, "remove-member", name)
+                del nodes.raft[name]
+                log = tmp_path / f"{name}.log"
+                await until(lambda log=log: "was removed from the cluster" in log.read_text())
+                await voters_become(nodes, nodes.raft)
+        finally:
+            stop.set()
+            keys = await writing
+        await until(lambda: running().keys() == {*before, *keys}, 30)
+        assert before.items() <= running().items()
+
+
+async def test_a_lagging_survivor_continues_and_reuses_no_epoch(tmp_path):
+    async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
+        nodes = Nodes(tmp_path, processes)
+        stack.push_async_callback(nodes.close)
+        await nodes.start_all()
+        operator, running = await stack.enter_async_context(serving(nodes))
+        former_id, leader = (await operator.cluster()).cluster_id, await nodes.leader()
+        survivor = max(set(nodes.names) - {leader})
+        lost = sorted(set(nodes.names) - {survivor})
+        processes.send(survivor, signal.SIGSTOP)
+        await asyncio.sleep(2)  # until its links are closed
+        async with Operator([nodes.api[leader]]) as direct:
+            await direct.declare_shards("jobs", ["unseen"])
+        await until(lambda: "unseen" in running(), 30)
+        before = running()
+        for name in lost:
+            await nodes.kill(name)
+        processes.send(survivor, signal.SIGCONT)
+        for name in lost:
+            await nodes.start(name, "--bootstrap")
+        await nodes.ready(nodes.names)
+        await until(lambda: running().get("unseen", 0) > max(before.values()), 30)
+        assert running().keys() == before.keys()
+        assert (await operator.cluster()).cluster_id.startswith(f"{former_id}.")
+        url = f"{nodes.api[survivor]}/v1/namespaces/jobs/events"
+        assert b"claims_opened" in (await nodes.request("GET", url, timeout_s=10))[1]
