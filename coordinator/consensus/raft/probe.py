@@ -66,6 +66,7 @@ class LeadershipProbe:
         if self._in_flight:
             if raft.now - self._sent_at_s >= RESEND_S:
                 self._send()
+                self._check_quorum()  # the peer that it waits for may have been removed
             return
         # `due_s` requires an applied entry of this term, so a confirmed leader's state is current.
         if self.due_s(raft.now) == 0.0:

@@ -97,3 +97,9 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
     scenario = run(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
     assert [place.name for place in scenario.injector.changes.members] == ["n3", "n4", "n5"]
     assert not times(scenario, "stops", until=30.0)
+
+
+def test_shrinking_to_one_node_while_a_leadership_probe_waits_for_the_other():
+    slow = line(FAULT_S - 0.5, "slow_one_way", "n2 n1", 2.0, share=0.15)
+    script = [line(8.0, "transfer", "n1"), slow, line(FAULT_S, "change_member", "n2")]
+    assert not times(run(*script, has_disks=True, spares=1, executors=8), "stops")
