@@ -159,6 +159,10 @@ class LeaderService:
         """Whether leases from before a restart of all nodes may be valid. Works on any node."""
         return self._loop.restart.holds(namespace, self._clock.monotonic())
 
+    def is_ambiguous(self, revision: int) -> bool:
+        """Whether a cursor may be from entries that a restart lost. Works on any node."""
+        return self._loop.restart.is_ambiguous(self._store.state, revision, self._clock.monotonic())
+
     async def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
         """Take a cursor ahead of the leader as a sign of old journals. Works on any node."""
         guard = self._loop.restart

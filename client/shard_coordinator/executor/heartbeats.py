@@ -137,6 +137,7 @@ class HeartbeatSender:
         heartbeat = self._build_heartbeat(sent_at)
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
         was_leaving = self._is_leaving
+        seen = self._runner.reconciler.cursor
         try:
             response = await self._connection.once(call, timeout_s=timeout_s)
             renewal = decoded_answer(call, response)
@@ -152,6 +153,9 @@ class HeartbeatSender:
             cursor = Cursor.parse(renewal.cursor)
         except ValueError as error:
             raise errors.BadAnswer(str(error), status=response.status) from error
+        if seen and seen.cluster_id == cursor.cluster_id and cursor.revision < seen.revision:
+            # The lease would cover assignments that this leader does not know.
+            raise errors.Recovering("the leader's state is older than this executor's assignments")
         if not 0.0 < renewal.lease_ttl_s <= _LEASE_TTL_MAX_S:
             raise errors.BadAnswer(
                 f"invalid lease duration in the heartbeat response: {renewal.lease_ttl_s} s",

@@ -112,12 +112,14 @@ def routing(ctx: BaseContext) -> Result:
     after: int | None = None
     if cursor is not None:
         position = cursor.position(app.cluster_id, namespace.revision)
+        if position is CursorPosition.AHEAD:
+            return catch_up(cursor)
+        if app.leader.is_ambiguous(cursor.revision) and not ctx.wait_s:
+            position = CursorPosition.NEW  # a router's first poll after an error does not wait
         if position is CursorPosition.CURRENT:
             return Wait((namespace.info.name, None), cursor.revision, ctx.wait_s, namespace)
         if position is CursorPosition.BEHIND:
             after = cursor.revision
-        elif position is CursorPosition.AHEAD:
-            return catch_up(cursor)
     elif ctx.wait_s:
         raise invalid("wait", "requires the `after` parameter")
     variant = RoutingCacheKey(after, ctx.is_msgpack, accepts_gzip(ctx.headers))

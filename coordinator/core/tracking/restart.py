@@ -41,6 +41,7 @@ class RestartGuard:
         self._last_end = -inf
         self._cluster_id: str | None = None
         self._first_epoch = 0
+        self._first_revision = 0
         self._evidence = ""
         self._unstarted: dict[tuple[str, str], _Unstarted] = {}
 
@@ -57,6 +58,7 @@ class RestartGuard:
         }
         self._last_end = max(self.hold_ends.values(), default=-inf)
         self._cluster_id, self._first_epoch = state.cluster_id, state.next_epoch
+        self._first_revision = state.next_revision
 
     def holds(self, namespace: str, now: float) -> bool:
         """Whether this node must withhold the namespace's assignments."""
@@ -73,6 +75,10 @@ class RestartGuard:
     def evidence(self, state: ClusterState) -> str:
         """Why the state needs a recovery; empty if it does not."""
         return self._evidence if state.cluster_id == self._cluster_id else ""
+
+    def is_ambiguous(self, state: ClusterState, revision: int, now: float) -> bool:
+        """Whether lost entries may have used this revision too."""
+        return revision >= self._first_revision and self.is_checking(state, now)
 
     def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
         """Check a client's revision against the state of a confirmed leader."""

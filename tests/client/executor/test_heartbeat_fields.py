@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -106,3 +107,30 @@ async def test_a_released_leader_costs_one_immediate_retry(beats):
             await asyncio.sleep(60)
             assert list(executor.running()) == ["0"]
             assert states == [LeaseState.CONNECTED]
+
+
+async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        cluster.executor(
+            "e",
+            on_start=nothing,
+            on_stop=nothing,
+            transport=(node := Downgradable(cluster)),
+            on_lease=(states := []).append,
+        ),
+    ):
+        await asyncio.sleep(30)
+        request = node.request
+
+        async def from_old_state(method, url, **options):
+            response = await request(method, url, **options)
+            if not url.endswith("/heartbeat"):
+                return response
+            return replace(
+                response, body=re.sub(rb'("cursor":"[^:]+):\d+', rb"\1:1", response.body)
+            )
+
+        node.request = from_old_state
+        await asyncio.sleep(11)
+        assert LeaseState.LOST in states

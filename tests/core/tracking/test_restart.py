@@ -88,6 +88,7 @@ def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
     state, guard = restarted()
     for ahead in (0, 1):
         guard.check_cursor(space(state), space(state).revision + ahead)
+        assert guard.is_ambiguous(state, space(state).revision + ahead, 1.0) == bool(ahead)
         assert bool(guard.evidence(state)) == bool(ahead)
     assert guard.is_checking(state, CHECK_S)
     assert not guard.is_checking(state, CHECK_S + 11.0)
