@@ -1,16 +1,16 @@
-"""The simulation scopes: consensus alone, or the whole system.
+"""The simulation scopes: consensus alone, the whole system, or that with pools and ceilings.
 
-Gives the command line, the runner and the shrinker one interface to both.
+Gives the command line, the runner and the shrinker one interface to all.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus
 from tests.sim.faults import Event
-from tests.sim.system import rules, system
+from tests.sim.system import limits, rules, system
 
 
 class Outcome(Protocol):
@@ -75,4 +75,5 @@ SYSTEM: Final = Scope(
     sources=("coordinator", "client", "tests/sim"),
     rules=tuple(rules.RULES),
 )
-SCOPES: Final[Mapping[str, Scope]] = {scope.name: scope for scope in (CONSENSUS, SYSTEM)}
+LIMITS: Final = replace(SYSTEM, name="limits", run_seed=limits.run_seed)
+SCOPES: Final[Mapping[str, Scope]] = {scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS)}

@@ -51,6 +51,9 @@ def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> l
     unassigned: dict[str, list[UnassignedShards]] = {}
     for (pool, _), group in index.unassigned.items() if index else ():
         unassigned.setdefault(pool, []).append(group)
+    reserved = {pool: UnassignedShards() for pool in namespace.pools.names}
+    for key in (key for name in namespace.reservations for key in namespace.reserved(name)):
+        reserved[namespace.pools.of_key(key)].add(key, room.limits.memory_of(key))
     statuses = []
     for pool in namespace.pools.names:
         executors, groups = members.get(pool, []), unassigned.get(pool, [])
@@ -72,7 +75,9 @@ def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> l
                 outside=outside,
                 may_run_outside=pool in room.limits.unrestricted,
                 over_ceiling=sum(room.usage(name).is_over for name in names),
-                needed=_needed(namespace, fleet, executors, groups, outside=outside),
+                needed=_needed(
+                    namespace, fleet, executors, [*groups, reserved[pool]], outside=outside
+                ),
             )
         )
     return statuses

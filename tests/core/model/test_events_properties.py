@@ -9,8 +9,8 @@ from tests.core.test_properties import WALKS, begun, walk
 
 SILENT = (c.DeclareShards,)
 """Shard creation emits no event, because there can be a million shards."""
-REPORTS = (c.NoteStrays,)
-"""These report executor behavior and change no table."""
+REPORTS = (c.NoteStrays, c.EndRestore)
+"""These emit an event without changing a table."""
 
 
 def facts(namespace: NamespaceState) -> dict[object, object]:
@@ -19,7 +19,6 @@ def facts(namespace: NamespaceState) -> dict[object, object]:
     found: dict[object, object] = {
         "policy": info.policy,
         "pause": info.pause,
-        "restore": info.is_restoring,
         "alarm": info.mass_failure,
     }
     for key, shard in namespace.shards.items():

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.node import Node
 from tests.sim.system.alarms import false_alarm
@@ -59,6 +60,10 @@ class Calm:
             return "there is no namespace"
         return self._lacks_owners(namespace) or self._lacks_agreement(namespace)
 
+    def may_wait(self, _shard: Shard, /) -> bool:
+        """Whether a converged system may leave this shard without an owner."""
+        return False
+
     def _lacks_owners(self, namespace: NamespaceState) -> str | None:
         if set(namespace.executors) != set(self._executors):
             return f"executors {sorted(namespace.executors)}"
@@ -67,6 +72,8 @@ class Calm:
             if key in namespace.in_flight:
                 return f"the handoff of {key} is open: {shard}"
             if shard.executor is None:
+                if self.may_wait(shard):
+                    continue
                 return f"{key} has no owner: {shard}"
             if acting.get(key) != (shard.executor, shard.epoch):
                 return f"{key} runs as {acting.get(key)}, not as {shard}"
@@ -80,7 +87,7 @@ class Calm:
         }
         if len(applied) != 1:
             return f"nodes are at {sorted(applied)}"
-        owners = {key: (s.executor, s.epoch) for key, s in namespace.shards.items()}
+        owners = {key: (s.executor, s.epoch) for key, s in namespace.shards.items() if s.executor}
         for program in self._routers.values():
             router = program.router
             table = (

@@ -115,6 +115,8 @@ policy = {_inline(mix.policy)}
 
 
 def _inline(value: object) -> str:
+    if isinstance(value, list):
+        return f"[{', '.join(map(_inline, value))}]"
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{key} = {_inline(one)}" for key, one in value.items()) + " }"
     return str(value).lower() if isinstance(value, bool) else repr(value)

@@ -122,6 +122,9 @@ class ExecutorProgram(Program):
         super().__init__(around, machine, name)
         self.mood = Mood()
         self.version = "1"
+        self.options: dict[str, Any] = {}
+        """Further arguments of `Executor`."""
+        self.memory: dict[str, int] = {}
         self._loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
 
@@ -168,6 +171,7 @@ class ExecutorProgram(Program):
             rng=rng,
             clock=self.machine.monotonic,
             mint=lambda: f"{process.name.replace('.', '-')}-{next(incarnations)}",
+            **self.options,
         )
         if (lock := executor._components.lock) is not None:
             process.gone.append(lock.close)  # as the kernel does
@@ -196,6 +200,8 @@ class ExecutorProgram(Program):
             witness.ends(life)
             raise
         shard.set_load(self._loads.get(shard.key, 1.0))
+        if shard.key in self.memory:
+            shard.set_memory(self.memory[shard.key])
         witness.started(life)
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:

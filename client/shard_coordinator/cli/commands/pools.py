@@ -55,7 +55,7 @@ async def show(session: Session, name: str) -> None:
 )
 @click.option(
     "--when-empty",
-    type=click.Choice(["wait", "anywhere"]),
+    type=click.Choice(["wait", "anywhere"], case_sensitive=False),
     default="wait",
     show_default=True,
     help="What the shards do while no executor of the pool accepts shards.",

@@ -1,0 +1,161 @@
+"""Compares balancing under a memory ceiling with CP-SAT: `python -m bench.ceilings`.
+
+Each executor may hold 1.25 times the mean memory. Shards are placed before their loads are known,
+and then balanced at level `tight`, with each moving shard counted at both ends. The solver may
+choose any placement under the same ceiling. Needs OR-tools (`pip install '.[bench]'`).
+"""
+
+import argparse
+import csv
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from importlib import import_module
+from math import floor, fsum
+from pathlib import Path
+from typing import Any, Final
+
+from bench.balance.solver import UNITS_PER_MEAN, WORKERS, is_installed
+from bench.rows import Bar, Row, lower_is_better, machine, missed, publish
+from coordinator.api.admin.plans import LEVELS
+from coordinator.core.model.eligibility import Limits, Room, Usage
+from coordinator.core.planner import (
+    Holdings,
+    PlanExecutor,
+    PlanOptions,
+    PlanShard,
+    place,
+    plan_pass,
+)
+
+DATA: Final = Path(__file__).parent / "data"
+CASES: Final = (
+    ("twitter_cache_kqps_wss", 4),
+    ("azure_apps_calls_memory", 8),
+    ("azure_apps_calls_memory", 20),
+)
+CEILING_RATIO: Final = 1.25
+TOLERANCE: Final = 1.05
+PASSES_MAX: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """Shards with a load and a memory size, and the executors to put them on."""
+
+    loads: dict[str, float]
+    memory: dict[str, int]
+    executors: tuple[str, ...]
+    ceiling: int
+
+    @classmethod
+    def read(cls, name: str, executors: int) -> "Case":
+        """Read a file of `DATA`."""
+        with (DATA / f"{name}.csv").open(encoding="utf-8", newline="") as file:
+            rows = list(csv.DictReader(file))
+        memory = {row["key"]: round(float(row["memory"])) for row in rows}
+        return cls(
+            {row["key"]: float(row["load"]) for row in rows},
+            memory,
+            tuple(f"e{number}" for number in range(executors)),
+            floor(CEILING_RATIO * sum(memory.values()) / executors),
+        )
+
+    def hottest(self, owners: Mapping[str, str]) -> float:
+        """Return the highest executor load divided by the mean."""
+        totals = dict.fromkeys(self.executors, 0.0)
+        for key, load in self.loads.items():
+            totals[owners[key]] += load
+        return max(totals.values()) * len(totals) / fsum(totals.values())
+
+
+def balance(case: Case) -> tuple[dict[str, str], int]:
+    """Return the planner's final owners and its number of moves. Raises if it breaks a ceiling."""
+    executors = [PlanExecutor(name) for name in case.executors]
+    empty = Usage(max_memory=case.ceiling)
+    limits = Limits(dict.fromkeys(case.executors, empty), case.memory)
+    unmeasured = [PlanShard(key, 0.0) for key in case.loads]
+    first = place(unmeasured, executors, {}, {}, room=Room(limits))
+    if first.unplaced:
+        raise ValueError(f"{len(first.unplaced)} shards fit nowhere")
+    owners = {choice.key: choice.target for choice in first.placed}
+    start_gap, stop_gap = LEVELS["tight"] or (0.0, 0.0)
+    options = PlanOptions(start_gap=start_gap, stop_gap=stop_gap, budget=32, per_executor=4)
+    moves = 0
+    for _ in range(PASSES_MAX):
+        held: dict[str, list[PlanShard]] = {name: [] for name in case.executors}
+        for key, name in owners.items():
+            held[name].append(PlanShard(key, case.loads[key]))
+        used = {name: sum(case.memory[shard.key] for shard in held[name]) for name in held}
+        usage = {name: empty.plus(len(held[name]), used[name]) for name in held}
+        holdings = replace(Holdings.of(held), limits=replace(limits, usage=usage))
+        plan = plan_pass(executors, holdings, options)
+        for move in plan.moves:
+            owners[move.key] = move.target
+            used[move.target] += case.memory[move.key]
+        if max(used.values()) > case.ceiling:
+            raise ValueError("an executor exceeds the memory ceiling")
+        if not plan.moves:
+            return owners, moves
+        moves += len(plan.moves)
+    raise ValueError(f"shards still move after {PASSES_MAX} passes")
+
+
+def solve(case: Case, hint: Mapping[str, str], seconds: float) -> tuple[float, float]:
+    """Return the solver's best `Case.hottest`, starting from `hint`, and its proven lower bound.
+
+    Loads are rounded down, so the bound also holds for the exact loads.
+    """
+    cp_model: Any = import_module("ortools.sat.python.cp_model")
+    model, solver = cp_model.CpModel(), cp_model.CpSolver()
+    scale = 50 * UNITS_PER_MEAN
+    mean = fsum(case.loads.values()) / len(case.executors)
+    units = {key: floor(load / mean * scale) for key, load in case.loads.items()}
+    total = sum(units.values())
+    hottest = model.new_int_var(max(total // len(case.executors), *units.values()), total, "")
+    at = {key: {name: model.new_bool_var("") for name in case.executors} for key in units}
+    for key, row in at.items():
+        model.add_exactly_one(row.values())
+        for name, is_there in row.items():
+            model.add_hint(is_there, name == hint[key])
+    for name in case.executors:
+        model.add(sum(units[key] * at[key][name] for key in at) <= hottest)
+        model.add(sum(case.memory[key] * at[key][name] for key in at) <= case.ceiling)
+    model.add_hint(hottest, floor(case.hottest(hint) * scale) + 1)
+    model.minimize(hottest)
+    solver.parameters.max_time_in_seconds = seconds
+    solver.parameters.num_workers = WORKERS
+    solver.parameters.cp_model_presolve = False  # it would use up a short time limit
+    if solver.solve(model) not in (cp_model.OPTIMAL, cp_model.FEASIBLE):
+        raise SystemExit(f"CP-SAT found no placement in {seconds:g} s; raise --seconds")
+    owners = {key: name for key in at for name in case.executors if solver.value(at[key][name])}
+    return case.hottest(owners), solver.best_objective_bound / scale
+
+
+def main() -> int:
+    """Return 0 if the planner is within 5 % of the solver in every case."""
+    parser = argparse.ArgumentParser(prog="bench.ceilings", description=__doc__)
+    parser.add_argument("--seconds", type=float, default=10.0, help="solver time per case")
+    parser.add_argument("--json", action="store_true", help="print JSON lines")
+    args = parser.parse_args()
+    if not is_installed():
+        parser.error("OR-tools is missing: pip install '.[bench]'")
+    rows: list[Row] = []
+    bars: list[Bar] = []
+    for data, executors in CASES:
+        case, name = Case.read(data, executors), f"{data.partition('_')[0]}_{executors}"
+        owners, moves = balance(case)
+        best, bound = solve(case, owners, args.seconds)
+        rows += [
+            lower_is_better(f"{name}_hottest", case.hottest(owners), "x mean", "CP-SAT", best),
+            Row(f"{name}_solver_bound", bound, "x mean"),
+            Row(f"{name}_moves", moves, "moves"),
+        ]
+        bars.append(Bar(f"{name}_hottest", 1 / TOLERANCE))
+    misses = missed(rows, bars)
+    publish(rows, {"missed": misses, **machine()}, as_json=args.json)
+    return 1 if misses else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

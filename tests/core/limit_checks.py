@@ -1,0 +1,87 @@
+"""Checks pools and ceilings from the raw records, without the product's eligibility code."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from unittest.mock import patch
+
+from coordinator.core.state.namespace import NamespaceState
+
+
+def key_pool(namespace, key):
+    matches = [(0, "default")]
+    for pool in namespace.info.policy.pools:
+        matches += [(len(prefix), pool.name) for prefix in pool.prefixes if key.startswith(prefix)]
+        matches += [(inf, pool.name)] * (key in pool.keys)
+    return max(matches)[1]
+
+
+def executor_pool(namespace, name):
+    profile = namespace.executors[name].profile
+    matches = [
+        (-len(pool.labels), not pool.zones, pool.name)
+        for pool in namespace.info.policy.pools
+        if profile.zone in (pool.zones or [profile.zone])
+        and all(label in profile.labels for label in pool.labels.items())
+    ]
+    return min(matches)[2] if matches else "default"
+
+
+def available(namespace):
+    return [name for name, record in namespace.executors.items() if namespace.is_eligible(record)]
+
+
+def roaming_pools(namespace):
+    """The pools whose shards may run anywhere now."""
+    pools = {pool.name for pool in namespace.info.policy.pools if pool.when_empty == "anywhere"}
+    return pools - {executor_pool(namespace, name) for name in available(namespace)}
+
+
+def broken_limit(namespace, key, name, roaming):
+    """The limit that is broken if the executor has the shard, or None."""
+    policy, profile = namespace.info.policy, namespace.executors[name].profile
+    if key_pool(namespace, key) not in {executor_pool(namespace, name), *roaming}:
+        return "its pool"
+    keys = {key, *(s.key for s in namespace.shards.values() if name in (s.executor, s.target))}
+    if len(keys) > min(policy.max_shards_per_executor or inf, profile.max_shards or inf):
+        return "the shard ceiling"
+    memory = sum(namespace.memory.by_key.get(other, policy.default_shard_memory) for other in keys)
+    if memory > min(policy.max_memory_per_executor or inf, profile.max_memory or inf):
+        return "the memory ceiling"
+    return None
+
+
+def needless_wait(namespace):
+    """Describe a shard that is unassigned or breaks a limit although an executor has room."""
+    roaming = roaming_pools(namespace)
+    for key, shard in sorted(namespace.shards.items()):
+        if shard.fate or (
+            shard.executor and not broken_limit(namespace, key, shard.executor, roaming)
+        ):
+            continue
+        for name in available(namespace):
+            if not broken_limit(namespace, key, name, roaming):
+                return f"{key} waits on {shard.executor} although {name} has room"
+    return None
+
+
+@contextmanager
+def checked_assignments(fail: Callable[[str], None]) -> Iterator[None]:
+    """Report every commit that gives a shard a new owner or handoff target against a limit."""
+    commit = NamespaceState.commit
+
+    def checked(namespace, changes, revision):
+        before = {key: namespace.shards.get(key) for key in changes.shards}
+        roaming = roaming_pools(namespace)
+        commit(namespace, changes, revision)
+        if any(event.detail == "held" for event in changes.events):
+            return  # after a loss of state, shards that already run are adopted where they are
+        for key, old in before.items():
+            for end in ("executor", "target"):
+                name = getattr(namespace.shards.get(key), end, None)
+                is_new = name not in (None, getattr(old, end, None))
+                if is_new and (limit := broken_limit(namespace, key, name, roaming)):
+                    fail(f"{key} was given to {name} against {limit}")
+
+    with patch.object(NamespaceState, "commit", checked):
+        yield

@@ -1,0 +1,88 @@
+"""The system simulation with pools and ceilings, which the operator changes during the faults.
+
+No assignment may break a limit. After the faults, a shard may lack an owner or stay in the wrong
+place only if no eligible executor has room for it.
+"""
+
+import random
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field
+from math import ceil
+
+from coordinator.core.model.shard import Shard
+from tests.core.limit_checks import checked_assignments, needless_wait
+from tests.sim.system import rules
+from tests.sim.system.calm import Calm
+from tests.sim.system.mix import BOOT_S, Mix, draw_mix
+from tests.sim.system.programs import NAMESPACE
+from tests.sim.system.system import Outcome, Scenario
+
+
+@dataclass(frozen=True)
+class LimitedMix(Mix):
+    limits: dict[str, object] = field(default_factory=dict)
+
+    @property
+    def policy(self) -> dict[str, object]:
+        return super().policy | self.limits
+
+
+def draw_limits(rng: random.Random, mix: Mix) -> dict[str, object]:
+    """Draw policy fields that range from too tight for the shards to generous."""
+    pools = [
+        {"name": "eu", "prefixes": ["1"], "keys": ["2", "5"], "zones": ["eu"]},
+        {"name": "big", "keys": ["0", "10"], "labels": {"size": "big"}},
+        {"name": "default"},
+    ]
+    share = ceil(mix.shards / mix.executors)
+    return {
+        "pools": [
+            pool | {"when_empty": rng.choice(["wait", "anywhere"])}
+            for pool in rng.sample(pools, rng.randint(1, 3))
+        ],
+        "max_shards_per_executor": share + rng.choice([0, 1, 3]),
+        "max_memory_per_executor": share * rng.choice([30, 50, 100]),
+        "default_shard_memory": rng.choice([1, 20]),
+    }
+
+
+class LimitedCalm(Calm):
+    def may_wait(self, shard: Shard) -> bool:
+        return shard.fate is None
+
+    def lacks(self) -> str | None:
+        return super().lacks() or needless_wait(self.namespace())
+
+
+class LimitedScenario(Scenario):
+    def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
+        rng, mix = random.Random(f"limits {seed}"), draw_mix(seed)
+        super().__init__(seed, only, LimitedMix(**asdict(mix), limits=draw_limits(rng, mix)))
+        self.calm = LimitedCalm(
+            self.nodes, self.executors, self.routers, self.operator, self.witness
+        )
+        memory = {key: rng.choice([5, 10, 20, 50]) for key in self.keys}
+        for program in self.executors.values():
+            program.memory = memory
+            program.options = {
+                "zone": rng.choice(["eu", "us", "us"]),
+                "labels": {"size": rng.choice(["big", "small", "small", "small"])},
+                "max_shards": rng.choice([None, None, 2]),
+                "max_memory": rng.choice([None, None, 60]),
+            }
+        for _ in range(2):
+            at_s = BOOT_S + rng.uniform(0.0, 0.75 * mix.faults_s)
+            self.world.at(at_s, self._change_limits, draw_limits(rng, mix))
+
+    def _change_limits(self, limits: dict[str, object]) -> None:
+        self.operator.order(lambda operator: operator.change_policy(NAMESPACE, limits))
+
+
+def run_seed(
+    seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
+) -> Outcome:
+    """Run one seed with the named rules disabled."""
+    with rules.left_out(without):
+        scenario = LimitedScenario(seed, only)
+        with checked_assignments(scenario.witness.fail):
+            return scenario.run()
