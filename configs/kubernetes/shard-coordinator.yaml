@@ -104,7 +104,7 @@ metadata:
   labels: { app.kubernetes.io/name: shard-coordinator }
 spec:
   serviceName: shard-coordinator-peers
-  # Must equal the number of peers above. Membership is fixed, so do not scale this.
+  # Must equal the number of peers above. Scaling alone does not change the members.
   replicas: 3
   # Start the pods together, because one node cannot become ready alone.
   podManagementPolicy: Parallel

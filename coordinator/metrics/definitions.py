@@ -30,7 +30,7 @@ _BY_EXECUTOR: Final = ("namespace", "executor")
 NODE_GAUGES: Final[Definitions] = {
     "raft_is_leader": ("1 if this node is the leader", ()),
     "raft_term": ("Current Raft term", ()),
-    "raft_has_quorum": ("1 if this node is connected to a majority", ()),
+    "raft_has_quorum": ("1 if this node is connected to a majority that can vote", ()),
     "raft_is_quarantined": ("1 while this node has lost its state and cannot vote", ()),
     "raft_members": ("Cluster members, including this node", ()),
     "raft_peers_connected": ("Other members connected to this node", ()),

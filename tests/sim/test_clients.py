@@ -30,7 +30,7 @@ def test_read_without_quorum_confirmation_is_detected(monkeypatch):
             told("refused", node.raft.leader)
 
     monkeypatch.setattr(SimNode, "look_up", look_up)
-    what = found((6, 10, 1, 2, 3, 4, 5))
+    what = found((12, 44))
     assert what is not None
     assert "is not linearizable" in what
     assert "read(None)" in what

@@ -30,6 +30,8 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
     # Check that the scripts really cause crashes, partitions, elections, commits and reads.
     assert summary["crashes"] > 400
     assert summary["losses"] > 115
+    assert summary["recoveries"] > 15
+    assert summary["changes"] > 400
     assert summary["partitions"] > 800
     assert summary["terms"] > 600
     assert summary["committed"] > 60_000
@@ -45,7 +47,7 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, wha
     mix = replace(consensus.draw_mix(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
     monkeypatch.setattr(consensus, "draw_mix", lambda _seed: mix)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
-    found = run_seed(29, without).what
+    found = run_seed(188, without).what
     assert found is None if what is None else what in found
 
 

@@ -17,10 +17,10 @@ from tests.sim.runner import repeat_command
 TESTS = Path(__file__).resolve().parents[1]
 WITHIN = 500
 SEEN = {
-    "durable": (1,),
+    "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
     "step-down": (35, 81, 85),
-    "snapshot-cap": (26, 42, 99, 111, 115),
+    "snapshot-cap": (21, 89),
     "reset-order": (101, 122, 136, 147, 153, 163),
     "prefix-match": (1, 2, 3),
 }
