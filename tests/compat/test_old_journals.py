@@ -1,0 +1,52 @@
+"""Real nodes restart from old copies of their journals under executors of the released kit."""
+
+import shutil
+
+import pytest
+
+from bench.cluster import Nodes
+from shard_coordinator import Operator, Router
+from tests.compat import test_rolling_upgrade as upgrade
+from tests.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+release, processes = upgrade.release, upgrade.processes
+
+
+async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processes, release):
+    nodes = Nodes(tmp_path, processes, has_journal=True, extra=upgrade.SETTINGS)
+
+    async def restart(copy):
+        for name in nodes.names:
+            await nodes.kill(name)
+        for name in nodes.names:
+            copy(nodes.journal(name), tmp_path / f"copy-{name}")
+            await nodes.start(name)
+
+    def put_back(journal, saved):
+        shutil.rmtree(journal)
+        shutil.copytree(saved, journal)
+
+    try:
+        await nodes.start_all()
+        urls, load = list(nodes.api.values()), upgrade.Load(tmp_path, processes)
+        await load.start(release, urls)
+        await load.wait_for_progress()
+        await load.stop_traffic()
+        await restart(shutil.copytree)
+        await nodes.ready(nodes.names)
+        async with Operator(urls) as operator, Router(urls, namespace="jobs") as router:
+            await operator.drain_executor("jobs", "a", reason="lost", force=True)
+            await until(lambda: {owner.executor for owner in router.owners().values()} == {"b"}, 60)
+            before, cluster_id = router.owners(), router.cursor.cluster_id
+            await until(lambda: len(load.events("start")) - len(load.events("stop")) == len(before))
+            stops = load.events("stop")
+            await restart(put_back)
+            await until(lambda: router.cursor.cluster_id != cluster_id, 60)
+            for key, owner in before.items():
+                assert router.owners()[key].executor == "b"
+                assert router.owners()[key].epoch >= owner.epoch
+            assert load.events("stop") == stops
+    finally:
+        await nodes.close()
