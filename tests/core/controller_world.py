@@ -80,6 +80,8 @@ class Member:
     back_within_s: float = 0.0
     version: str = ""
     capacity: float = 1.0
+    zone: str = ""
+    max_shards: int | None = None
     predecessor_dead: str = ""
     joining: bool = True
     sequence: int = 0
@@ -104,6 +106,8 @@ class Member:
         return ExecutorProfile(
             host=self.host or f"h-{self.name}",
             capacity=self.capacity,
+            zone=self.zone,
+            max_shards=self.max_shards,
             status=self.status,
             back_within_s=self.back_within_s,
             version=self.version,
@@ -186,6 +190,7 @@ class World:
             self.state.apply(declare(*map(str, range(shards))))
         self.now = 100.0
         self.load = load
+        self.memory: dict[str, int] = {}
         self.members: dict[str, Member] = {}
         self.controller: Controller | None = Controller(self.state, self.now)
         self.wake_at = self.now
@@ -383,6 +388,7 @@ class World:
             profile=member.profile,
             shards={key: Held(epoch, self.load(key)) for key, epoch in member.running.items()},
             starting=member.starts_slowly & member.running.keys(),
+            memory=self.memory,
             declares_capacity=member.capacity != 1.0,
             predecessor_dead=member.predecessor_dead,
             last_held={k: e for k, e in member.last_held.items() if k not in member.running},

@@ -76,7 +76,7 @@ def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> l
                 may_run_outside=pool in room.limits.unrestricted,
                 over_ceiling=sum(room.usage(name).is_over for name in names),
                 needed=_needed(
-                    namespace, fleet, executors, [*groups, reserved[pool]], outside=outside
+                    namespace, soft, fleet, executors, [*groups, reserved[pool]], outside=outside
                 ),
             )
         )
@@ -99,6 +99,7 @@ def _memory(namespace: NamespaceState, room: Room, executors: list[PlanExecutor]
 
 def _needed(
     namespace: NamespaceState,
+    soft: SoftState,
     fleet: Fleet,
     executors: list[PlanExecutor],
     unassigned: list[UnassignedShards],
@@ -120,7 +121,9 @@ def _needed(
     if any(g.count_above(most) > g.count_above(typical.max_memory) for g in unassigned):
         needs.append(len(free) + 1)
     if mark is not None:
-        load = fsum(fleet.loads[executor.name] for executor in executors) + absent * fleet.mean
+        load = fsum(fleet.loads[executor.name] for executor in executors) + (
+            absent and absent * soft.loads.mean()
+        )
         capacities = [executor.capacity for executor in executors]
         needs.append(executors_for_load(load, 0.0, capacities, mark) if shards else 0)
     return max((need for need in needs if need is not None), default=None)

@@ -1,0 +1,212 @@
+"""The controller under pools and ceilings. Every commit is checked against them."""
+
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.policy import InitialPlacement, Policy
+from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import NamespaceKind
+from coordinator.core.queries.explain import explain
+from coordinator.core.queries.headroom import headroom_without
+from coordinator.core.queries.holds import list_holds, remedy
+from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.tracking import limits
+from tests.core import builders as b
+from tests.core.controller_world import WALL_MS, World, quick, settled
+from tests.core.limit_checks import checked_assignments, needless_wait
+
+EU = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
+ROAMING = replace(EU, when_empty=WhenEmpty.ANYWHERE)
+
+
+@pytest.fixture(autouse=True)
+def _checked():
+    with checked_assignments(pytest.fail):
+        yield
+
+
+def started(names, shards=8, **policy):
+    """An executor's zone is the first two letters of its name."""
+    world = World(0, shards, policy=quick(Policy(**policy)), kind=NamespaceKind.OPEN)
+    for name in names.split():
+        world.add(name).zone = name[:2]
+    return world.run(10)
+
+
+def change(world, **fields):
+    b.applied(world.state, b.set_policy(replace(world.space.info.policy, **fields)))
+
+
+def statuses(world):
+    return pool_statuses(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+
+
+def holds(world):
+    fleet = build_fleet(world.space, world.soft, world.now)
+    found = list_holds(world.space, world.soft, fleet, world.now, WALL_MS)
+    assert all(remedy(b.NS, hold.reason) for hold in found)
+    return {hold.reason: hold.message for hold in found}
+
+
+def stays(world, key):
+    return explain(world.space, world.soft, world.space.shards[key], world.now, WALL_MS).stays
+
+
+@pytest.mark.parametrize("initial", InitialPlacement)
+def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
+    world = started("e1 e2 e3", 9, max_shards_per_executor=3, initial_placement=initial)
+    assert world.counts == {"e1": 3, "e2": 3, "e3": 3}
+    world.members["e1"].die(world.now)
+    world.leave("e2")
+    world.elect()
+    assert world.run(15).counts == {"e3": 3}
+    (status,) = statuses(world)
+    assert (status.waiting, total_needed([status])) == (6, 3)
+    assert "at its shard ceiling" in stays(world, status.example)
+    assert "6 shard(s) wait" in holds(world)["max_shards"]
+    world.add("e4").max_shards = 1
+    world.add("e5").max_shards = 9
+    assert world.run(3).counts == {"e3": 3, "e4": 1, "e5": 3}
+    change(world, max_shards_per_executor=None)
+    assert settled(world).counts["e4"] == 1
+
+
+@pytest.mark.parametrize(("pool", "zones"), [(EU, {None}), (ROAMING, {"us1"})])
+def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, zones):
+    other = Pool(name="asia", keys=("7",), zones=("as",))
+    world = started("eu1 us1 as1", pools=(pool, other))
+    b.applied(world.state, b.pin("0", "eu1"))
+    assert bool(headroom_without(world.space, world.soft, {"eu1"}, world.now).overload) == (
+        pool is EU
+    )
+    world.members["eu1"].die(world.now)
+    world.run(15)
+    assert {world.owners[key] for key in EU.keys} == zones
+    assert holds(world).keys() & {"pool", "misplaced"} == ({"pool"} if pool is EU else set())
+    assert total_needed(statuses(world)) is None
+    world.add("eu2").zone = "eu"
+    assert world.run(5).counts == {"as1": 1, "eu2": 4, "us1": 3}
+
+
+def test_a_new_rule_moves_shards_by_handoff_once_there_is_room():
+    world = started("us1 us2")
+    assert world.soft.limits.index is None
+    since = world.now
+    change(world, pools=(EU,), drain_in_flight=1)
+    assert not world.run(5).moved(since)
+    assert "4 shard(s) run outside" in holds(world)["misplaced"]
+    assert "but no executor of pool 'eu' accepts shards" in stays(world, "0")
+    world.members["us2"].zone = "eu"
+    assert set(world.run(10).space.owned("us2")) == set(EU.keys)
+    assert None not in world.taken(since)
+    assert {m.cause for sent in world.sent(c.StartHandoffs) for m in sent.moves} == {Cause.LIMIT}
+
+
+def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
+    world = started("e1 e2", drain_in_flight=2)
+    pinned, slow, *_ = sorted(world.space.owned("e1"))
+    b.applied(world.state, b.pin(pinned, "e1"))
+    world.members["e1"].hangs_on = {slow}
+    world.members["e1"].max_shards = 1
+    world.run(5).members["e1"].hangs_on = set()
+    assert list(world.run(30).space.owned("e1")) == [pinned]
+    assert sum(len(sent.moves) for sent in world.sent(c.StartHandoffs)) == 3
+
+
+def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
+    world = started("e1 e2", 4, max_memory_per_executor=100)
+    large = [min(world.space.owned(name)) for name in ("e1", "e2")]
+    world.memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
+    since = world.run(5).now
+    world.memory[large[0]] = 61
+    assert not world.run(5).sent(c.RecordMemory, since)
+    world.members["e1"].die(world.now)
+    world.elect()
+    assert list(world.run(15).space.vacant) == [large[0]]
+    assert "has 60 of memory free" in stays(world, large[0])
+    world.add("e3")
+    assert settled(world).owners[large[0]] == "e3"
+    world.memory[large[1]] = 100
+    assert list(world.run(10).space.owned("e2")) == [large[1]]
+
+
+def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
+    monkeypatch.setattr(limits, "SCANNED_MAX", 100)
+    world = started("us1", pools=(replace(EU, keys=(), prefixes=("eu/",)),))
+    world.order(b.declare(*(f"eu/{n}" for n in range(500))))
+    world.elect()
+    world.add("us2")
+    world.run_until(lambda w: w.counts.get("us2") == 4, 60)
+    world.order(b.retire("eu/0"))
+    steps = world.run(2).steps
+    with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
+        world.run(5)
+    assert of_key.call_count < 100
+    assert world.steps - steps < 25
+    assert statuses(world)[1].waiting == 499
+
+
+def test_a_drain_stops_at_the_ceiling_and_resumes():
+    world = started("e1 e2", max_shards_per_executor=5)
+    assert "ceilings" in headroom_without(world.space, world.soft, {"e1"}, world.now).overload
+    world.order(b.drain("e1"))
+    assert world.run(5).counts == {"e1": 3, "e2": 5}
+    world.add("e3")
+    assert world.run(5).counts["e1"] == 0
+
+
+def test_a_pools_only_executor_is_retried_with_backoff():
+    world = started("us1 us2", pools=(EU,), poison_threshold=None)
+    broken = world.add("eu1")
+    broken.zone, broken.fails_on = "eu", set(EU.keys)
+    since = world.now
+    assert 2 <= len(world.run(30).sent(c.AssignShards, since)) <= 8
+    broken.fails_on = set()
+    assert settled(world, 40).counts["eu1"] == 4
+
+
+def test_crash_suspects_are_spread_within_the_limits():
+    world = started("e1 e2 e3", max_shards_per_executor=3)
+    for member in world.members.values():
+        member.dies_of, member.restarts_after_s, member.proves_death = {"0"}, 1.0, True
+    world.members[world.owners["0"]].die(world.now)
+    world.run_until(lambda w: w.space.shards["0"].is_auto_parked, 300)
+
+
+def test_an_imported_owner_is_only_a_preference():
+    world = started("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
+    wanted = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
+    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in wanted.items())
+    until_ms = WALL_MS + round(world.now + 5) * 1000
+    world.order(
+        c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
+    )
+    assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
+    assert needless_wait(world.run(6).space) is None
+
+
+def test_a_full_cold_executor_trades_light_shards_for_load():
+    world = started("e1 e2", 5, max_shards_per_executor=3)
+    heavy = set(world.space.owned("e2"))
+    world.load = lambda key: 5.0 if key in heavy else 0.1
+    since = world.run(90).now
+    assert {world.owners[key] for key in heavy} == {"e1", "e2"}
+    assert not world.run(30).moved(since)
+
+
+def test_needed_executors_cover_load_per_pool_and_restarts():
+    world = started(
+        "eu1 us1 us2",
+        pools=(EU,),
+        max_shards_per_executor=4,
+        balancer=b.balancer(high_mark=3.0).balancer,
+    )
+    assert [status.needed for status in statuses(world)] == [2, 2]
+    world.members["eu1"].say_leaving(30.0)
+    world.run(1).leave("eu1")
+    assert [status.needed for status in statuses(world)] == [2, 2]

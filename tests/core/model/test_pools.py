@@ -1,0 +1,41 @@
+"""Pool rules: which one wins, and which are refused."""
+
+import pytest
+
+from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty, pool_errors
+
+EU = Pool(name="eu", prefixes=("eu/",), keys=("paris",), zones=("eu-1", "eu-2"))
+BIG = Pool(name="big", prefixes=("eu/big/",), keys=("eu/acme",), labels={"size": "big"})
+DEFAULT = Pool(name="default", when_empty=WhenEmpty.ANYWHERE)
+
+
+@pytest.mark.parametrize("pools", [(EU, BIG), (DEFAULT, BIG, EU)])
+def test_the_most_specific_rule_wins_in_any_order(pools):
+    assert list(pool_errors(pools)) == []
+    found = PoolMap(pools)
+    keys = {"eu/a": "eu", "eu/acme": "big", "eu/acme2": "eu", "eu/big/1": "big", "eu": "default"}
+    assert {key: found.of_key(key) for key in keys} == keys
+    assert found.of_executor("eu-2", (("size", "small"),)) == "eu"
+    assert found.of_executor("eu-2", (("rack", "1"), ("size", "big"))) == "big"
+    assert found.of_executor("us", ()) == "default"
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"name": "eu"}, "have the same name"),
+        ({"keys": ("paris",)}, "pools 'eu' and 'x' both select the key 'paris'"),
+        ({"prefixes": ("eu/",)}, "both select the prefix 'eu/'"),
+        ({"zones": ("eu-2",)}, "both select the executors of zone 'eu-2'"),
+        ({"zones": (), "labels": {"size": "big"}}, "'big' and 'x' select executors by the same"),
+        ({"keys": ()}, "selects no shards"),
+        ({"zones": ()}, "selects no executors"),
+        ({"prefixes": ("",)}, "must be 1 to 256 bytes"),
+        ({"name": "default"}, "set only its when_empty"),
+        ({"keys": tuple(map(str, range(9000)))}, "by prefix instead"),
+    ],
+)
+def test_a_bad_rule_is_named(fields, error):
+    pool = Pool(**{"name": "x", "keys": ("k",), "zones": ("us",)} | fields)
+    (found,) = pool_errors((EU, BIG, pool))
+    assert error in found

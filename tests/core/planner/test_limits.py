@@ -1,0 +1,112 @@
+"""Plans and simulations under pools and ceilings."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from bench.ceilings import CASES, Case, balance
+from coordinator.core.model.eligibility import Limits, Usage
+from coordinator.core.model.pools import Pool, PoolMap
+from coordinator.core.planner import (
+    BlockedReason,
+    Holdings,
+    MoveReason,
+    PlanExecutor,
+    PlanOptions,
+    PlanShard,
+    RejectionRule,
+    Scenario,
+    list_rejections,
+    plan_pass,
+    whatif,
+)
+
+OPTIONS = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=100)
+POOLS = PoolMap([Pool(name="eu", prefixes=("eu",), zones=("eu",))])
+
+
+def scenario(loads, memory=None, **ceilings):
+    """Executors named `eu...` and their shards form a pool. Keys are `EXECUTOR/INDEX`."""
+    executors = tuple(PlanExecutor(name, zone=name[:2], pool=POOLS.of_key(name)) for name in loads)
+    held = {
+        name: [PlanShard(f"{name}/{n}", load) for n, load in enumerate(loads[name])]
+        for name in loads
+    }
+    empty = Usage(**ceilings)
+    limits = Limits(dict.fromkeys(loads, empty), memory or {}, pools=POOLS, new_executor=empty)
+    return whatif.without_temporary_holds(
+        Scenario(executors, replace(Holdings.of(held), limits=limits))
+    )
+
+
+def plan_of(fleet, **options):
+    return plan_pass(fleet.executors, fleet.holdings, replace(OPTIONS, **options))
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+@pytest.mark.parametrize("seed", range(40))
+def test_passes_respect_the_limits_and_end(seed, is_urgent):
+    rng = random.Random(seed)
+    names = [f"{rng.choice(['eu', 'us', 'us'])}{n}" for n in range(rng.randint(2, 14))]
+    loads = {
+        name: [rng.choice([0, 1]) * rng.lognormvariate(0, 1) for _ in range(rng.randint(0, 8))]
+        for name in names
+    }
+    memory = {f"{name}/{n}": rng.randint(0, 40) for name in names for n in range(8)}
+    fleet = scenario(loads, memory, max_shards=7, max_memory=120)
+    for _ in range(50):
+        plan = plan_of(fleet, is_urgent=is_urgent, budget=6)
+        assert len(plan.moves) <= 6
+        held = {name: [*owned.keys] for name, owned in fleet.holdings.by_executor.items()}
+        for move in plan.moves:
+            held[move.target].append(move.key)
+            assert move.key[:2] == move.target[:2]
+            assert len(held[move.target]) <= 7
+            assert sum(memory[key] for key in held[move.target]) <= 120
+        if not plan.moves:
+            return
+        fleet = whatif.after_moves(fleet, plan.moves)
+    pytest.fail(f"still moving: {plan.moves}")
+
+
+def test_the_bound_knows_that_pools_cannot_share_load():
+    plan = plan_of(scenario({"eu1": [3.0] * 4, "eu2": [], "us1": [1.0], "us2": [1.0]}))
+    assert plan.after.hottest_utilisation == plan.bound.max == 6.0
+    assert plan.after.spread == pytest.approx(plan.bound.spread)
+
+
+def test_a_cold_executor_full_of_light_shards_makes_room(monkeypatch):
+    fleet = scenario({"us1": [5.0, 5.0], "us2": [0.1] * 3}, max_shards=3)
+    assert [(m.source, m.reason) for m in plan_of(fleet).moves] == [("us2", MoveReason.MAKE_ROOM)]
+    assert whatif.simulate_scenario(fleet, OPTIONS).plan.after.hottest_utilisation == pytest.approx(
+        5.2
+    )
+    monkeypatch.setattr(whatif, "PASSES_MAX", 0)
+    assert len(whatif.simulate_scenario(fleet, OPTIONS).plan.moves) == 1
+
+
+def test_a_full_fleet_is_blocked_by_its_ceiling():
+    fleet = scenario({"us1": [5.0, 5.0], "us2": [0.1, 0.1], "eu1": []}, max_shards=2)
+    plan = plan_of(fleet)
+    assert (plan.moves, plan.blocked.reason) == ((), BlockedReason.CEILING)
+    rejections = list_rejections(fleet.executors, fleet.holdings, OPTIONS, plan)
+    assert {(r.target, r.rule) for r in rejections} == {("us2", RejectionRule.NO_ROOM)}
+
+
+def test_simulations_add_and_remove_executors_by_need():
+    fleet = scenario(
+        {"eu1": [0.1] * 3, "eu2": [0.1], "us1": [5.0], "us2": [5.0], "us3": []}, max_shards=3
+    )
+    assert whatif.largest_zone(fleet) == "us"
+    short = whatif.without_executors(fleet, {"eu1"})
+    assert short.unplaced == 1
+    assert whatif.resized(short, 5).unplaced == 0
+    assert [whatif.resized(fleet, size).unplaced for size in (3, 2)] == [0, 1]
+
+
+@pytest.mark.parametrize(("data", "executors"), CASES)
+def test_real_loads_under_a_memory_ceiling_end_near_the_lower_bound(data, executors):
+    case = Case.read(data, executors)
+    bound = max(1.0, max(case.loads.values()) * executors / sum(case.loads.values()))
+    assert case.hottest(balance(case)[0]) <= 1.05 * bound

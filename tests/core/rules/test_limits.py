@@ -1,0 +1,116 @@
+"""Applying a command never breaks a pool or ceiling, whatever the leader planned."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.model.policy import HandoffPolicy, Policy
+from coordinator.core.model.pools import Pool
+from coordinator.core.planner import run_to_completion
+from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
+from tests.core import builders as b
+from tests.core.builders import applied, owners, refused, space
+
+TWO = Policy(max_shards_per_executor=2)
+EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
+MEMORY = Policy(max_memory_per_executor=100, default_shard_memory=10)
+
+
+def sizes(*pairs):
+    return c.RecordMemory(namespace=b.NS, sizes=pairs)
+
+
+def test_one_command_cannot_overfill_an_executor():
+    state = b.fleet(2, 4, policy=TWO, are_placed=False)
+    assert b.assign(state, ("0", "e1"), ("1", "e1"), ("2", "e1"), ("3", "e2")).count == 3
+    applied(state, b.close("e1", ("0", "e2"), ("1", "e2")))
+    assert owners(state) == {"0": "e2", "1": None, "2": None, "3": "e2"}
+
+
+def test_a_shard_in_a_handoff_counts_at_both_ends():
+    state = b.fleet(3, 4, policy=TWO)
+    assert b.start(state, "0", "e2") == 1
+    assert b.start(state, "2", "e2") == b.start(state, "2", "e1") == 0
+    b.release(state, "0")
+    assert owners(state)["0"] == "e2"
+    assert b.start(state, "2", "e1") == 1
+
+
+@pytest.mark.parametrize("action", [b.move, b.pin])
+@pytest.mark.parametrize(
+    ("policy", "error"),
+    [
+        (TWO, "'e2' is at its ceiling of 2 shards"),
+        (EU, "belongs to pool 'eu', but executor 'e2' to pool 'default'"),
+        (MEMORY, "needs 81 of memory, but executor 'e2' already uses 20 of 100"),
+    ],
+)
+def test_moves_and_pins_are_refused_with_the_limit(action, policy, error):
+    state = b.fleet(2, 4)
+    applied(state, b.set_policy(policy))
+    applied(state, sizes(("0", 81)))
+    assert error in refused(state, action("0", "e2")).detail
+
+
+def test_a_policy_that_contradicts_a_pin_is_refused():
+    state = b.fleet(2, 4)
+    for key, executor in owners(state).items():
+        applied(state, b.pin(key, executor))
+    applied(state, b.close("e2"))
+    assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(EU)).detail
+    one = Policy(max_shards_per_executor=1)
+    assert "pinned to 'e1'" in refused(state, b.set_policy(one)).detail
+    applied(state, b.set_policy(TWO))
+
+
+@pytest.mark.parametrize("warmup", [False, True])
+def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
+    state = b.fleet(2, 2, policy=Policy(handoff=HandoffPolicy(warmup=warmup)))
+    b.start(state, "0", "e2")
+    applied(state, b.set_policy(EU))
+    applied(state, b.ack("e2", prepared=[("0", b.epoch(state))]))
+    b.release(state, "0")
+    assert owners(state)["0"] == ("e1" if warmup else None)
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
+    state = b.fleet(1, 5)
+    if is_announced:
+        b.go(state, "e1")
+    applied(state, b.join("e1", "e1-2", dead="e1-1", max_shards=2))
+    assert (len(space(state).owned("e1")), len(space(state).vacant)) == (2, 3)
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_only_a_running_shard_is_adopted_outside_its_pool(is_held):
+    state = b.empty(policy=EU, is_recovering=True)
+    applied(state, b.join("e1"))
+    claimed = state.next_epoch + 50
+    applied(state, b.claim("e1", ("0", claimed), is_held=is_held))
+    assert owners(state) == {"0": "e1" if is_held else None}
+    assert state.next_epoch > claimed
+
+
+def test_memory_follows_a_shard_and_survives_a_snapshot():
+    state = b.fleet(2, 4, policy=MEMORY)
+    assert applied(state, sizes(("0", 5), ("1", 7), ("missing", 1))).count == 2
+    applied(state, sizes(("0", 30)))
+    b.start(state, "0", "e2")
+    restored = run_to_completion(read_snapshot(encode_snapshot(state.view())))
+    assert space(restored).memory.totals == {"e1": (1, 30), "e2": (2, 37)}
+    applied(state, b.park("0"))
+    b.release(state, "0")
+    assert space(state).memory.by_key == {"1": 7}
+    image = replace(space(state).image(), memory={"missing": 1})
+    assert not space(state).from_image(image).memory.by_key
+
+
+@pytest.mark.parametrize(
+    "command", [*map(b.set_policy, (TWO, EU, MEMORY)), b.join("e1", max_memory=1), sizes(("0", 1))]
+)
+def test_limits_need_format_2(command):
+    assert FORMATS.decode(FORMATS.encode(command, 2)) == (2, command)
+    with pytest.raises(NotReadableYetError):
+        FORMATS.encode(command, 1)
