@@ -29,6 +29,7 @@ class Call(Generic[T]):
     needs_leader: bool = False  # sent to the leader if it is known, otherwise to any node
     is_mutation: bool = False  # sent with an idempotency key
     if_match: str = ""
+    prefer: str = ""
 
     @property
     def target(self) -> str:

@@ -263,6 +263,8 @@ class Connection:
             headers["Idempotency-Key"] = key
         if call.if_match:
             headers["If-Match"] = call.if_match
+        if call.prefer:
+            headers["Prefer"] = call.prefer
         return headers
 
 

@@ -131,11 +131,12 @@ class Assignment(Struct, frozen=True):
 
 
 class AssignmentsAnswer(Struct, frozen=True):
-    """An executor's complete assignments. Shards that are not listed must stop."""
+    """An executor's complete assignments, or their changes if the request preferred a delta."""
 
     cursor: str
     assignments: list[Assignment]
     lease_ttl_s: float = 0.0
+    removed: list[str] | None = None  # set only in a delta
 
 
 class AcksAnswer(Struct, frozen=True):

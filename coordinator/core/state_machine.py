@@ -22,13 +22,13 @@ from coordinator.core.commands import (
     NamespaceCommand,
     Once,
     Outcome,
+    PrepareShards,
     RaiseEpochFloor,
     Reason,
     RecoverCluster,
     Refused,
 )
 from coordinator.core.model.policy import SHARDS_MAX
-from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import EPOCH_MAX, ClaimWindow, Namespace, NamespaceKind
 from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
@@ -37,6 +37,7 @@ from coordinator.core.rules.transfer import begin_restore, creation_for
 from coordinator.core.state.claims import recovery_base
 from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
+from coordinator.core.state.prepared import PreparedShards
 from coordinator.core.state.transaction import Transaction
 
 ONCE_MAX: Final = 10_000
@@ -97,6 +98,7 @@ class ClusterState:
         "namespaces",
         "next_epoch",
         "next_revision",
+        "prepared",
     )
 
     def __init__(self) -> None:
@@ -111,6 +113,7 @@ class ClusterState:
         """The newest format of any applied entry. Snapshots are written in this format."""
         self.next_epoch = 1
         self.next_revision = 1
+        self.prepared = PreparedShards()
         self._once: dict[str, tuple[str, Outcome]] = {}
 
     def apply(self, entry: Entry) -> Outcome:
@@ -145,6 +148,8 @@ class ClusterState:
                 return self._check_move(entry)
             case RaiseEpochFloor():
                 return check_floor(entry, self.next_epoch)
+            case PrepareShards():
+                return Applied()
             case _:
                 return self._decide(entry)[1]
 
@@ -163,7 +168,7 @@ class ClusterState:
             f"idempotency key {once.key!r} was already used for a different request; use a new key",
         )
 
-    def _apply(self, command: Command) -> Outcome:
+    def _apply(self, command: Command) -> Outcome:  # noqa: C901 - one case per command
         match command:
             case Bootstrap():
                 outcome = self._check_bootstrap(command)
@@ -189,6 +194,9 @@ class ClusterState:
                 return self._move(command)
             case RaiseEpochFloor():
                 return self._raise_floor(command)
+            case PrepareShards():
+                self.prepared.step_toward(max(0, min(command.count, SHARDS_MAX)))
+                return Applied()
             case _:
                 txn, outcome = self._decide(command)
                 if isinstance(outcome, Applied) and txn is not None:
@@ -312,7 +320,11 @@ class ClusterState:
             revision = self._take_revision()
         created = NamespaceState(info, revision)
         if command.kind is NamespaceKind.FIXED:
-            created.load(Shard(key=str(number)) for number in range(command.shard_count))
+            tables = PreparedShards()
+            if self.prepared.count <= command.shard_count:  # otherwise they are for a larger one
+                tables, self.prepared = self.prepared, tables
+            tables.resize(command.shard_count)
+            created.shards, created.vacant = tables.shards, tables.vacant
         self.namespaces[command.namespace] = created
 
     def _begin_restore(self, command: BeginRestore) -> Outcome:

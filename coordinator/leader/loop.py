@@ -58,9 +58,8 @@ BUSY_STEPS_MAX = 50
 that never finishes then cannot starve other tasks."""
 
 PAUSE_MIN_S = 0.01
-"""The shortest pause after a busy step. A pause lasts as long as the step and its commit, between
-this and `TICK_S`. Always pausing for a whole tick made placing a million shards take five
-minutes."""
+"""The shortest time between the starts of busy steps. Longer steps need no pause, because other
+tasks run while they commit."""
 
 
 class LeaderLoop:
@@ -237,7 +236,7 @@ class LeaderLoop:
                 await self._commit(controller, step.commands)
                 if is_pause_due(step.commands, busy):
                     took_s = self._clock.monotonic() - now
-                    await asyncio.sleep(min(TICK_S, max(PAUSE_MIN_S, took_s)))
+                    await asyncio.sleep(pause_s(step.commands, took_s))
         finally:
             ticker.cancel()
 
@@ -305,6 +304,13 @@ def count_busy_steps(commands: Sequence[Command], busy: int) -> int:
 def is_pause_due(commands: Sequence[Command], busy: int) -> bool:
     """Whether to pause after this step, given the count of consecutive busy steps."""
     return is_background(commands) or busy >= BUSY_STEPS_MAX
+
+
+def pause_s(commands: Sequence[Command], took_s: float) -> float:
+    """How long to pause after a step. Background work leaves half of the time to other tasks."""
+    if is_background(commands):
+        return min(TICK_S, max(PAUSE_MIN_S, took_s))
+    return max(0.0, PAUSE_MIN_S - took_s)
 
 
 async def _reclaim(previous: Controller) -> None:

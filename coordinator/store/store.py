@@ -10,17 +10,23 @@ from itertools import count
 from coordinator.consensus import ChangeRefused, ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
     Applied,
+    BeginRestore,
     ChangeMembers,
+    CloseIncarnation,
+    CreateNamespace,
     DeleteNamespace,
     Entry,
     MoveMember,
     Once,
     Outcome,
+    PrepareShards,
     Reason,
     Refused,
 )
+from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.gc_tuning import PER_CONNECTION, PER_SHARD, GcTuner
+from coordinator.store import added_fields
 from coordinator.store.codec import (
     FORMATS,
     SLICE_RECORDS,
@@ -40,6 +46,10 @@ log = logging.getLogger("coordinator.replica")
 RECLAIM_INTERVAL_S = 0.005
 """Pause between slices, which limits freeing memory to a tenth of the event loop's time."""
 MEMBERSHIP_FORMAT = 2
+UNPREPARED_MAX = 20_000
+"""Shards that one command may create, in about 40 ms. More are prepared in slices first."""
+PREPARE_PAUSE_S = 0.002
+"""Pause between those slices, in which a slower follower catches up."""
 GC_DELAY_S = 0.15
 """Delay before a due garbage collection, so that a failover in progress finishes first. Collecting
 inside the command doubled its pause from 10 to 20 ms."""
@@ -157,6 +167,7 @@ class ReplicatedStore:
         self.consensus = consensus
         self.watches = watches
         self._listeners: list[Callable[[], None]] = []
+        self._preparing = asyncio.Lock()
         self._is_reclaiming = False
         self._is_gc_scheduled = False
         machine.on_cluster_id = consensus.set_cluster_id
@@ -186,6 +197,29 @@ class ReplicatedStore:
         After NotLeader, Overloaded or TooLarge the command was not applied. After OutcomeUnknown it
         may have been.
         """
+        command = entry.command if isinstance(entry, Once) else entry
+        if isinstance(entry, CloseIncarnation):  # older nodes reserve all shards in one command
+            entry = added_fields.limited_to(entry, self.consensus.format_for_all)
+        if (
+            isinstance(command, CreateNamespace | BeginRestore)
+            and command.shard_count > UNPREPARED_MAX
+        ):
+            async with self._preparing:
+                outcome = self.check(entry)
+                if isinstance(outcome, Applied) and command.namespace not in self.state.namespaces:
+                    await self._prepare_shards(command.shard_count, timeout_s)
+                return await self._propose(entry, timeout_s)
+        return await self._propose(entry, timeout_s)
+
+    async def _prepare_shards(self, count: int, timeout_s: float) -> None:
+        """Have every node build a fixed namespace's shards. A retry continues where this stops."""
+        while (ready := self.state.prepared.count) != count:
+            command = PrepareShards(count=min(count, ready + SLICE_SHARDS))
+            if isinstance(await self._propose(command, timeout_s), Refused):
+                return  # a node lacks format 2
+            await asyncio.sleep(PREPARE_PAUSE_S)
+
+    async def _propose(self, entry: Entry, timeout_s: float) -> Outcome:
         try:
             payload = self._encode(entry)
         except NotReadableYetError as error:

@@ -15,15 +15,19 @@ Topic = tuple[str, str | None]
 
 EVENTS: Final = "/events"
 """The topic of a namespace's events. Executor names cannot contain a slash."""
+DELTA: Final = "/delta"
+"""Follows the executor's name in the topic of a poll that accepts a delta."""
 
 WOKEN_MAX: Final = 1_024
 """Routers woken per batch, which takes 50 ms on a slow core. Waking 3,300 at once caused an
 election."""
-SHARDS_MAX: Final = 500
-"""A batch of executors ends once they own this many shards in total. Each response lists all of an
-executor's shards at 2 microseconds each, so a million at once caused an election."""
+SHARDS_MAX: Final = 2_000
+"""A batch of executors ends once their responses list this many shards. A shard takes 2
+microseconds, so a million at once caused an election."""
+RESPONSE_SHARDS: Final = 16
+"""The cost of an empty response, counted in shards."""
 PACE_S: Final = 0.005
-"""Pause between batches. At 1,000 shards per executor, half of the loop's time stays free."""
+"""Pause between batches. Half of the loop's time stays free."""
 FAILOVER_DELAY_MAX_S: Final = 0.2
 """Longest delay of executor wake-ups during a failover that takes several commands. The failover is
 more urgent, and its next command would outdate the responses."""
@@ -112,11 +116,10 @@ class Watches:
             ]
             if not outdated:
                 continue
-            due, size = self._due.setdefault(_queue(topic), {}), _size(state, topic)
+            due = self._due.setdefault(_queue(topic), {})
             for watch in outdated:
-                del waiting[watch]
                 watch.has_changed = True
-                due[watch.wake] = size
+                due[watch.wake] = _size(state, topic, waiting.pop(watch))
             if not waiting:
                 del self._waiting[topic]
         # Executors go before routers, because they have shards to start or stop.
@@ -170,10 +173,17 @@ def _queue(topic: Topic) -> _Queue:
     return topic[0], topic[1] not in (None, EVENTS)
 
 
-def _size(state: ClusterState, topic: Topic) -> int:
-    """Return a waiter's weight in a batch: 1, plus the number of shards if it is an executor."""
+def _size(state: ClusterState, topic: Topic, seen: int) -> int:
+    """Return a waiter's weight in a batch: 1 for a router, the response size for an executor."""
     namespace = state.namespaces.get(topic[0])
-    return 1 if namespace is None or topic[1] is None else 1 + len(namespace.owned(topic[1]))
+    if topic[1] is None or topic[1] == EVENTS:
+        return 1
+    if namespace is None:
+        return RESPONSE_SHARDS
+    executor = topic[1].removesuffix(DELTA)
+    changes = None if executor == topic[1] else namespace.assignment_log.since(executor, seen)
+    shards = len(namespace.owned(executor)) if changes is None else sum(map(len, changes))
+    return RESPONSE_SHARDS + shards
 
 
 def _revision(state: ClusterState, topic: Topic) -> int | None:
@@ -184,4 +194,4 @@ def _revision(state: ClusterState, topic: Topic) -> int | None:
         return namespace.revision
     if topic[1] == EVENTS:
         return namespace.events.last_revision
-    return namespace.assignments_revision(topic[1])
+    return namespace.assignments_revision(topic[1].removesuffix(DELTA))

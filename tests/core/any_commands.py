@@ -56,6 +56,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "note": ("", "why"),
     "replaces_auto_park": (False, True),
     "is_crash": (False, True, True),
+    "is_batched": (False, False, True),
+    "count": (-1, 0, 2, 50),
     "withhold_at": (0, 0, 1, 2, 3),
     "strikes": (0, 1, 2),
     "strays": (

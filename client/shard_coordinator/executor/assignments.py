@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from shard_coordinator import calls, errors
@@ -27,6 +28,8 @@ _log: Final = logging.getLogger("client.assignments")
 # The longest poll. It limits how long a release request goes unnoticed when the polled node
 # is partitioned or paused. One poll every five seconds is cheap compared with the heartbeats.
 POLL_WAIT_S: Final = 5.0
+# The Prefer header of a poll. A node may ignore it and send the full set.
+PREFER: Final = "delta"
 _ACK_TIMEOUT_S: Final = 5.0
 # A node without leader contact for this long misses changes, so poll another one.
 _CONTACT_MAX_S: Final = 3.0
@@ -81,7 +84,7 @@ class AssignmentPoller:
         """Poll once, and cancel the request if the incarnation or cursor changes meanwhile."""
         incarnation, after = self._incarnation(), self._runner.reconciler.cursor
         changed = self._runner.cursor_changed
-        poll = asyncio.create_task(self._poll_once(incarnation, after))
+        poll = asyncio.create_task(self._poll_once(incarnation, self._runner.reconciler.assigned))
         poll.add_done_callback(lambda _: changed.set())
         try:
             while not poll.done():
@@ -96,7 +99,8 @@ class AssignmentPoller:
         if not poll.cancelled():
             poll.result()  # an unexpected error ends the executor
 
-    async def _poll_once(self, incarnation: str, after: Cursor | None) -> None:
+    async def _poll_once(self, incarnation: str, base: AssignmentSet | None) -> None:
+        after = None if base is None else base.cursor
         wait_s = 0.0 if after is None else poll_wait_s(self._wait_s, self._rng)
         timeout_s = wait_s + self._slack_s
         call = calls.assignments(
@@ -107,7 +111,9 @@ class AssignmentPoller:
             wait_s=wait_s,
         )
         try:
-            response = await self._connection.once(call, timeout_s=timeout_s)
+            response = await self._connection.once(
+                replace(call, prefer=PREFER), timeout_s=timeout_s
+            )
             if lease_s := response.lease_s:
                 self._wait_s, self._slack_s = poll_limits_s(lease_s, POLL_WAIT_S)
             if response.leader_contact_s > _CONTACT_MAX_S:
@@ -115,7 +121,7 @@ class AssignmentPoller:
             if response.status == NOT_MODIFIED:
                 self._reapply_assignments()
             else:
-                await self._apply(decoded_answer(call, response))
+                await self._apply(decoded_answer(call, response), base)
             self._failures = 0
         except errors.ShardCoordinatorError as error:
             await self._back_off(error)
@@ -126,12 +132,19 @@ class AssignmentPoller:
         if assigned is not None:
             self._runner.feed(SetArrived(assigned))
 
-    async def _apply(self, response: AssignmentsAnswer) -> None:
+    async def _apply(self, response: AssignmentsAnswer, base: AssignmentSet | None) -> None:
+        """Pass on the new set. `base` is the set whose cursor the request named."""
         try:
             cursor = Cursor.parse(response.cursor)
         except ValueError as error:
             raise errors.BadAnswer(str(error)) from error
         entries = {entry.key: (entry.epoch, entry.state) for entry in response.assignments}
+        if response.removed is not None:
+            if base is None:
+                raise errors.BadAnswer("got an assignment delta for a request without a cursor")
+            entries = {**base.entries, **entries}
+            for key in response.removed:
+                entries.pop(key, None)
         self._runner.observe_lease()
         self._runner.feed(SetArrived(AssignmentSet(cursor, entries)))
         if self._runner.reconciler.cursor == cursor:

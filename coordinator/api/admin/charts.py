@@ -120,7 +120,7 @@ def _build_placement(
     policy = namespace.info.policy.balancer
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
     skipped = why_held_up(namespace, soft, now, at_ms) or why_not_tuning(soft, inputs, now)
-    reserved = sum(len(namespace.reserved(name)) for name in namespace.reservations)
+    reserved = namespace.reserved_count
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
     return PlacementResponse(

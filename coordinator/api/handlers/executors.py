@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from functools import partial
-from itertools import starmap
+from itertools import chain, starmap
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -29,7 +29,7 @@ from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.leader.service import ConfirmedTerm, HeartbeatResult
-from coordinator.store.watches import FAILOVER_DELAY_MAX_S
+from coordinator.store.watches import DELTA, FAILOVER_DELAY_MAX_S
 
 _WRONG_HOST: Final = "the token is limited to executors on other hosts"
 BATCH_DELAY_S: Final = 0.02
@@ -226,7 +226,7 @@ def _check_keys(field: str, keys: Collection[str]) -> None:
 
 @SharedHandler
 def assignments(ctx: BaseContext) -> Result:
-    """Return all assignments of an incarnation. Given a cursor, wait until they change."""
+    """Return an incarnation's assignments. Given a cursor, wait until they change."""
     executor, incarnation = ctx.executor, _incarnation(ctx)
     namespace = ctx.ready_namespace()
     _check_host_scope(ctx.caller, namespace, executor, incarnation)
@@ -243,25 +243,40 @@ def assignments(ctx: BaseContext) -> Result:
             "assignments resume one lease after a restart of all nodes; keep running your shards",
             retry_after_s=min(1.0, namespace.info.lease_bound_s / 4),
         )
-    if seen is not None and namespace.assignments_revision(executor) <= seen:
-        return Wait((namespace.info.name, executor), seen, ctx.wait_s, namespace)
-    if len(namespace.owned(executor)) > FAST_SHARDS_MAX:
-        return Defer(_send_many_assignments)
-    return Reply(_assignments_response(ctx.app, namespace, executor, incarnation), namespace)
+    changes = None
+    if seen is not None:
+        wants_delta = _prefers_delta(ctx.headers)
+        if namespace.assignments_revision(executor) <= seen:
+            topic = (namespace.info.name, executor + DELTA if wants_delta else executor)
+            return Wait(topic, seen, ctx.wait_s, namespace)
+        changes = namespace.assignment_log.since(executor, seen) if wants_delta else None
+    keys = None if changes is None else dict.fromkeys(chain.from_iterable(changes))
+    if len(namespace.owned(executor) if keys is None else keys) > FAST_SHARDS_MAX:
+        return Defer(partial(_send_many_assignments, keys))
+    return Reply(_assignments_response(ctx, namespace, keys), namespace)
 
 
-async def _send_many_assignments(ctx: RequestContext[Any]) -> web.Response:
-    response = _assignments_response(ctx.app, ctx.namespace, ctx.executor, _incarnation(ctx))
-    return ctx.respond_read(response, ctx.namespace)
+def _prefers_delta(headers: Mapping[str, str]) -> bool:
+    """Deltas are requested in a header, because release 0.1.0 rejects unknown query parameters."""
+    return "delta" in map(str.strip, headers.get("Prefer", "").lower().split(","))
+
+
+async def _send_many_assignments(
+    keys: Collection[str] | None, ctx: RequestContext[Any]
+) -> web.Response:
+    return ctx.respond_read(_assignments_response(ctx, ctx.namespace, keys), ctx.namespace)
 
 
 def _assignments_response(
-    app: AppContext, namespace: NamespaceState, executor: str, incarnation: str
+    ctx: BaseContext, namespace: NamespaceState, keys: Collection[str] | None
 ) -> AssignmentsResponse:
+    """Build a delta for the changed `keys`, or the full set if they are None."""
+    rows = namespace.assignments(ctx.executor, _incarnation(ctx), keys)
     return AssignmentsResponse(
-        cursor=app.cursor_of(namespace),
+        cursor=ctx.app.cursor_of(namespace),
         lease_ttl_s=namespace.info.policy.lease_ttl_s,
-        assignments=[*starmap(AssignmentRecord, namespace.assignments(executor, incarnation))],
+        assignments=[*starmap(AssignmentRecord, rows)],
+        removed=UNSET if keys is None else sorted({*keys} - {key for key, _, _ in rows}),
     )
 
 

@@ -197,6 +197,13 @@ def _header_parameters(route: Route) -> Iterator[dict[str, Any]]:
             "description": "A unique value. Retries with the same key apply the action only once.",
             "schema": {"type": "string", "pattern": f"^{IDEMPOTENCY_KEY.pattern}$"},
         }
+    if route.operation_id == "executors.assignments":
+        yield {
+            "name": "Prefer",
+            "in": "header",
+            "description": "`delta` allows a response with only the changes since `after`.",
+            "schema": {"type": "string"},
+        }
     if "precondition_failed" in route.reasons:
         yield {
             "name": "If-Match",

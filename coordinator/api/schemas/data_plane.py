@@ -94,11 +94,13 @@ class AssignmentRecord(Struct, frozen=True, gc=False):
 
 
 class AssignmentsResponse(Struct, frozen=True, kw_only=True):
-    """The full assignment set of one incarnation."""
+    """The assignments of one incarnation: the full set, or a delta if the request prefers one."""
 
     cursor: str  #: Pass this as `after` in the next poll.
     lease_ttl_s: float  #: The policy's lease length in seconds. A poll does not renew the lease.
-    assignments: list[AssignmentRecord]  #: Every assigned shard. Stop any that is not listed.
+    assignments: list[AssignmentRecord]  #: Every assigned shard, or in a delta the changed ones.
+    #: Present only in a delta: the keys to remove from the set at `after`.
+    removed: list[str] | UnsetType = UNSET
 
 
 class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):

@@ -28,6 +28,7 @@ from coordinator.core.commands.cluster import (
     DeleteNamespace,
     ForceNewCluster,
     MoveMember,
+    PrepareShards,
     RecoverCluster,
 )
 from coordinator.core.commands.epochs import RaiseEpochFloor, ReissueEpochs
@@ -39,6 +40,7 @@ from coordinator.core.commands.executors import (
     InheritShards,
     JoinExecutor,
     MarkSilent,
+    SettleReserved,
     UpdateExecutor,
 )
 from coordinator.core.commands.handoffs import (
@@ -128,6 +130,7 @@ __all__ = [
     "ParkShard",
     "PauseBalancer",
     "PinShard",
+    "PrepareShards",
     "ProceedMassFailure",
     "RaiseEpochFloor",
     "RaiseMassFailure",
@@ -142,6 +145,7 @@ __all__ = [
     "RetireShard",
     "SetPolicy",
     "SettleLease",
+    "SettleReserved",
     "StartCordon",
     "StartDrain",
     "StartHandoffs",
@@ -160,6 +164,7 @@ NamespaceCommand = (
     | CloseIncarnation
     | ContinueRemoval
     | EndReservation
+    | SettleReserved
     | AdoptClaims
     | CloseWindow
     | ReissueEpochs
@@ -205,6 +210,7 @@ ClusterCommand = (
     | ForceNewCluster
     | CreateNamespace
     | DeleteNamespace
+    | PrepareShards
     | BeginRestore
     | MoveMember
     | ChangeMembers

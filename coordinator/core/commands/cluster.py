@@ -53,6 +53,14 @@ class CreateNamespace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PrepareShards:
+    """Let each node build the next slice of `PreparedShards`. No replicated state changes."""
+
+    count: int
+    """The shards that should be ready afterwards."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteNamespace:
     """Delete a namespace. If it has executors, this requires `force`."""
 

@@ -1,7 +1,8 @@
 """Commands for executors that join, restart and leave."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.types import CloseCause, ExecutorProfile, Incarnation, Placement
 
 
@@ -75,6 +76,8 @@ class CloseIncarnation:
     """How long to reserve the freed shards for the next incarnation. 0 reserves nothing."""
     is_crash: bool = False
     withhold_at: int = 0
+    is_batched: bool = field(default=False, metadata=since_format(2))
+    """See `Reservation.is_batched`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +100,16 @@ class EndReservation:
     executor: str
     incarnation: str
     """The incarnation that left."""
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SettleReserved:
+    """Grant or free some shards of a batched reservation that has ended."""
+
+    namespace: str
+    executor: str
+    keys: tuple[str, ...]
     at_ms: int
 
 

@@ -1,11 +1,11 @@
 """Builds the commands for executors that join, leave, expire or restart.
 
 A lease that has expired on the leader has already expired on the executor. One command both
-closes the incarnation and reassigns its heaviest shards.
+closes the incarnation and reassigns its first shards. Further batches follow in the same step.
 """
 
 from dataclasses import replace
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, islice
 
 from coordinator.core.commands import (
     CloseIncarnation,
@@ -14,6 +14,7 @@ from coordinator.core.commands import (
     EndReservation,
     InheritShards,
     JoinExecutor,
+    SettleReserved,
 )
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import assess_crash
@@ -53,6 +54,9 @@ def join_command(
     )
 
 
+UNBATCHED_MAX = 2_000
+"""Shards that one command may reserve or return, in about 20 ms. More need format 2."""
+
 AHEAD_S = 1.0
 """How long before an expiry the executor totals are refreshed. It equals the longest time between
 steps, so at least one step runs in this period."""
@@ -84,7 +88,7 @@ def plan_expiries(
         if incarnation == record.incarnation and record.predecessor is not None:
             continue
         # Close only as many as one step can reassign. Later steps handle the rest.
-        planned = min(len(namespace.owned(executor)), removal.BATCH_SHARDS)
+        planned = min(len(namespace.owned(executor)), PLANNED_MAX)
         if planned > room and room < PLANNED_MAX:
             break
         room -= planned
@@ -105,14 +109,33 @@ def plan_expiries(
         soft.leases.close(record.id, record.incarnation)
     if gone:
         fleet = build_fleet(namespace, soft, now)
-        commands += [
-            replace(
-                close_command(namespace, soft, fleet, record, cause=cause, now=now, at_ms=at_ms),
-                **assess_crash(namespace, soft, record.id, record.incarnation, now).fields(),
+        for record, cause in gone:
+            commands += _closing_commands(
+                namespace, soft, fleet, record, cause=cause, now=now, at_ms=at_ms
             )
-            for record, cause in gone
-        ]
     return commands
+
+
+def _closing_commands(
+    namespace: NamespaceState,
+    soft: SoftState,
+    fleet: Fleet,
+    record: Executor,
+    *,
+    cause: CloseCause,
+    now: float,
+    at_ms: int,
+) -> list[Command]:
+    """Close an expired incarnation, and reassign as many of its shards as one step may."""
+    close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
+    is_kept = close.reserve_s > 0.0  # then the first command may already finish the removal
+    count = removal.BATCH_SHARDS if is_kept else PLANNED_MAX
+    first, *rest = _place_batches(
+        namespace, soft, fleet, record, count=count, now=now, is_kept=is_kept
+    )
+    verdict = assess_crash(namespace, soft, record.id, record.incarnation, now)
+    close = replace(close, placements=first, **verdict.fields())
+    return [close, *_continuations(namespace, record, rest, at_ms)]
 
 
 def _continue_removal(
@@ -122,9 +145,16 @@ def _continue_removal(
     if not namespace.ending:
         return []
     record = namespace.executors[min(namespace.ending)]
-    placements: tuple[Placement, ...] = ()
-    if record.predecessor is None:
-        placements = _place_next_batch(namespace, soft, build_fleet(namespace, soft, now), record)
+    fleet, is_kept = build_fleet(namespace, soft, now), record.id in namespace.reservations
+    batches = _place_batches(
+        namespace, soft, fleet, record, count=PLANNED_MAX, now=now, is_kept=is_kept
+    )
+    return _continuations(namespace, record, batches, at_ms)
+
+
+def _continuations(
+    namespace: NamespaceState, record: Executor, batches: list[tuple[Placement, ...]], at_ms: int
+) -> list[Command]:
     return [
         ContinueRemoval(
             namespace=namespace.info.name,
@@ -133,6 +163,7 @@ def _continue_removal(
             placements=placements,
             at_ms=at_ms,
         )
+        for placements in batches
     ]
 
 
@@ -186,35 +217,64 @@ def close_command(
 
     The shards of an executor that will return are reserved instead.
     """
+    close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
+    count, is_kept = removal.BATCH_SHARDS, close.reserve_s > 0.0
+    (first,) = _place_batches(namespace, soft, fleet, record, count=count, now=now, is_kept=is_kept)
+    return replace(close, placements=first)
+
+
+def _bare_close(
+    namespace: NamespaceState,
+    soft: SoftState,
+    record: Executor,
+    *,
+    cause: CloseCause,
+    now: float,
+    at_ms: int,
+) -> CloseIncarnation:
     reserve_s = reserve_for_s(namespace, soft, record, cause, now)
+    shards = len(namespace.owned(record.id)) + len(namespace.reserved(record.id))
     return CloseIncarnation(
         namespace=namespace.info.name,
         executor=record.id,
         incarnation=record.incarnation,
         cause=cause,
-        placements=_place_next_batch(namespace, soft, fleet, record, is_kept=reserve_s > 0.0),
+        placements=(),
         at_ms=at_ms,
         reserve_s=reserve_s,
+        is_batched=reserve_s > 0.0 and shards > UNBATCHED_MAX,
     )
 
 
-def _place_next_batch(
+def _place_batches(
     namespace: NamespaceState,
     soft: SoftState,
     fleet: Fleet,
     record: Executor,
     *,
-    is_kept: bool = False,
-) -> tuple[Placement, ...]:
-    """Choose executors for the next batch of a closed incarnation's shards.
+    count: int,
+    now: float,
+    is_kept: bool,
+) -> list[tuple[Placement, ...]]:
+    """Choose executors for a closed incarnation's next `count` shards, grouped by command.
 
-    Shards that are reserved, or already moving to an open executor, need no placement.
+    Shards that are inherited, reserved, or already moving to an open executor need no placement.
     """
-    owned = [namespace.shards[key] for key in removal.next_keys(namespace, record.id)[0]]
-    shards = [s for s in owned if s.fate is None and s.target not in fleet.open_executors]
+    is_inherited = record.predecessor is not None
+    after = record.ending.after if record.ending and is_inherited else ""
+    keys, _ = namespace.key_order.first(record.id, after, count)
+    owned, targets = [] if is_inherited else namespace.shards.get_all(keys), fleet.open_executors
+    shards = [s for s in owned if s.marks.fate is None and s.marks.target not in targets]
     if is_kept:
         shards = [s for s in shards if s.pin not in (None, record.id)]
-    return tuple(first_chunk(choose_executors(soft, fleet, shards, record.id)))
+    lost = namespace.ending.union(name for name, _ in soft.leases.expired(now))
+    backlog = sum(len(namespace.owned(name)) for name in lost) - PLANNED_MAX
+    chosen = {one.key: one for one in choose_executors(soft, fleet, shards, record.id, backlog)}
+    size = removal.BATCH_SHARDS
+    return [
+        tuple(first_chunk([chosen[key] for key in keys[start : start + size] if key in chosen]))
+        for start in range(0, len(keys) or 1, size)
+    ]
 
 
 def reserve_for_s(
@@ -238,8 +298,17 @@ def reserve_for_s(
 def plan_returns(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
-    """End the reservations of executors that did not return in time."""
+    """Settle the shards of ended reservations, and end those whose executors did not return."""
     soft.rollout.record_reservations(namespace, now)
+    if unsettled := namespace.unsettled():
+        name, size = unsettled[0], removal.BATCH_SHARDS
+        keys = tuple(islice(namespace.reserved(name), PLANNED_MAX))
+        return [
+            SettleReserved(
+                namespace=namespace.info.name, executor=name, keys=keys[at : at + size], at_ms=at_ms
+            )
+            for at in range(0, len(keys), size)
+        ]
     return [
         EndReservation(
             namespace=namespace.info.name,

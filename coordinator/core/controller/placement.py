@@ -9,19 +9,20 @@ from dataclasses import replace
 from itertools import chain
 from math import fsum, inf
 
+from coordinator.core.controller.bundles import bundle_size, place_bundles
 from coordinator.core.controller.fleet import Fleet, to_plan_shards
 from coordinator.core.controller.ramp_up import FairShare, FillLimit
-from coordinator.core.model.shard import Shard
+from coordinator.core.model.shard import UNMARKED, Shard
 from coordinator.core.model.types import Placement
 from coordinator.core.planner import PlanExecutor, RampAllowance, place
 from coordinator.core.tracking.soft_state import SoftState
 
 COMMAND_BYTES_MAX = 64 * 1024
-"""Size limit of a command: about 1,500 short keys, placed in 30 ms. Shards that do not fit in a
-closing command become unassigned, and later commands place them."""
+"""Size limit of a command: about 1,500 short keys. Shards that do not fit in a closing command
+become unassigned, and later commands place them."""
 
-PLANNED_MAX = 250
-"""Shards placed per step: 7 ms to plan and as long to apply. Without a bound, placing 100,000
+PLANNED_MAX = 1_000
+"""Shards placed per step: up to 15 ms to plan, 8 to apply. Without a bound, placing 100,000
 shards would block the leader past the election timeout."""
 
 _RECORD_BYTES = 16
@@ -32,13 +33,23 @@ PREFERRED_SHARE_MAX = 1.2
 
 
 def choose_executors(
-    soft: SoftState, fleet: Fleet, shards: list[Shard], without: str = ""
+    soft: SoftState, fleet: Fleet, shards: list[Shard], without: str = "", backlog: int = 0
 ) -> list[Placement]:
     """Choose an open executor other than `without` for each shard, heaviest first.
 
     A shard whose pinned executor is unavailable or full runs elsewhere and moves back later.
-    Shards that no executor may take are left out.
+    Shards that no executor may take are left out. `backlog` is the number of shards without a
+    running owner that later steps will place.
     """
+    size = bundle_size(fleet, backlog)
+    if size > 1 and not soft.failures and without not in fleet.open_executors:
+        plain: list[Shard] = []
+        special: list[Shard] = []
+        for shard in shards:
+            is_plain = shard.marks is UNMARKED and not (shard.previous and shard.imported_owner)
+            (plain if is_plain else special).append(shard)
+        first = choose_executors(soft, fleet, special) if special else []
+        return first + place_bundles(soft, fleet, plain, size)
     chosen: dict[str, Placement] = {}
     for group, part in fleet.groups(shards, chosen):
         chosen |= {choice.key: choice for choice in _choose_in_pool(soft, part, group, without)}

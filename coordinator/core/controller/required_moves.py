@@ -90,9 +90,8 @@ def _unassigned_batches(
         keys = keys_that_fit(namespace, index, room, open_names(namespace, soft, now), at_ms)
     else:
         yield from imported_batches(namespace, at_ms, PLANNED_MAX)
-        parts = [vacant] if len(vacant) <= PLANNED_MAX else vacant.parts
-        keys = (key for part in parts for key in sorted(part))
-    while batch := [shards[key] for key in islice(keys, PLANNED_MAX)]:
+        keys = iter(sorted(vacant) if len(vacant) <= PLANNED_MAX else vacant)
+    while batch := shards.get_all(islice(keys, PLANNED_MAX)):
         yield batch
 
 
@@ -100,7 +99,7 @@ def _place(
     namespace: NamespaceState, soft: SoftState, fleet: Fleet, vacant: list[Shard], now: float
 ) -> list[Placement]:
     """Choose executors for the unassigned shards of one pool."""
-    suspects = suspects_among(vacant)
+    suspects = suspects_among(vacant) if namespace.strikes else []
     apart = place_suspects(namespace, soft, fleet, suspects, now) if suspects else []
     withheld = {shard.key for shard in suspects}
     vacant = [shard for shard in vacant if shard.key not in withheld]
@@ -113,7 +112,8 @@ def _place(
             if fleet.admit(k, e)
         ]
     hashed = {placement.key for placement in by_hash}
-    by_load = choose_executors(soft, fleet, [s for s in vacant if s.key not in hashed])
+    vacant = [shard for shard in vacant if shard.key not in hashed]
+    by_load = choose_executors(soft, fleet, vacant, backlog=len(namespace.vacant) - PLANNED_MAX)
     return apart + by_hash + by_load
 
 

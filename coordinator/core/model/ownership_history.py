@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from coordinator.core.model.shard import Shard
+from coordinator.core.model.shard import Shard, ShardChange
 from coordinator.core.model.types import Namespace
 
 HISTORY_MAX: Final = 32_768
@@ -21,6 +21,10 @@ class OwnershipRecord(NamedTuple):
     epoch: int
     """The new epoch, or 0 if the shard lost its owner."""
     since_ms: int
+
+
+OwnershipRow = tuple[str, str | None, int, int]
+"""An `OwnershipRecord` as a plain tuple, which is cheaper to create and to collect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,39 +48,37 @@ class OwnershipHistory:
     __slots__ = ("_records", "forgotten_ms")
 
     def __init__(self) -> None:
-        self._records: deque[OwnershipRecord] = deque()
+        self._records: deque[OwnershipRow] = deque()
         self.forgotten_ms: int | None = None
         """The time of the newest dropped record, if any."""
 
     def __len__(self) -> int:
         return len(self._records)
 
-    def record_change(self, key: str, old: Shard | None, new: Shard | None, at_ms: int) -> None:
-        """Record a shard update if it changes the owner or epoch."""
-        executor, epoch = _owner(new)
-        old_executor, old_epoch = _owner(old)
-        if executor == old_executor and epoch == old_epoch:
-            return
-        # Reuse the table's key string to save memory: each command carries its own copy.
-        self._append(OwnershipRecord(key if old is None else old.key, executor, epoch, at_ms))
+    def record(self, changes: Iterable[ShardChange], at_ms: int) -> None:
+        """Record the shard updates that change an owner or epoch."""
+        rows: list[OwnershipRow] = []
+        for key, old, new in changes:
+            if new is None or new.executor is None:
+                if old is not None and old.executor is not None:
+                    rows.append((old.key, None, 0, at_ms))
+            elif old is None or old.epoch != new.epoch or old.executor != new.executor:
+                rows.append((key, new.executor, new.epoch, at_ms))
+        self.load(rows)
 
-    def load(self, records: Iterable[OwnershipRecord]) -> None:
+    def load(self, rows: Iterable[OwnershipRow]) -> None:
         """Append records, dropping the oldest beyond the limit."""
-        for record in records:
-            self._append(record)
+        self._records.extend(rows)
+        for _ in range(len(self._records) - HISTORY_MAX):
+            self.forgotten_ms = self._records.popleft()[3]
 
-    def _append(self, record: OwnershipRecord) -> None:
-        self._records.append(record)
-        if len(self._records) > HISTORY_MAX:
-            self.forgotten_ms = self._records.popleft().since_ms
-
-    def kept(self) -> tuple[OwnershipRecord, ...]:
+    def kept(self) -> tuple[OwnershipRow, ...]:
         """Copy all records for a snapshot."""
         return tuple(self._records)
 
     def of(self, key: str) -> list[OwnershipRecord]:
         """Return one shard's records, oldest first. Scans the whole history (2 ms)."""
-        return [record for record in self._records if record.key == key]
+        return [OwnershipRecord(*row) for row in self._records if row[0] == key]
 
     def owner_at(self, shard: Shard, info: Namespace, at_ms: int) -> OwnerAtTime:
         """Return the shard's owner at a time. Scans the whole history."""

@@ -1,9 +1,10 @@
 """The immutable record of a shard, and the rules for valid shard keys."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final
 
@@ -77,6 +78,9 @@ class ShardState(StrEnum):
     PARKED = "parked"
 
 
+# For loops over many shards: Python 3.11 takes 0.1 us to read a member from an enum class.
+VACANT: Final = ShardState.VACANT
+OWNED: Final = ShardState.OWNED
 HANDOFF_STATES: Final = (ShardState.PREPARING, ShardState.RELEASING)
 
 
@@ -146,6 +150,8 @@ class Marks:
             and not self.overdue
         ):
             return self
+        if self.reserved is not None and self == reserved_marks(self.reserved):
+            return UNMARKED
         return self.changed(
             {
                 "target": None,
@@ -158,6 +164,12 @@ class Marks:
 
 
 UNMARKED: Final = Marks()
+
+
+@lru_cache(maxsize=64)
+def reserved_marks(executor: str | None) -> Marks:
+    """Return the marks that an executor's reserved shards share if they have no others."""
+    return Marks(reserved=executor)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
@@ -223,6 +235,20 @@ class Shard:
         values.update(changes)
         return Shard(**values)
 
+    def with_marks(self, marks: Marks) -> "Shard":
+        """Return a copy with other marks. This is much faster than `replace`."""
+        return make_shard(
+            self.key,
+            self.state,
+            self.executor,
+            self.epoch,
+            self.cause,
+            self.previous,
+            self.since_ms,
+            self.claimed_epoch,
+            marks,
+        )
+
     @property
     def target(self) -> str | None:
         """The destination of the current handoff."""
@@ -281,7 +307,7 @@ class Shard:
     @property
     def imported_owner(self) -> str | None:
         """The previous owner of an unassigned shard, according to an import or a backup."""
-        is_imported = self.cause is Cause.IMPORTED and self.state is ShardState.VACANT
+        is_imported = self.state is VACANT and self.previous and self.cause is Cause.IMPORTED
         return self.previous if is_imported else None
 
     @property
@@ -316,6 +342,49 @@ class Shard:
     _put_marks,
 ) = (getattr(Shard, field.name).__set__ for field in fields(Shard))
 
+ShardChange = tuple[str, Shard | None, Shard | None]
+"""A key with its old and new record. None stands for a shard that does not exist."""
+
+
+class _Draft:
+    """A writable object with the memory layout of a `Shard`."""
+
+    __slots__ = Shard.__slots__
+
+
+def make_shard(  # noqa: PLR0917 - keyword arguments would double the cost
+    key: str,
+    state: ShardState,
+    executor: str | None,
+    epoch: int,
+    cause: Cause,
+    previous: str | None,
+    since_ms: int,
+    claimed_epoch: int,
+    marks: Marks,
+) -> Shard:
+    """Build a shard four times faster than the constructor, which must bypass `frozen`."""
+    draft: Any = _Draft()
+    draft.key = key
+    draft.state = state
+    draft.executor = executor
+    draft.epoch = epoch
+    draft.cause = cause
+    draft.previous = previous
+    draft.since_ms = since_ms
+    draft.claimed_epoch = claimed_epoch
+    draft.marks = marks
+    draft.__class__ = Shard
+    shard: Shard = draft
+    return shard
+
+
+def new_shards(keys: Iterable[str]) -> list[Shard]:
+    """Return shards that have never been assigned."""
+    cause = Cause.PLACED
+    return [make_shard(key, VACANT, None, 0, cause, None, 0, 0, UNMARKED) for key in keys]
+
+
 _OWN: Final = tuple(field.name for field in fields(Shard) if field.name != "marks")
 _MARKS: Final = tuple(field.name for field in fields(Marks))
 SHARD_FIELDS: Final = (*_OWN, *_MARKS)
@@ -323,11 +392,11 @@ SHARD_FIELDS: Final = (*_OWN, *_MARKS)
 
 _own_values = attrgetter(*_OWN)
 _marks_values = attrgetter(*_MARKS)
-_NO_MARKS: Final[tuple[Any, ...]] = _marks_values(UNMARKED)
+NO_MARKS: Final[tuple[Any, ...]] = _marks_values(UNMARKED)
 
 
 def values_of(shard: Shard) -> tuple[Any, ...]:
     """Return the shard's values in the order of `SHARD_FIELDS`."""
     marks = shard.marks
     own: tuple[Any, ...] = _own_values(shard)
-    return own + (_NO_MARKS if marks is UNMARKED else _marks_values(marks))
+    return own + (NO_MARKS if marks is UNMARKED else _marks_values(marks))

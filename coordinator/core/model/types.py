@@ -128,6 +128,8 @@ class Reservation:
     window_s: float
     """The duration, which each leader counts from when it first sees the reservation."""
     since_ms: int
+    is_batched: bool = field(default=False, metadata=since_format(2))
+    """Whether its shards are reserved, and later granted or freed, by several commands."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

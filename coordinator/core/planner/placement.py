@@ -38,11 +38,13 @@ def place(
     ramps: Mapping[str, RampAllowance] | None = None,
     *,
     room: Room | None = None,
+    shards_each: int = 1,
 ) -> Placements:
     """Place shards, given each executor's current `loads` and shard `counts`.
 
     Ties go to the executor with fewer shards, then round-robin by zone, then by name. Bans, `ramps`
     and `room` apply; holds do not. A shard that no executor can take is returned as unplaced.
+    With `shards_each`, each item stands for that many shards.
     """
     queue = sorted(shards, key=lambda shard: (-shard.load, shard.key))
     fleet = _ExecutorHeaps(executors, loads, counts, ramps or {}, room)
@@ -56,7 +58,7 @@ def place(
         if batch:
             fleet.rank(by_count=is_idle)
         for shard in batch:
-            target = fleet.assign(shard, by_count=is_idle)
+            target = fleet.assign(shard, shards_each, by_count=is_idle)
             if target is None:
                 unplaced.append(shard.key)
             else:
@@ -126,9 +128,9 @@ class _ExecutorHeaps:
         for heap in self._heaps.values():
             heapify(heap)
 
-    def assign(self, shard: PlanShard, *, by_count: bool) -> str | None:
+    def assign(self, shard: PlanShard, count: int, *, by_count: bool) -> str | None:
         """Add the shard to the best executor and return its name, or None if none is allowed."""
-        added = 1.0 if by_count else shard.load
+        added = count if by_count else shard.load
         skipped: list[tuple[list[_Entry], _Entry]] = []
         best: tuple[float, float, int] | None = None
         for capacity, heap in self._heaps.items():
@@ -143,7 +145,7 @@ class _ExecutorHeaps:
                 if not self._is_full(self.executors[index].name):
                     skipped.append((heap, entry))
         if best is not None:
-            self._add_shard(best[2], shard)
+            self._add_shard(best[2], shard, count)
             heapreplace(self._heaps[self.executors[best[2]].capacity], self._entry(best[2]))
         for heap, entry in skipped:
             heappush(heap, entry)
@@ -164,9 +166,9 @@ class _ExecutorHeaps:
             return False
         return name not in shard.banned and self._ramps.has_room(name, shard.load)
 
-    def _add_shard(self, index: int, shard: PlanShard) -> None:
+    def _add_shard(self, index: int, shard: PlanShard, count: int) -> None:
         self.loads[index] += shard.load
-        self._counts[index] += 1
+        self._counts[index] += count
         self._ramps.use(self.executors[index].name, shard.load)
         if self._room is not None:
             self._room.add(shard.key, self.executors[index].name)

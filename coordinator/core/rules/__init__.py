@@ -61,6 +61,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.EndMassFailure: mass_failure.end_alarm,
     c.ParkPoison: poison.park,
     c.ForgetStrikes: poison.forget_strikes,
+    c.SettleReserved: reservations.settle,
     c.EndReservation: reservations.end,
     c.DeclareShards: shards.declare,
     c.RetireShard: shards.retire,

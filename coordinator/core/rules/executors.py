@@ -149,6 +149,7 @@ def _supersede(txn: Transaction, record: Executor, command: JoinExecutor) -> Non
         detail=f"{command.incarnation} after {record.incarnation}",
         count=owned,
     )
+    reservations.use(txn, successor, command.at_ms)  # one exists if its batches are incomplete
     if is_gone and owned:
         _emit_inherited(txn, record.id, command.at_ms)
     if is_gone:
@@ -256,7 +257,7 @@ def evict(txn: Transaction, command: EvictExecutor) -> Outcome:
             Reason.CONFLICT,
             f"{command.incarnation!r} of {command.executor!r} was followed by {current!r}",
         )
-    if record is None and reservation is not None:
+    if reservation is not None:
         count = reservations.cancel(
             txn, command.executor, command.at_ms, by=command.by, reason=command.reason
         )
@@ -298,15 +299,13 @@ def close(txn: Transaction, command: CloseIncarnation) -> Outcome:
     txn.closed.append((record.id, record.incarnation, command.cause))
     cause = Cause.LEAVING if command.cause is CloseCause.LEFT else Cause.LOST
     _emit_closed(txn, record, command.cause, command.at_ms)
-    # Reserved shards are returned in one command, so they are also reserved in one.
-    should_reserve = command.reserve_s > 0.0 and reservations.may_reserve(txn, record)
+    reserves = command.reserve_s > 0.0 and reservations.may_reserve(txn, record)
+    is_whole = reserves and not command.is_batched
     removal = _start_removal(command, command.cause)
-    freed = vacate(txn, record, removal, placements, is_whole=should_reserve)
-    if should_reserve:
-        reservable = [
-            shard for shard in freed if shard.fate is None and shard.pin in (None, record.id)
-        ]
-        reservations.reserve(txn, record, reservable, command, cause)
+    count = vacate(txn, record, removal, placements, is_whole=is_whole, reserves=reserves)
+    if reserves:
+        count = count if is_whole else len(txn.base.owned(record.id))
+        reservations.reserve(txn, record, count, command, cause)
     return Applied(resource=record.id, count=len(txn.shards))
 
 

@@ -25,6 +25,7 @@ from coordinator.core.model.actions import UndoState
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.shard import (
     HANDOFF_STATES,
+    VACANT,
     Cause,
     Fate,
     Shard,
@@ -42,10 +43,10 @@ def assign(txn: Transaction, command: AssignShards) -> Outcome:
     assigned: list[tuple[Shard, str]] = []
     for placement in command.placements:
         shard = txn.shard(placement.key)
-        if shard is None or shard.state is not ShardState.VACANT or shard.reserved is not None:
+        if shard is None or shard.state is not VACANT or shard.marks.reserved is not None:
             continue
         if txn.admit(shard, placement.executor):
-            is_imported = placement.executor == shard.imported_owner
+            is_imported = shard.previous and placement.executor == shard.imported_owner
             cause = Cause.IMPORTED if is_imported else command.cause
             txn.grant(shard, placement.executor, cause, command.at_ms)
             assigned.append((shard, placement.executor))

@@ -57,7 +57,7 @@ class CrashStrikes:
         """Return the shard with a strike for this crash."""
         strike = self.again if shard.cause is Cause.RESTART else self.fresh
         if shard.marks is UNMARKED:
-            return shard.replace(marks=self.first[strike.is_fresh])
+            return shard.with_marks(self.first[strike.is_fresh])
         return add_strike(shard, strike)
 
     def withholds(self, shard: Shard) -> bool:

@@ -7,7 +7,7 @@ continues with `ContinueRemoval`.
 from collections.abc import Mapping
 from dataclasses import replace
 
-from coordinator.core.model.shard import Cause, Shard, ShardState
+from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import CloseCause, Executor, PendingRemoval
 from coordinator.core.rules.handoffs import complete, return_to_owner
 from coordinator.core.rules.poison import CrashStrikes
@@ -15,8 +15,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 
 BATCH_SHARDS = 200
-"""Shards per command, which take 7 ms in a namespace of a million. On a slow core, the p99 event
-loop delay was 20 ms with 250 and 30 ms with 500. A batch of 50,000 caused an election."""
+"""Shards per command, which is part of the log format. A step proposes several commands."""
 
 
 def next_keys(namespace: NamespaceState, executor: str, after: str = "") -> tuple[list[str], bool]:
@@ -31,12 +30,13 @@ def vacate(
     placements: Mapping[str, str],
     *,
     is_whole: bool = False,
-) -> list[Shard]:
+    reserves: bool = False,
+) -> int:
     """Reassign a batch of an executor's shards, and delete its record after the last batch.
 
-    Each shard goes to its entry in `placements`, or else to its handoff target, or is freed.
-    Incoming handoffs are aborted. `is_whole` ignores the batch limit. Returns the previous records
-    of the freed shards.
+    Each shard goes to its entry in `placements`, or else to its handoff target, or is freed or,
+    with `reserves`, reserved. Incoming handoffs are aborted. `is_whole` ignores the batch limit.
+    Returns the number of reserved shards.
     """
     base = txn.base
     keys, is_last = next_keys(base, record.id)
@@ -49,21 +49,21 @@ def vacate(
         return_to_owner(txn, base.shards[key], removal.at_ms, why="the target is gone")
     cause = Cause.LEAVING if removal.cause is CloseCause.LEFT else Cause.LOST
     crash = CrashStrikes.of(record.id, removal)
-    freed: list[Shard] = []
-    for key in keys:
-        shard = base.shards[key]
-        if crash is not None:
-            shard = crash.add_strike(shard)
-        is_withheld = crash is not None and crash.withholds(shard)
-        can_assign = shard.fate is None and not is_withheld
-        candidates = dict.fromkeys((placements.get(key), shard.target)) if can_assign else ()
-        owner = next((name for name in candidates if name and txn.admit(shard, name)), None)
-        if owner is None:
-            txn.free(shard, cause)
-            freed.append(shard)
+    reserved = 0
+    shards = base.shards.get_all(keys)
+    for shard in shards if crash is None else map(crash.add_strike, shards):
+        can_assign = shard.marks.fate is None and not (crash and crash.withholds(shard))
+        placed, target = placements.get(shard.key), shard.marks.target
+        if can_assign and placed and txn.admit(shard, placed):
+            txn.grant(shard, placed, cause, removal.at_ms)
+        elif can_assign and target and target != placed and txn.admit(shard, target):
+            txn.grant(shard, target, cause, removal.at_ms)
+        elif reserves and shard.fate is None and shard.pin in (None, record.id):
+            txn.reserve(shard, cause)
+            reserved += 1
         else:
-            txn.grant(shard, owner, cause, removal.at_ms)
-    return freed
+            txn.free(shard, cause)
+    return reserved
 
 
 def transfer_to_successor(
@@ -102,7 +102,7 @@ def continue_batch(
 ) -> None:
     """Process the next batch of a pending removal."""
     if record.predecessor is None:
-        vacate(txn, record, removal, placements)
+        vacate(txn, record, removal, placements, reserves=record.id in txn.base.reservations)
     elif record.evicted:
         # The evicted successor never ran the shards transferred so far, so reassign those too.
         vacate(txn, record, replace(removal, after=""), placements)

@@ -2,6 +2,9 @@
 
 The next incarnation receives the shards. A conflicting operator action cancels the reservation, and
 the leader ends it when it expires.
+
+A large reservation is batched. It starts with the executor's removal, and ending it changes no
+shard. The leader then proposes `SettleReserved` until no shard is marked as reserved.
 """
 
 from coordinator.core.commands import (
@@ -11,6 +14,7 @@ from coordinator.core.commands import (
     Outcome,
     Reason,
     Refused,
+    SettleReserved,
 )
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.shard import Cause, Shard
@@ -37,12 +41,12 @@ def may_reserve(txn: Transaction, record: Executor) -> bool:
 def reserve(
     txn: Transaction,
     record: Executor,
-    shards: list[Shard],
+    count: int,
     command: CloseIncarnation,
     cause: Cause,
 ) -> None:
-    """Reserve stopped shards for their last owner."""
-    if not shards:
+    """Start the reservation of `count` stopped shards for their last owner."""
+    if not count:
         return
     txn.reservations[record.id] = Reservation(
         executor=record.id,
@@ -51,9 +55,8 @@ def reserve(
         version=record.profile.version,
         window_s=command.reserve_s,
         since_ms=command.at_ms,
+        is_batched=command.is_batched,
     )
-    for shard in shards:
-        txn.reserve(shard, cause)
     txn.emit(
         EventKind.SHARDS_RESERVED,
         command.at_ms,
@@ -61,7 +64,7 @@ def reserve(
         host=record.profile.host,
         cause=cause,
         detail=f"kept for {command.reserve_s:g} s",
-        count=len(shards),
+        count=count,
     )
 
 
@@ -75,22 +78,46 @@ def use(txn: Transaction, record: Executor, at_ms: int) -> None:
     if txn.base.is_draining(record):
         cancel(txn, record.id, at_ms)
         return
-    txn.reservations[record.id] = None
-    keys = sorted(txn.base.reserved(record.id))
-    for key in keys:
-        shard = txn.base.shards[key]
-        if txn.take_room(shard, record.id):
-            txn.free(shard, Cause.LIMIT)
-        else:
-            txn.grant(shard, record.id, Cause.RESTART, at_ms)
+    for shard in _remove(txn, record.id):
+        _give_back(txn, shard, record.id, at_ms)
     txn.emit(
         EventKind.RESERVATION_USED,
         at_ms,
         executor=record.id,
         host=record.profile.host,
         cause=Cause.RESTART,
-        count=len(keys),
+        count=len(txn.base.reserved(record.id)),
     )
+
+
+def _remove(txn: Transaction, executor: str) -> list[Shard]:
+    """Delete a reservation, and return the shards that this command must grant or free."""
+    txn.reservations[executor] = None
+    if txn.base.reservations[executor].is_batched:
+        return []
+    return txn.base.shards.get_all(sorted(txn.base.reserved(executor)))
+
+
+def _give_back(txn: Transaction, shard: Shard, executor: str, at_ms: int) -> None:
+    if txn.take_room(shard, executor):
+        txn.free(shard, Cause.LIMIT)
+    else:
+        txn.grant(shard, executor, Cause.RESTART, at_ms)
+
+
+def settle(txn: Transaction, command: SettleReserved) -> Outcome:
+    """Grant shards of an ended reservation to their executor if it is back, or else free them."""
+    base, record = txn.base, txn.executor(command.executor)
+    if command.executor in base.reservations:
+        return Refused(Reason.CONFLICT, f"the reservation of {command.executor!r} has not ended")
+    is_back = record is not None and not record.evicted and not base.is_draining(record)
+    keys = filter(base.reserved(command.executor).__contains__, dict.fromkeys(command.keys))
+    for shard in base.shards.get_all(keys):
+        if is_back and base.info.window is None:
+            _give_back(txn, shard, command.executor, command.at_ms)
+        else:
+            txn.free(shard, shard.cause)
+    return Applied(resource=command.executor, count=len(txn.shards))
 
 
 def end(txn: Transaction, command: EndReservation) -> Outcome:
@@ -106,10 +133,8 @@ def end(txn: Transaction, command: EndReservation) -> Outcome:
 
 def cancel(txn: Transaction, executor: str, at_ms: int, *, by: str = "", reason: str = "") -> int:
     """Free an executor's reserved shards and return their number."""
-    txn.reservations[executor] = None
-    keys = sorted(txn.base.reserved(executor))
-    for key in keys:
-        shard = txn.base.shards[key]
+    keys = txn.base.reserved(executor)
+    for shard in _remove(txn, executor):
         txn.free(shard, shard.cause)
     txn.emit(
         EventKind.RESERVATION_ENDED,

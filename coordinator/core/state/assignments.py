@@ -1,14 +1,21 @@
-"""Builds an executor's assignment list and detects the changes that affect it."""
+"""Builds an executor's assignment list and keeps its recent changes."""
 
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
-from typing import Literal
+from itertools import takewhile
+from typing import Final, Literal
 
-from coordinator.core.model.shard import UNMARKED, Shard, ShardState
+from coordinator.core.model.shard import Shard, ShardChange, ShardState
 from coordinator.core.model.types import Executor
 
 AssignmentState = Literal["run", "prepare", "release"]
 Assignment = tuple[str, int, AssignmentState]
 """Shard key, epoch, and what the executor must do."""
+
+LOGGED_KEYS_MAX: Final = 262_144
+"""Changed keys kept per namespace, in about 2 MB."""
+_ENTRY_KEYS: Final = 20
+"""The memory of a log entry without keys, counted in keys."""
 
 
 def build_assignments(
@@ -31,28 +38,76 @@ def build_assignments(
     return sorted(owned + warming) if warming else owned
 
 
-def collect_affected(affected: dict[str, None], old: Shard | None, new: Shard | None) -> None:
-    """Add the executors whose assignments this shard update changes to `affected`."""
-    if not _assignment_differs(old, new):
-        return
-    for shard in (old, new):
-        if shard is None:
+def changed_keys(changes: Iterable[ShardChange]) -> dict[str, list[str]]:
+    """Return, by executor, the keys whose assignments these updates change. Keys can repeat."""
+    affected: dict[str, list[str]] = defaultdict(list)
+    for key, old, new in changes:
+        if old is not None and new is not None and old.epoch == new.epoch and _is_same(old, new):
             continue
-        if shard.executor is not None:
-            affected[shard.executor] = None
-        if shard.marks is not UNMARKED and shard.target is not None:
-            affected[shard.target] = None
+        for shard in (old, new):
+            if shard is None:
+                continue
+            if shard.executor is not None:
+                affected[shard.executor].append(key)
+            if shard.marks.target is not None:
+                affected[shard.marks.target].append(key)
+    return affected
 
 
-def _assignment_differs(old: Shard | None, new: Shard | None) -> bool:
-    """Whether the owner, epoch, state or handoff differs."""
-    if old is None or new is None:
-        return old is not new
-    if old.epoch != new.epoch or old.executor != new.executor or old.state is not new.state:
-        return True
-    return old.marks is not new.marks and (
-        old.target != new.target or old.is_warm is not new.is_warm
+def _is_same(old: Shard, new: Shard) -> bool:
+    """Whether the owner, state and handoff are the same."""
+    return (
+        old.executor == new.executor
+        and old.state is new.state
+        and old.target == new.target
+        and old.is_warm is new.is_warm
     )
+
+
+class AssignmentLog:
+    """The keys that recent revisions changed in each executor's assignments. Not replicated."""
+
+    __slots__ = ("_entries", "_floors", "_order", "_size")
+
+    def __init__(self) -> None:
+        self._entries: dict[str, deque[tuple[int, tuple[str, ...]]]] = {}
+        self._floors: dict[str, int] = {}
+        """By registered executor, the oldest revision from which a delta is available."""
+        self._order: deque[str] = deque()
+        """The executor of each entry, oldest first."""
+        self._size = 0
+
+    def restart(self, executor: str, revision: int) -> None:
+        """Offer deltas only from this revision on, because the whole set may have changed."""
+        self._floors[executor] = revision
+
+    def forget(self, executor: str) -> None:
+        """Stop offering deltas for a removed executor."""
+        self._floors.pop(executor, None)
+
+    def add(self, revision: int, changed: Mapping[str, list[str]]) -> None:
+        """Record a revision's changes, dropping the oldest beyond the limit."""
+        for executor, keys in changed.items():
+            if executor not in self._entries:
+                self._entries[executor] = deque()
+            self._entries[executor].append((revision, tuple(keys)))
+            self._order.append(executor)
+            self._size += _ENTRY_KEYS + len(keys)
+        while self._size > LOGGED_KEYS_MAX:
+            executor = self._order.popleft()
+            at, dropped = self._entries[executor].popleft()
+            self._size -= _ENTRY_KEYS + len(dropped)
+            if not self._entries[executor]:
+                del self._entries[executor]
+            if at > self._floors.get(executor, at):
+                self._floors[executor] = at
+
+    def since(self, executor: str, revision: int) -> list[tuple[str, ...]] | None:
+        """Return the keys of each change after `revision`, or None if some are unknown."""
+        if executor not in self._floors or revision < self._floors[executor]:
+            return None
+        newest_first = reversed(self._entries.get(executor, ()))
+        return [keys for _, keys in takewhile(lambda entry: entry[0] > revision, newest_first)]
 
 
 def assignment_identity(record: Executor | None) -> tuple[str, str | None, bool] | None:

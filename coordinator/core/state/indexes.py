@@ -2,9 +2,12 @@
 
 from collections.abc import Mapping
 from heapq import heapify, heappop
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from coordinator.core.model.shard import Shard
+
+SORTED_MAX: Final = 2_000
+"""Up to this many keys are sorted at once. A heap spreads the work for more over the batches."""
 
 _Name = TypeVar("_Name")
 _Value = TypeVar("_Value")
@@ -49,6 +52,8 @@ class KeyOrder:
         if executor != self._executor or after < self._after:
             self._executor, self._front = executor, []
             self._heap = [key for key in owned if key > after]
+            if len(self._heap) <= SORTED_MAX:
+                self._front, self._heap = sorted(self._heap), []
             heapify(self._heap)
         front = [key for key in self._front if key > after and key in owned]
         while self._heap and len(front) <= count:

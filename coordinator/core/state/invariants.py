@@ -47,11 +47,15 @@ def check_namespace(namespace: NamespaceState) -> list[str]:
 
 def check_executor(namespace: NamespaceState, record: Executor) -> list[str]:
     """Return the invariants that an executor's record violates."""
+    reservation = namespace.reservations.get(record.id)
     close_cause = namespace.closed.get((record.id, record.incarnation))
     rules = (
         (record.predecessor != record.incarnation, "waits for itself"),
         (record.evicted or close_cause is None, f"registered although {close_cause}"),
-        (record.id not in namespace.reservations, "is registered but still has a reservation"),
+        (
+            reservation is None or (reservation.is_batched and record.evicted),
+            "is registered but still has a reservation",
+        ),
     )
     return [message for holds, message in rules if not holds]
 
@@ -91,8 +95,7 @@ def check_shard(namespace: NamespaceState, shard: Shard) -> list[str]:
         ),
         (shard.pin is not None or shard.pin_until_ms is None, "pin expiry without a pin"),
         (
-            shard.reserved is None
-            or (shard.state is ShardState.VACANT and shard.reserved in namespace.reservations),
+            shard.reserved is None or shard.state is ShardState.VACANT,
             f"{shard.state} and reserved for {shard.reserved}",
         ),
         (

@@ -5,7 +5,7 @@ the job of the rules.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 from weakref import WeakSet
@@ -13,9 +13,9 @@ from weakref import WeakSet
 from coordinator.core.model.actions import Cordon, Drain, Target, find_covering, targets_of
 from coordinator.core.model.events import Event, EventRing
 from coordinator.core.model.load_checkpoint import SavedLoads
-from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRecord
+from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRow
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
-from coordinator.core.model.shard import HANDOFF_STATES, UNMARKED, Shard, ShardState
+from coordinator.core.model.shard import HANDOFF_STATES, UNMARKED, VACANT, Shard, ShardChange
 from coordinator.core.model.types import (
     CloseCause,
     Executor,
@@ -26,9 +26,10 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.state.assignments import (
     Assignment,
+    AssignmentLog,
     assignment_identity,
     build_assignments,
-    collect_affected,
+    changed_keys,
 )
 from coordinator.core.state.changes import ChangeRing, ChangeSet
 from coordinator.core.state.indexes import KeyOrder, index_add, index_remove
@@ -59,7 +60,7 @@ class NamespaceImage:
     forgotten: int = 0
     """The id of the newest dropped event."""
     loads: SavedLoads = field(default_factory=SavedLoads)
-    tenures: tuple[OwnershipRecord, ...] = ()
+    tenures: tuple[OwnershipRow, ...] = ()
     forgotten_ms: int | None = None
     """The time of the newest dropped ownership record."""
     memory: Mapping[str, int] = field(default_factory=dict)
@@ -75,6 +76,7 @@ class NamespaceState:
         "_owned",
         "_reserved",
         "_with_ceiling",
+        "assignment_log",
         "closed",
         "cordons",
         "drains",
@@ -120,6 +122,7 @@ class NamespaceState:
         """Keys of the shards whose pin has an expiry time."""
         self.strikes = StrikeIndex()
         self.ring = ChangeRing(revision)
+        self.assignment_log = AssignmentLog()
         self.events = EventRing()
         self.tenures = OwnershipHistory()
         self.loads = SavedLoads()
@@ -144,6 +147,11 @@ class NamespaceState:
     def reserved(self, executor: str) -> Mapping[str, None]:
         """Return the keys of the shards reserved for the executor."""
         return self._reserved.get(executor, {})
+
+    @property
+    def reserved_count(self) -> int:
+        """The number of reserved shards."""
+        return sum(map(len, self._reserved.values()))
 
     @property
     def unassigned_count(self) -> int:
@@ -171,6 +179,10 @@ class NamespaceState:
         if not self.pools.pools:
             return DEFAULT_POOL
         return self.pools.of_executor(executor.profile.zone, executor.profile.labels)
+
+    def unsettled(self) -> list[str]:
+        """Return the executors that still have reserved shards after their reservation ended."""
+        return sorted(self._reserved.keys() - self.reservations.keys())
 
     def drain_of(self, executor: Executor) -> Drain | None:
         """Return the executor's own drain, or else that of its host or zone."""
@@ -225,8 +237,10 @@ class NamespaceState:
             return [record for _, record in records if record.profile.host == name]
         return [record for _, record in records if record.profile.zone == name]
 
-    def assignments(self, executor: str, incarnation: str) -> list[Assignment]:
-        """Return an incarnation's assignments, sorted by key.
+    def assignments(
+        self, executor: str, incarnation: str, keys: Collection[str] | None = None
+    ) -> list[Assignment]:
+        """Return an incarnation's assignments, or only those among `keys`, sorted by key.
 
         The list is empty if the incarnation is unknown, evicted or waiting for its predecessor.
         """
@@ -235,9 +249,12 @@ class NamespaceState:
             return []
         if record.predecessor is not None:
             return []
-        owned, shard = self.owned(executor), self.shards.__getitem__
-        outgoing = owned.keys() & self.in_flight.keys()
-        return build_assignments(owned, map(shard, outgoing), map(shard, self.incoming(executor)))
+        owned, incoming = self.owned(executor), [*self.incoming(executor)]
+        if keys is not None:
+            owned = {key: owned[key] for key in keys if key in owned}
+            incoming = [key for key in incoming if key in keys]
+        outgoing = self.shards.get_all(owned.keys() & self.in_flight.keys())
+        return build_assignments(owned, outgoing, self.shards.get_all(incoming))
 
     def assignments_revision(self, executor: str) -> int:
         """Return the revision at which the executor's assignments last changed.
@@ -278,11 +295,12 @@ class NamespaceState:
             self.closed[executor, incarnation] = cause
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
-        affected = self._commit_shards(changes)
+        affected = changed_keys(self._commit_shards(changes))
+        self.assignment_log.add(revision, affected)
         changed_executors = dict.fromkeys(changes.executors)
         for target in (*changes.drains, *changes.cordons):
             changed_executors.update(dict.fromkeys(e.id for e in self.covered(target)))
-        self._commit_executors(changes, affected, revision)
+        self._commit_executors(changes, dict.fromkeys(affected), revision)
         merge(self.drains, changes.drains)
         merge(self.cordons, changes.cordons)
         merge(self.reservations, changes.reservations)
@@ -301,7 +319,9 @@ class NamespaceState:
                 self._with_ceiling.add(executor)
             if assignment_identity(record) != assignment_identity(self.executors.get(executor)):
                 affected[executor] = None
+                self.assignment_log.restart(executor, revision)
             if record is None:
+                self.assignment_log.forget(executor)
                 self._assignment_revisions.pop(executor, None)
             elif record.ending is not None:
                 self.ending.add(executor)
@@ -310,82 +330,100 @@ class NamespaceState:
             (name, revision) for name in affected if name in self.executors
         )
 
-    def _commit_shards(self, changes: ChangeSet) -> dict[str, None]:
-        """Write shards and count drained ones. Return the executors whose assignments change."""
-        affected: dict[str, None] = {}
-        drained: Counter[Target] = Counter()
-        observers = tuple(self._observers)
+    def _commit_shards(self, changes: ChangeSet) -> list[ShardChange]:
+        """Write shards. Each index gets all changes at once, which saves many calls per shard."""
+        if not changes.shards:
+            return []
+        parts = self.shards.parts_of(changes.shards)
+        rows = [
+            (key, part.get(key), new)
+            for part, (key, new) in zip(parts, changes.shards.items(), strict=True)
+        ]
         self.key_order.before_write(changes.shards)
-        for key, shard in changes.shards.items():
-            old = self.shards.get(key)
-            self.tenures.record_change(key, old, shard, changes.at_ms)
-            for observer in observers:
-                observer.before_change(key, old, shard)
-            collect_affected(affected, old, shard)
-            if old is not None:
-                self._unindex(old)
-                owner = None if shard is None else shard.executor
-                if self.drains and old.executor not in (None, owner):
-                    drained.update(self._draining_targets(old.executor))
-            if shard is None:
+        self.tenures.record(rows, changes.at_ms)
+        for observer in tuple(self._observers):
+            for key, old, new in rows:
+                observer.before_change(key, old, new)
+        self._unindex([old for _, old, _ in rows if old is not None])
+        for part, (key, _, new) in zip(parts, rows, strict=True):
+            if new is None:
                 self.shards.pop(key, None)
             else:
-                self.shards[key] = shard
-                self._index(shard)
+                part[key] = new
+        self._index([new for _, _, new in rows if new is not None])
+        if self.drains:
+            self._count_drained(changes, rows)
+        return rows
+
+    def _count_drained(self, changes: ChangeSet, rows: Iterable[ShardChange]) -> None:
+        drained: Counter[Target] = Counter()
+        for _, old, new in rows:
+            owner = None if new is None else new.executor
+            if old is not None and old.executor not in (None, owner):
+                drained.update(self._draining_targets(old.executor))
         for target, count in drained.items():
             # No command both ends a drain and moves shards, so this overwrites no other change.
             drain = self.drains[target]
             changes.drains[target] = replace(drain, moved=drain.moved + count)
-        return affected
 
     def _draining_targets(self, executor: str) -> Iterable[Target]:
         record = self.executors.get(executor)
         targets = ((TargetKind.EXECUTOR, executor),) if record is None else targets_of(record)
         return [target for target in targets if target in self.drains]
 
-    def _index(self, shard: Shard) -> None:
-        key = shard.key
-        if shard.executor is not None:
-            self._owned.setdefault(shard.executor, {})[key] = shard.epoch
-        if shard.state is ShardState.VACANT:
-            if owner := shard.imported_owner:
-                index_add(self.imported, shard.pin or owner, key)
-            elif shard.reserved is None:
-                self.vacant[key] = None
-        elif shard.state in HANDOFF_STATES:
-            self.in_flight[key] = None
-        marks = shard.marks
-        if marks is UNMARKED:  # Fast path for bulk changes.
-            return
-        if marks.target is not None:
-            index_add(self._incoming, marks.target, key)
-        if marks.reserved is not None:
-            index_add(self._reserved, marks.reserved, key)
-        if marks.pin is not None:
-            self.pinned[key] = None
-        if marks.pin_until_ms is not None:
-            self.expiring[key] = None
-        self.strikes.add(shard)
+    def _index(self, shards: list[Shard]) -> None:
+        owned = self._owned
+        for shard in shards:
+            key, executor = shard.key, shard.executor
+            if executor is not None:
+                if executor not in owned:
+                    owned[executor] = {}
+                owned[executor][key] = shard.epoch
+            if shard.state is VACANT:
+                if shard.previous and (owner := shard.imported_owner):
+                    index_add(self.imported, shard.pin or owner, key)
+                elif shard.marks.reserved is None:
+                    self.vacant[key] = None
+            elif shard.state in HANDOFF_STATES:
+                self.in_flight[key] = None
+        self._index_marks([shard for shard in shards if shard.marks is not UNMARKED])
 
-    def _unindex(self, shard: Shard) -> None:
-        key = shard.key
-        if shard.executor is not None:
-            index_remove(self._owned, shard.executor, key)
-        if shard.state is ShardState.VACANT:
-            self.vacant.pop(key, None)
-            if owner := shard.imported_owner:
-                index_remove(self.imported, shard.pin or owner, key)
-        elif shard.state in HANDOFF_STATES:
-            del self.in_flight[key]
-        if shard.marks is UNMARKED:
-            return
-        if shard.target is not None:
-            index_remove(self._incoming, shard.target, key)
-        if shard.reserved is not None:
-            index_remove(self._reserved, shard.reserved, key)
-        self.pinned.pop(key, None)
-        self.expiring.pop(key, None)
-        self.strikes.remove(shard)
+    def _index_marks(self, shards: list[Shard]) -> None:
+        for shard in shards:
+            key, marks = shard.key, shard.marks
+            if marks.target is not None:
+                index_add(self._incoming, marks.target, key)
+            if marks.reserved is not None:
+                index_add(self._reserved, marks.reserved, key)
+            if marks.pin is not None:
+                self.pinned[key] = None
+            if marks.pin_until_ms is not None:
+                self.expiring[key] = None
+        self.strikes.update(shards, 1)
+
+    def _unindex(self, shards: list[Shard]) -> None:
+        for shard in shards:
+            key = shard.key
+            if shard.executor is not None:
+                index_remove(self._owned, shard.executor, key)
+            if shard.state is VACANT:
+                self.vacant.pop(key, None)
+                if shard.previous and (owner := shard.imported_owner):
+                    index_remove(self.imported, shard.pin or owner, key)
+            elif shard.state in HANDOFF_STATES:
+                del self.in_flight[key]
+        self._unindex_marks([shard for shard in shards if shard.marks is not UNMARKED])
+
+    def _unindex_marks(self, shards: list[Shard]) -> None:
+        for shard in shards:
+            key, marks = shard.key, shard.marks
+            if marks.target is not None:
+                index_remove(self._incoming, marks.target, key)
+            if marks.reserved is not None:
+                index_remove(self._reserved, marks.reserved, key)
+            self.pinned.pop(key, None)
+            self.expiring.pop(key, None)
+        self.strikes.update(shards, -1)
 
     def image(self) -> NamespaceImage:
         """Copy the current state."""
@@ -443,7 +481,7 @@ class NamespaceState:
         closed: Iterable[tuple[str, str, CloseCause]] = (),
         reservations: Iterable[Reservation] = (),
         events: Iterable[Event] = (),
-        tenures: Iterable[OwnershipRecord] = (),
+        tenures: Iterable[OwnershipRow] = (),
     ) -> None:
         """Add records other than shards. Use only before the namespace has readers."""
         for record in executors:
@@ -451,6 +489,7 @@ class NamespaceState:
             if record.profile.has_ceiling:
                 self._with_ceiling.add(record.id)
             self._assignment_revisions[record.id] = self.revision
+            self.assignment_log.restart(record.id, self.revision)
             if record.ending is not None:
                 self.ending.add(record.id)
         self.drains.update(((d.kind, d.target), d) for d in drains)
@@ -462,9 +501,10 @@ class NamespaceState:
 
     def load(self, shards: Iterable[Shard]) -> None:
         """Add new shards. Use only before the namespace has readers."""
-        for shard in shards:
+        added = [*shards]
+        for shard in added:
             self.shards[shard.key] = shard
-            self._index(shard)
+        self._index(added)
 
     def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
         """Set the memory of shards that are already loaded."""

@@ -5,7 +5,9 @@ than the election timeout.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, TypeVar
 
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState, StrikeKind
@@ -20,7 +22,8 @@ _Name = TypeVar("_Name", bound=Hashable)
 
 def crashes_of(shard: Shard) -> int:
     """Return the number of crashes among a shard's strikes."""
-    return sum(strike.kind is StrikeKind.CRASH for strike in shard.strikes)
+    strikes = shard.marks.strikes
+    return sum(strike.kind is StrikeKind.CRASH for strike in strikes) if strikes else 0
 
 
 class StrikeIndex:
@@ -109,25 +112,22 @@ class StrikeIndex:
         """Return the potentially large tables, so that they can be freed incrementally."""
         return [self._keys, self.failed, *self._owned.values(), *self._keys_by_crashes.values()]
 
-    def add(self, shard: Shard) -> None:
-        """Index a shard record."""
-        if shard.strikes:
-            self._keys[shard.key] = None
-            self._count(shard, 1)
+    def update(self, shards: Iterable[Shard], sign: int) -> None:
+        """Add records (`sign` 1), or remove ones that were added earlier (-1)."""
+        for (marks, _, _), alike in groupby(shards, attrgetter("marks", "state", "cause")):
+            if marks.strikes:
+                self._count([*alike], sign)
 
-    def remove(self, shard: Shard) -> None:
-        """Remove a record that was added earlier."""
-        if shard.strikes:
-            del self._keys[shard.key]
-            self._count(shard, -1)
-
-    def _count(self, shard: Shard, delta: int) -> None:
-        marks, crashes = shard.marks, 0
+    def _count(self, shards: list[Shard], sign: int) -> None:
+        """Count shards with equal marks, state and cause, such as those of one crash."""
+        first, keys, delta = shards[0], [shard.key for shard in shards], sign * len(shards)
+        marks, crashes = first.marks, 0
+        _update_keys(self._keys, keys, sign)
         for strike in marks.strikes:
             if strike.kind is StrikeKind.CRASH:
                 crashes += 1
                 _update_count(self._crashes, (strike.executor, strike.at_ms), delta)
-        is_waiting = shard.state is ShardState.VACANT and marks.reserved is None
+        is_waiting = first.state is ShardState.VACANT and marks.reserved is None
         if is_waiting:
             _update_count(self._waiting_crash_counts, crashes, delta)
         if marks.fate is None:
@@ -135,21 +135,23 @@ class StrikeIndex:
             _update_count(self._strike_counts, max(crashes, len(marks.strikes) - crashes), delta)
         elif marks.fate is Fate.PARKED:
             self.parked += delta
-            if shard.is_auto_parked:
-                _update_keys(self.auto_parked, shard.key, delta)
-        if shard.executor is not None:
-            (index_add if delta > 0 else index_remove)(self._owned, shard.executor, shard.key)
-        if crashes >= LISTED_CRASHES_MIN:
-            (index_add if delta > 0 else index_remove)(self._keys_by_crashes, crashes, shard.key)
-        if is_waiting and shard.cause is Cause.FAILED:
-            _update_keys(self.failed, shard.key, delta)
+            if first.is_auto_parked:
+                _update_keys(self.auto_parked, keys, sign)
+        for shard in shards:
+            if shard.executor is not None:
+                (index_add if sign > 0 else index_remove)(self._owned, shard.executor, shard.key)
+            if crashes >= LISTED_CRASHES_MIN:
+                (index_add if sign > 0 else index_remove)(self._keys_by_crashes, crashes, shard.key)
+        if is_waiting and first.cause is Cause.FAILED:
+            _update_keys(self.failed, keys, sign)
 
 
-def _update_keys(keys: dict[str, None], key: str, delta: int) -> None:
-    if delta > 0:
-        keys[key] = None
+def _update_keys(index: dict[str, None], keys: list[str], sign: int) -> None:
+    if sign > 0:
+        index.update(dict.fromkeys(keys))
     else:
-        del keys[key]
+        for key in keys:
+            del index[key]
 
 
 def _update_count(counts: Counter[_Name], name: _Name, delta: int) -> None:

@@ -90,6 +90,16 @@ class Table(MutableMapping[str, _Record]):
             part.clear()  # An empty dict keeps its memory: 40 MB per million keys.
         return record
 
+    def parts_of(self, names: Iterable[str]) -> list[dict[str, _Record]]:
+        """Return the partition of each key, to read and write many keys without a call for each."""
+        parts = self.parts
+        return [parts[_PARTS[crc32(name.encode()) & _MASK]] for name in names]
+
+    def get_all(self, names: Iterable[str]) -> list[_Record]:
+        """Return the records of these keys. Raises KeyError if one is absent."""
+        parts = self.parts
+        return [parts[_PARTS[crc32(name.encode()) & _MASK]][name] for name in names]
+
     def values(self) -> ValuesView[_Record]:
         """Return the records in iteration order."""
         return _Values(self)

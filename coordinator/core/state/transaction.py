@@ -1,12 +1,22 @@
 """The uncommitted changes of one command, with the operations that rules use to make them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import UndoState
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.events import TEXT_CHARS_MAX, Event, EventKind
 from coordinator.core.model.load_checkpoint import SavedLoads
-from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
+from coordinator.core.model.shard import (
+    OWNED,
+    UNMARKED,
+    VACANT,
+    Cause,
+    Fate,
+    Shard,
+    ShardState,
+    make_shard,
+    reserved_marks,
+)
 from coordinator.core.model.types import Executor
 from coordinator.core.state.changes import ChangeSet
 from coordinator.core.state.claims import effective_epoch
@@ -26,6 +36,8 @@ class Transaction(ChangeSet):
     """A checkpoint update. It is committed alone and takes no revision, since clients never see
     it."""
     _room: Room | None = None
+    _accepting: set[str] = field(default_factory=set)
+    """Executors for which `admit` has succeeded."""
 
     def shard(self, key: str) -> Shard | None:
         """Return a shard, including uncommitted changes."""
@@ -48,24 +60,23 @@ class Transaction(ChangeSet):
 
         The caller must ensure that no other executor can still act on the shard.
         """
-        self.next_epoch = max(self.next_epoch, claimed + 1)
+        epoch = self.next_epoch if claimed < self.next_epoch else claimed + 1
         window = self.base.info.window
-        old_owner = shard.executor or shard.reserved
-        record = self.executor(executor)
-        # Reuse the record's name string to save memory: each command carries its own copy.
-        executor = executor if record is None else record.id
-        self.shards[shard.key] = Shard(
-            key=shard.key,
-            state=ShardState.OWNED,
-            executor=executor,
-            epoch=self.next_epoch,
-            cause=cause,
-            previous=shard.previous if old_owner in (None, executor) else old_owner,
-            since_ms=at_ms,
-            claimed_epoch=0 if window is None else max(effective_epoch(window, shard), claimed),
-            marks=shard.marks.settled(),
+        old_owner = shard.executor or shard.marks.reserved
+        record = self.base.executors.get(executor)
+        self.shards[shard.key] = make_shard(
+            shard.key,
+            OWNED,
+            # Reuse the record's name string to save memory: each command carries its own copy.
+            executor if record is None else record.id,
+            epoch,
+            cause,
+            shard.previous if old_owner is None or old_owner == executor else old_owner,
+            at_ms,
+            0 if window is None else max(effective_epoch(window, shard), claimed),
+            shard.marks.settled(),
         )
-        self.next_epoch += 1
+        self.next_epoch = epoch + 1
 
     def free(self, shard: Shard, cause: Cause) -> None:
         """Remove a stopped shard's owner. The shard becomes unassigned, parked or deleted."""
@@ -86,14 +97,11 @@ class Transaction(ChangeSet):
 
     def reserve(self, shard: Shard, cause: Cause) -> None:
         """Unassign a stopped shard and reserve it for its owner's return."""
-        self.put(
-            shard.replace(
-                state=ShardState.VACANT,
-                executor=None,
-                cause=cause,
-                marks=shard.marks.settled().changed({"reserved": shard.executor}),
-            )
-        )
+        if shard.marks is UNMARKED:
+            marks = reserved_marks(shard.executor)
+        else:
+            marks = shard.marks.settled().changed({"reserved": shard.executor})
+        self.put(shard.replace(state=VACANT, executor=None, cause=cause, marks=marks))
 
     def emit(
         self,
@@ -140,7 +148,12 @@ class Transaction(ChangeSet):
 
     def admit(self, shard: Shard, executor: str) -> bool:
         """Whether the executor can receive this shard. If so, it counts toward the ceilings."""
-        return self.accepts(executor) and not self.take_room(shard, executor)
+        if self._room is None and executor in self._accepting and executor not in self.executors:
+            return True
+        if not self.accepts(executor) or self.take_room(shard, executor):
+            return False
+        self._accepting.add(executor)
+        return True
 
     def take_room(self, shard: Shard, executor: str) -> str:
         """Count a shard toward a registered executor's ceilings, or return why it may not go there.

@@ -117,9 +117,7 @@ class LeaderStats:
 
 def unowned_count(namespace: NamespaceState) -> int:
     """The number of shards that wait for an owner, including reserved ones."""
-    return namespace.unassigned_count + sum(
-        len(namespace.reserved(executor)) for executor in namespace.reservations
-    )
+    return namespace.unassigned_count + namespace.reserved_count
 
 
 def _has_arrived(shard: Shard | None, epoch: int, target: str) -> bool:

@@ -7,8 +7,8 @@ from coordinator.core.state_machine import ClusterState
 from tests.core.builders import space
 from tests.core.test_properties import WALKS, begun, walk
 
-SILENT = (c.DeclareShards,)
-"""Shard creation emits no event, because there can be a million shards."""
+SILENT = (c.DeclareShards, c.SettleReserved, c.RestoreRecords, c.ImportShards, c.ReissueEpochs)
+"""These need not emit an event, because there can be a million shards."""
 REPORTS = (c.NoteStrays, c.EndRestore)
 """These emit an event without changing a table."""
 

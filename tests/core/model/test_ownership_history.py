@@ -99,7 +99,7 @@ def test_handoff_and_restart_are_recorded() -> None:
     assert len(space(state).tenures) == before + 1
     applied(state, join("e2", "e2-2"))
     applied(state, inherit("e2"))
-    kept = [one for one in space(state).tenures.kept() if one.key == "0"]
+    kept = space(state).tenures.of("0")
     assert [one.executor for one in kept] == ["e1", "e2", "e2"]
     assert kept[-1].epoch == epoch(state) > kept[-2].epoch
 

@@ -158,7 +158,6 @@ def broken(state: ClusterState, *shards: Shard) -> list[str]:
         ({"state": ShardState.PARKED}, "parked with owner e1"),
         ({"fate": Fate.RETIRED}, "owned while being retired"),
         ({"reserved": "e2"}, "owned and reserved for e2"),
-        ({"state": ShardState.VACANT, "executor": None, "reserved": "e9"}, "and reserved for e9"),
         ({"state": ShardState.VACANT, "executor": None, "fate": Fate.PARKED}, "vacant with fate"),
     ],
 )
