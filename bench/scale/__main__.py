@@ -6,6 +6,8 @@ without moving shards, fetches the full routing table, takes snapshots and resta
 It then drops one executor and a tenth of them, with all executors long-polling, and restarts a
 member from a journal.
 
+`--recovery [--quick] [--no-release]` measures only bulk work, beside the last release.
+
 `lag` is the event loop stall on the worst node. It uses CPU time, because wall time includes other
 load on the machine; `wall` rows use wall time. `growth` is a log-log fit of cost from 1,000 to a
 million shards. Exits with 0 only if the targets are met.
@@ -26,7 +28,7 @@ from typing import Final
 from bench.failover.__main__ import tail_of_logs
 from bench.processes import Processes
 from bench.rows import Row, lower_is_better, progress, publish
-from bench.scale import growth
+from bench.scale import growth, recovery
 from bench.scale.run import Run, Size
 
 SIZES: Final = (100_000, 1_000_000)
@@ -35,8 +37,6 @@ ENTRIES: Final = 2_000
 PHASES: Final = ("plan", "whole_table", "snapshot", "catch_up", "loss_of_a_tenth")
 """The phases that have an event loop lag target."""
 LAG_P99_MS: Final = 20.0
-LAG_MAX_MS: Final = 100.0
-MEMORY_MB: Final = 600.0
 REHOMED_S: Final = 0.2
 EXPONENT_MAX: Final = 1.05
 SCATTERED: Final = "exponent_snapshot_scattered_by_shards"
@@ -47,10 +47,10 @@ LARGEST: Final = 1_000_000
 
 def bars_of(size: Size) -> dict[str, float]:
     """Return the upper limit for each row."""
-    bars = {f"memory_max_{size.label}": MEMORY_MB}
+    bars = {f"memory_max_{size.label}": recovery.MEMORY_MB}
     for phase in PHASES:
         bars[f"{phase}_lag_p99_{size.label}"] = LAG_P99_MS
-        bars[f"{phase}_lag_max_{size.label}"] = LAG_MAX_MS
+        bars[f"{phase}_lag_max_{size.label}"] = recovery.LAG_MAX_MS
     if size.shards <= 1_000 * size.executors:
         bars[f"loss_of_one_rehomed_after_expiry_{size.label}"] = REHOMED_S
     return bars
@@ -116,15 +116,25 @@ def main() -> int:
     parser.add_argument("--kind", choices=("open", "fixed"), default="open")
     parser.add_argument("--entries", type=int, default=ENTRIES, help="log entries per snapshot")
     parser.add_argument("--no-growth", action="store_true", help="skip the growth fits")
+    parser.add_argument(
+        "--recovery", action="store_true", help="only bulk work, beside the release"
+    )
+    parser.add_argument("--quick", action="store_true", help="--recovery at a tenth of the size")
+    parser.add_argument("--no-release", action="store_true", help="--recovery without the release")
     told = parser.parse_args()
     began = time.monotonic()
     rows: list[Row] = []
     broken: list[str] = []
-    for shards in told.shards:
+    is_recovery = told.recovery or told.quick or told.no_release
+    if is_recovery:
+        rows, broken = asyncio.run(
+            recovery.compare(told.entries, is_quick=told.quick, has_release=not told.no_release)
+        )
+    for shards in () if is_recovery else told.shards:
         size = Size(shards, min(told.executors, shards), told.kind)
         found, said = asyncio.run(measured(size, told.entries))
         rows, broken = rows + found, broken + said
-    if not told.no_growth:
+    if not is_recovery and not told.no_growth:
         found, said = grown()
         rows, broken = rows + found, broken + said
     summary = {

@@ -16,7 +16,7 @@ import msgspec
 
 from bench.cluster import Nodes
 from shard_coordinator.connection import NOT_MODIFIED
-from shard_coordinator.executor.assignments import POLL_WAIT_S
+from shard_coordinator.executor.assignments import POLL_WAIT_S, PREFER
 
 CONNECTIONS: Final = 16
 ASK_S: Final = 30.0
@@ -112,7 +112,8 @@ class Executors:
     async def _news(self, member: Member, node: str, cursor: str) -> str:
         """Poll once and return the cursor. Raises if a live executor is rejected."""
         query = f"incarnation={member.incarnation}&after={cursor}&wait={POLL_WAIT_S:g}s"
-        async with self._asking().get(f"{self._url(member, node)}/assignments?{query}") as answer:
+        url = f"{self._url(member, node)}/assignments?{query}"
+        async with self._asking().get(url, headers={"Prefer": PREFER}) as answer:
             if answer.status == NOT_MODIFIED or member.is_silent:
                 return cursor
             answer.raise_for_status()

@@ -12,6 +12,7 @@ from typing import Any, Final
 from bench.api.target import done
 from bench.cluster import Nodes
 from bench.processes import Processes
+from bench.release import module_arguments
 from bench.rows import Row, progress
 from bench.scale.executors import Executors
 from bench.scale.notes import Notebook, lag_of
@@ -69,6 +70,8 @@ class Run:
     folder: Path
     processes: Processes
     entries: int
+    release: Path | None = None
+    """The unpacked release to run instead of the current code."""
     rows: list[Row] = field(default_factory=list)
     nodes: Nodes = field(init=False)
     executors: Executors = field(init=False)
@@ -87,33 +90,60 @@ class Run:
 
     async def go(self) -> None:
         """Run every phase."""
-        for name in self.nodes.names:
-            await self._start(name)
-        await self.nodes.ready(self.nodes.names, PHASE_S)
-        await self._fill()
-        try:
-            await self._place()
+        async with self._fleet():
             await self._beats()
-            await self._plan()
-            await self._table()
-            await self._snapshot()
-            await self._catch_up()
+            await self._peaks()
             await self.executors.poll()
             for number in range(LOSSES):
                 await self._lose(1, f"loss_of_one_{number + 1}")
             self._middle_loss()
             await self._lose(int(self.size.executors * LOST_RATIO), "loss_of_a_tenth")
             await self._restart()
+
+    async def recover(self, *, has_peaks: bool) -> None:
+        """Run only the first placement, optionally `_peaks`, and the loss of a tenth."""
+        async with self._fleet():
+            if has_peaks:
+                await self._peaks()
+            await self.executors.poll()
+            await self._lose(int(self.size.executors * LOST_RATIO), "loss_of_a_tenth")
+
+    async def _peaks(self) -> None:
+        """Run the phases that need extra memory."""
+        await self._plan()
+        await self._table()
+        await self._snapshot()
+        await self._catch_up()
+
+    @asynccontextmanager
+    async def cluster(self) -> AsyncIterator[None]:
+        """Start the nodes, and close all connections at the end."""
+        try:
+            for name in self.nodes.names:
+                await self._start(name)
+            await self.nodes.ready(self.nodes.names, PHASE_S)
+            yield
         finally:
             await self.executors.end()
             await self.nodes.close()
+
+    @asynccontextmanager
+    async def _fleet(self) -> AsyncIterator[None]:
+        """Start a cluster whose shards all have owners and loads. Record its memory at the end."""
+        async with self.cluster():
+            await self._fill()
+            await self._place()
+            await asyncio.sleep(INTERVAL_S)  # every executor reports its loads once
+            yield
         for kind, value in self._memory().items():
             self.row(f"memory_{kind}", value, "MB")
 
     async def _start(self, name: str, life: int = 1) -> None:
         notes = self.folder / f"{name}-{life}.notes"
         self.books[name] = Notebook(notes)
-        self.nodes.program = ("-m", "bench.scale.node", str(notes), str(self.entries))
+        module = "bench.scale.node"
+        program = module_arguments(self.release, module) if self.release else ("-m", module)
+        self.nodes.program = (*program, str(notes), str(self.entries))
         await self.nodes.start(name)
 
     @asynccontextmanager
@@ -144,7 +174,6 @@ class Run:
         await self._until(self._leading)
         empty_mb = self._memory()["max"]
         async with self.phase("declare"):
-            # A million fixed shards are one command, which takes longer than an election.
             await done(self.nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", body)
             if size.kind == "open":
                 for first in range(0, size.shards, DECLARED):
@@ -165,7 +194,6 @@ class Run:
         await self.executors.read_sets()
 
     async def _beats(self) -> None:
-        await asyncio.sleep(INTERVAL_S)  # every executor reports its loads once
         async with self.phase("beats"):
             before, said = self._cpu_s(), self._said()
             await asyncio.sleep(BEATS_S)
@@ -272,6 +300,11 @@ class Run:
         over_at = max(one.acknowledged_at for one in lost) + LEASE_S * STRETCH
         self.row(f"{name}_rehomed_after_expiry", self._settled_at(began) - over_at, "s")
         self.row(f"{name}_told_after_expiry", told_at - over_at, "s")
+        held_now = (
+            [len(await self.executors.set_of(one)) for one in living[count:]] if count > 1 else []
+        )
+        if held_now and sum(held_now) != self.size.shards:
+            raise RuntimeError(f"after {name}, the executors own {sum(held_now)} shards")
 
     def _middle_loss(self) -> None:
         name = "rehomed_after_expiry"
