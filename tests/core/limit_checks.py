@@ -51,8 +51,11 @@ def broken_limit(namespace, key, name, roaming):
     return None
 
 
-def needless_wait(namespace):
-    """Describe a shard that is unassigned or breaks a limit although an executor has room."""
+def needless_wait(namespace, backed_off=()):
+    """Describe a shard that is unassigned or breaks a limit although an executor has room.
+
+    A running shard need not move to a backed-off executor.
+    """
     roaming = roaming_pools(namespace)
     for key, shard in sorted(namespace.shards.items()):
         if shard.fate or (
@@ -60,6 +63,8 @@ def needless_wait(namespace):
         ):
             continue
         for name in available(namespace):
+            if shard.executor and name in backed_off:
+                continue
             if not broken_limit(namespace, key, name, roaming):
                 return f"{key} waits on {shard.executor} although {name} has room"
     return None

@@ -36,7 +36,7 @@ from coordinator.core.controller.elections import (
 )
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.health import record_start_results
-from coordinator.core.controller.limits import plan_memory
+from coordinator.core.controller.limits import plan_last_resort, plan_memory
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
@@ -156,6 +156,7 @@ class Controller:
             or plan_action_expiry(namespace, at_ms)
             or plan_poison(namespace, soft, now, at_ms)
             or plan_assignments(namespace, soft, now, at_ms)
+            or plan_last_resort(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
             or plan_strays(namespace, soft, now, at_ms)

@@ -4,16 +4,19 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
-from coordinator.core.commands import Command, RecordMemory
+from coordinator.core.commands import AssignShards, Command, RecordMemory
 from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.eligibility import Room
-from coordinator.core.model.shard import Shard, ShardState
+from coordinator.core.model.shard import Cause, Shard, ShardState
+from coordinator.core.model.types import Placement
+from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.limits import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
-SIZES_MAX: Final = 500
+BATCH_SHARDS: Final = 500
 """Shards per command: 500 keys of 256 bytes fit in a quarter of a log entry."""
 
 RECORD_INTERVAL_S: Final = 1.0
@@ -23,10 +26,10 @@ RECORD_INTERVAL_S: Final = 1.0
 def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
     """Replicate the next changed sizes. If the command is lost, heartbeats report them again."""
     pending = soft.limits.unrecorded
-    if not pending or (len(pending) < SIZES_MAX and now < soft.limits.next_record_at):
+    if not pending or (len(pending) < BATCH_SHARDS and now < soft.limits.next_record_at):
         return []
     soft.limits.next_record_at = now + RECORD_INTERVAL_S
-    sizes = tuple((key, pending.pop(key)) for key in [*islice(pending, SIZES_MAX)])
+    sizes = tuple((key, pending.pop(key)) for key in [*islice(pending, BATCH_SHARDS)])
     return [RecordMemory(namespace=namespace.info.name, sizes=sizes)]
 
 
@@ -45,6 +48,27 @@ def keys_that_fit(
     )
     for _, _, pool, owner in groups:
         yield from index.unassigned[pool, owner].up_to(fits[pool])
+
+
+def plan_last_resort(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> list[Command]:
+    """Give backed-off executors the unassigned shards that fit on no other one."""
+    index, room = soft.limits.index, current_room(namespace)
+    if index is None or room is None or not (names := sorted(backed_off(namespace, soft, now))):
+        return []
+    fits = room.largest_fits(open_names(namespace, soft, now))
+    keys = islice(keys_that_fit(namespace, index, room, names, at_ms), BATCH_SHARDS)
+    placements = tuple(
+        Placement(shard.key, executor)
+        for shard in soft.failures.ready((namespace.shards[key] for key in keys), now)
+        if room.limits.memory_of(shard.key) > fits[namespace.pools.of_key(shard.key)]
+        and (executor := next((name for name in names if room.admit(shard.key, name)), None))
+    )
+    command = AssignShards(
+        namespace=namespace.info.name, placements=placements, cause=Cause.PLACED, at_ms=at_ms
+    )
+    return [command] if placements else []
 
 
 def has_violations(namespace: NamespaceState, index: PoolIndex, room: Room) -> bool:

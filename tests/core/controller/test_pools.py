@@ -7,6 +7,7 @@ import pytest
 
 from coordinator.core import commands as c
 from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.poison import place_suspects
 from coordinator.core.model.policy import InitialPlacement, Policy
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
 from coordinator.core.model.shard import Cause
@@ -210,3 +211,22 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
     world.members["eu1"].say_leaving(30.0)
     world.run(1).leave("eu1")
     assert [status.needed for status in statuses(world)] == [2, 2]
+
+
+def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
+    world = started("e1 e2", 0, max_shards_per_executor=3)
+    for incarnation in ("a", "b"):
+        world.soft.backoff.record_crash("e2", incarnation, world.now)
+    world.order(b.declare(*"abcd"))
+    assert world.run(1).counts == {"e1": 3, "e2": 1}
+
+
+def test_suspects_skip_full_executors():
+    world = started("e1 e2", 2, max_shards_per_executor=2)
+    world.members["e1"].max_shards = 1
+    world.run(3).order(b.declare("a", "b"))
+    fleet = build_fleet(world.space, world.soft, world.now)
+    suspects = [world.space.shards[key] for key in "ab"]
+    with patch.object(type(world.space.strikes), "with_crashes", return_value=["a", "b"]):
+        placed = place_suspects(world.space, world.soft, fleet, suspects, world.now)
+    assert [(choice.key, choice.executor) for choice in placed] == [("a", "e2")]

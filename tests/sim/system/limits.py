@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from math import ceil
 
+from coordinator.core.controller.health import backed_off
 from coordinator.core.model.shard import Shard
 from tests.core.limit_checks import checked_assignments, needless_wait
 from tests.sim.system import rules
@@ -51,7 +52,12 @@ class LimitedCalm(Calm):
         return shard.fate is None
 
     def lacks(self) -> str | None:
-        return super().lacks() or needless_wait(self.namespace())
+        if lacking := super().lacks():
+            return lacking
+        leader, namespace = self.leader(), self.namespace()
+        now = next(p.machine.monotonic() for p in self._nodes.values() if p.node is leader)
+        soft = leader.leader.current().soft_state(namespace, now)
+        return needless_wait(namespace, backed_off(namespace, soft, now))
 
 
 class LimitedScenario(Scenario):
