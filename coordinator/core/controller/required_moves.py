@@ -32,9 +32,10 @@ from coordinator.core.tracking.soft_state import SoftState
 REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN, Cause.LIMIT)
 
 SEARCH_INTERVAL_S: Final = 1.0
+"""The least time after a search for limit violations that started no move."""
+
 SEARCHED_SHARDS_PER_S: Final = 50_000
-"""A search for limit violations that starts no move is repeated after `SEARCH_INTERVAL_S`, or
-later if it could otherwise read more shards per second than this."""
+"""How fast shards that must move, but found no room, are examined again."""
 
 HOLDS_MAX: Final = 6.0
 """The longest initial hold in multiples of `initial_hold_s`: 30 s by default. It keeps an executor
@@ -121,6 +122,8 @@ def plan_required_moves(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Handoffs away from drained and leaving executors, and towards pins."""
+    if now < soft.limits.next_drain_at:
+        return []
     limit = namespace.info.policy.drain_in_flight
     room = limit - soft.in_flight(namespace, *REQUIRED_CAUSES)
     # A leaving executor cannot wait for the slow starts of a drain.
@@ -145,12 +148,14 @@ def plan_required_moves(
         or (shard.pin in fleet.open_executors and fleet.allows(shard.key, shard.pin))
     ]
     if fleet.room is not None:
+        retry_at = now + len(pending) / SEARCHED_SHARDS_PER_S
         fits, limits = fleet.room.largest_fits(fleet.open_executors), fleet.room.limits
         pending = [
             (shard, cause)
             for shard, cause in pending
             if limits.memory_of(shard.key) <= fits[limits.pools.of_key(shard.key)]
         ]
+        soft.limits.next_drain_at = now if pending else retry_at
     return _start_handoffs(namespace, soft, fleet, pending, count=room, at_ms=at_ms)
 
 

@@ -44,7 +44,15 @@ def find_room(
             gain = last.gain(load) + sum(step.gain for step in steps)
             moved = load + sum(step.shard.load for step in steps)
             score = costs.score(gain, len(steps) + 1, moved)
-            if steps and last.is_legal(load) and score > threshold:
+            # The next plan must prefer the heavy shard to taking a light one back.
+            is_next = all(
+                costs.score(
+                    make_pair(trial, step.target, target).gain(step.shard.load), 1, step.shard.load
+                )
+                < costs.score(last.gain(load), 1, load)
+                for step in steps
+            )
+            if steps and is_next and last.is_legal(load) and score > threshold:
                 best, threshold = steps, score
     return best
 

@@ -132,6 +132,8 @@ class LimitTracker:
     index: PoolIndex | None = None
     next_search_at: float = -inf
     """When to look again for shards that violate a limit."""
+    next_drain_at: float = -inf
+    """When to try again to move drained or pinned shards that found no room."""
     unrecorded: dict[str, int] = field(default_factory=dict)
     """Reported memory that is not replicated yet, by shard key."""
     next_record_at: float = -inf

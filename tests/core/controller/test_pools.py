@@ -8,7 +8,7 @@ import pytest
 from coordinator.core import commands as c
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.poison import place_suspects
-from coordinator.core.model.policy import InitialPlacement, Policy
+from coordinator.core.model.policy import BalancerMode, InitialPlacement, Policy
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import NamespaceKind
@@ -230,3 +230,14 @@ def test_suspects_skip_full_executors():
     with patch.object(type(world.space.strikes), "with_crashes", return_value=["a", "b"]):
         placed = place_suspects(world.space, world.soft, fleet, suspects, world.now)
     assert [(choice.key, choice.executor) for choice in placed] == [("a", "e2")]
+
+
+def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
+    monkeypatch.setattr("coordinator.core.controller.required_moves.SEARCHED_SHARDS_PER_S", 1)
+    world = started("e1 e2", max_shards_per_executor=4)
+    change(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
+    world.order(b.drain("e1"))
+    world.run(0.1).add("e3")
+    assert world.run(2).counts["e1"] > 0
+    assert "so the shard will be moved" in stays(world, min(world.space.owned("e1")))
+    assert world.run(4).counts["e1"] == 0

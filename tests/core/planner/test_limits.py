@@ -45,7 +45,7 @@ def plan_of(fleet, **options):
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), 1048])
 def test_passes_respect_the_limits_and_end(seed, is_urgent):
     rng = random.Random(seed)
     names = [f"{rng.choice(['eu', 'us', 'us'])}{n}" for n in range(rng.randint(2, 14))]
@@ -101,6 +101,7 @@ def test_simulations_add_and_remove_executors_by_need():
     assert whatif.largest_zone(fleet) == "us"
     short = whatif.without_executors(fleet, {"eu1"})
     assert short.unplaced == 1
+    assert whatif.without_executors(short, {"eu2"}).unplaced == 4
     assert whatif.resized(short, 5).unplaced == 0
     assert [whatif.resized(fleet, size).unplaced for size in (3, 2)] == [0, 1]
 
