@@ -6,6 +6,7 @@ An entry is `[format, tag, fields]`, with the oldest format that can express it.
 A snapshot is a sequence of small parts `[tag, fields]`, so it can be written and read in slices.
 """
 
+import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -116,6 +117,11 @@ _FORMAT_2: Final[tuple[type[Command], ...]] = (
 
 COMMAND_TAGS: Final = {kind: tag for tag, kind in _COMMANDS.items()}
 _ONCE: Final = "Once"
+_COMPRESSED: Final = "Compressed"
+"""The tag of a format 2 entry whose fields are another entry, compressed with zlib."""
+_COMPRESSED_FORMAT: Final = 2
+_COMPRESSED_BYTES: Final = range(8 << 10, 128 << 10)
+"""The sizes of the entries that are compressed."""
 
 
 class UnknownFormatError(ValueError):
@@ -131,7 +137,7 @@ class NotReadableYetError(Exception):
 
 
 # Deeply nested data raises RecursionError. It counts as malformed and must not stop the node.
-_UNREADABLE: Final = (msgspec.MsgspecError, RecursionError)
+_UNREADABLE: Final = (msgspec.MsgspecError, RecursionError, zlib.error)
 
 _encode = msgspec.msgpack.Encoder().encode
 _envelope = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw])
@@ -171,6 +177,10 @@ class Formats:
                 raise UnknownFormatError(
                     f"entry format {version}, this version reads {self.oldest} to {self.newest}"
                 )
+            if tag == _COMPRESSED:
+                packed = msgspec.msgpack.decode(body, type=bytes)
+                inner = zlib.decompressobj().decompress(packed, _COMPRESSED_BYTES.stop)
+                _, tag, body = _envelope.decode(inner)
             if tag == _ONCE:
                 key, digest, tag, body = _once.decode(body)
                 return version, Once(key=key, digest=digest, command=self._command(tag, body))
@@ -182,6 +192,14 @@ class Formats:
         if tag not in self._since:
             raise UnknownFormatError(f"unknown command {tag!r}")
         return _decoders[tag].decode(body)
+
+
+def compress_entry(payload: bytes, readable: int) -> bytes:
+    """Compress an entry if every node can read the result. Nodes keep the log in memory."""
+    if readable < _COMPRESSED_FORMAT or len(payload) not in _COMPRESSED_BYTES:
+        return payload
+    version = max(_COMPRESSED_FORMAT, _envelope.decode(payload)[0])
+    return _encode((version, _COMPRESSED, zlib.compress(payload, 1)))
 
 
 FORMATS: Final = Formats(

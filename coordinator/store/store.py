@@ -10,10 +10,12 @@ from itertools import count
 from coordinator.consensus import ChangeRefused, ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
     Applied,
+    AssignShards,
     BeginRestore,
     ChangeMembers,
     CloseIncarnation,
     CreateNamespace,
+    DeclareShards,
     DeleteNamespace,
     Entry,
     MoveMember,
@@ -26,6 +28,7 @@ from coordinator.core.commands import (
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.gc_tuning import PER_CONNECTION, PER_SHARD, GcTuner
+from coordinator.runtime.heap import trim_heap
 from coordinator.store import added_fields
 from coordinator.store.codec import (
     FORMATS,
@@ -34,6 +37,7 @@ from coordinator.store.codec import (
     MalformedError,
     NotReadableYetError,
     UnknownFormatError,
+    compress_entry,
     encode_snapshot,
     read_snapshot,
 )
@@ -46,6 +50,9 @@ log = logging.getLogger("coordinator.replica")
 RECLAIM_INTERVAL_S = 0.005
 """Pause between slices, which limits freeing memory to a tenth of the event loop's time."""
 MEMBERSHIP_FORMAT = 2
+LARGE_SHARDS = 100_000
+"""A namespace above this size makes it worthwhile to compress entries and to trim the heap."""
+TRIM_INTERVAL_S = 2.0
 UNPREPARED_MAX = 20_000
 """Shards that one command may create, in about 40 ms. More are prepared in slices first."""
 PREPARE_PAUSE_S = 0.002
@@ -92,6 +99,9 @@ class StateMachine:
             if previous is not None and command.namespace not in self.state.namespaces:
                 self.reclaimer.put([previous])
             return outcome
+        if isinstance(command, PrepareShards):
+            with self.gc_tuner.bulk(command.count):
+                return self.state.apply(entry)
         previous_id = self.state.cluster_id
         outcome = self.state.apply(entry)
         if isinstance(outcome, Applied):
@@ -167,6 +177,7 @@ class ReplicatedStore:
         self.consensus = consensus
         self.watches = watches
         self._listeners: list[Callable[[], None]] = []
+        self._trim_at = 0.0
         self._preparing = asyncio.Lock()
         self._is_reclaiming = False
         self._is_gc_scheduled = False
@@ -262,7 +273,15 @@ class ReplicatedStore:
         raise TypeError(f"unexpected result of apply: {outcome!r}")
 
     def _encode(self, entry: Entry) -> bytes:
-        return self._machine.formats.encode(entry, self.consensus.format_for_all)
+        readable = self.consensus.format_for_all
+        payload = self._machine.formats.encode(entry, readable)
+        if isinstance(entry, AssignShards | DeclareShards) and self._is_large(entry.namespace):
+            return compress_entry(payload, readable)
+        return payload
+
+    def _is_large(self, name: str) -> bool:
+        namespace = self.state.namespaces.get(name)
+        return namespace is not None and len(namespace.shards) > LARGE_SHARDS
 
     def check(self, entry: Entry) -> Outcome:
         """Return the outcome that `execute` would have now, without changing anything."""
@@ -294,6 +313,10 @@ class ReplicatedStore:
         if self._machine.reclaimer and not self._is_reclaiming:
             self._is_reclaiming = True
             self._reclaim()
+        if (now := self.stats.monotonic()) >= self._trim_at:
+            self._trim_at = now + TRIM_INTERVAL_S
+            if any(map(self._is_large, self.state.namespaces)):
+                trim_heap()
         self.watches.wake(self.state)
         for listener in self._listeners:
             listener()

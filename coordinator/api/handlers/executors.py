@@ -1,8 +1,9 @@
 """Handlers for executors: heartbeats, assignments, acknowledgements and deregistration."""
 
+import asyncio
 from collections.abc import Collection, Mapping
 from functools import partial
-from itertools import chain, starmap
+from itertools import chain, islice, starmap
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -253,7 +254,11 @@ def assignments(ctx: BaseContext) -> Result:
     keys = None if changes is None else dict.fromkeys(chain.from_iterable(changes))
     if len(namespace.owned(executor) if keys is None else keys) > FAST_SHARDS_MAX:
         return Defer(partial(_send_many_assignments, keys))
-    return Reply(_assignments_response(ctx, namespace, keys), namespace)
+    rows = namespace.iter_assignments(executor, incarnation, keys)
+    records = [*starmap(AssignmentRecord, rows)]
+    return Reply(
+        _assignments_response(ctx.app.cursor_of(namespace), namespace, records, keys), namespace
+    )
 
 
 def _prefers_delta(headers: Mapping[str, str]) -> bool:
@@ -264,19 +269,29 @@ def _prefers_delta(headers: Mapping[str, str]) -> bool:
 async def _send_many_assignments(
     keys: Collection[str] | None, ctx: RequestContext[Any]
 ) -> web.Response:
-    return ctx.respond_read(_assignments_response(ctx, ctx.namespace, keys), ctx.namespace)
+    """Build a large response in slices, from the state at the start."""
+    namespace = ctx.namespace
+    cursor, headers = ctx.app.cursor_of(namespace), ctx.freshness(namespace)
+    rows = namespace.iter_assignments(ctx.executor, _incarnation(ctx), keys)
+    records: list[AssignmentRecord] = []
+    while some := [*starmap(AssignmentRecord, islice(rows, FAST_SHARDS_MAX))]:
+        records += some
+        await asyncio.sleep(0)
+    return ctx.respond(_assignments_response(cursor, namespace, records, keys), headers=headers)
 
 
 def _assignments_response(
-    ctx: BaseContext, namespace: NamespaceState, keys: Collection[str] | None
+    cursor: str,
+    namespace: NamespaceState,
+    records: list[AssignmentRecord],
+    keys: Collection[str] | None,
 ) -> AssignmentsResponse:
     """Build a delta for the changed `keys`, or the full set if they are None."""
-    rows = namespace.assignments(ctx.executor, _incarnation(ctx), keys)
     return AssignmentsResponse(
-        cursor=ctx.app.cursor_of(namespace),
+        cursor=cursor,
         lease_ttl_s=namespace.info.policy.lease_ttl_s,
-        assignments=[*starmap(AssignmentRecord, rows)],
-        removed=UNSET if keys is None else sorted({*keys} - {key for key, _, _ in rows}),
+        assignments=records,
+        removed=UNSET if keys is None else sorted({*keys} - {record.key for record in records}),
     )
 
 

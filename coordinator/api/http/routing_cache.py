@@ -3,7 +3,7 @@
 import asyncio
 import gzip
 import io
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -156,16 +156,18 @@ def _finish(
     """Return the table, or a task if compressing it would block the loop."""
     if as_gzip and len(plain) >= OFF_LOOP_FROM_BYTES:
         return asyncio.create_task(asyncio.to_thread(_join, [plain], revision, as_gzip=True))
-    return _join([plain], revision, as_gzip=as_gzip)
+    return _join([plain], revision, as_gzip=as_gzip and len(plain) > COMPRESS_FROM_BYTES)
 
 
-def _join(chunks: list[bytes], revision: int, *, as_gzip: bool) -> EncodedTable:
-    if not as_gzip or sum(map(len, chunks)) <= COMPRESS_FROM_BYTES:
-        return EncodedTable(b"".join(chunks), is_gzip=False, revision=revision)
+def _join(chunks: Iterable[bytes], revision: int, *, as_gzip: bool) -> EncodedTable:
+    if not as_gzip:
+        buffer = io.BytesIO()
+        buffer.writelines(chunks)  # `join` would hold all chunks and the result at once
+        return EncodedTable(buffer.getvalue(), is_gzip=False, revision=revision)
     return EncodedTable(_compress(chunks), is_gzip=True, revision=revision)
 
 
-def _compress(chunks: list[bytes]) -> bytes:
+def _compress(chunks: Iterable[bytes]) -> bytes:
     buffer = io.BytesIO()
     with gzip.GzipFile(fileobj=buffer, mode="wb", compresslevel=1, mtime=0) as file:
         file.writelines(chunks)
@@ -174,7 +176,7 @@ def _compress(chunks: list[bytes]) -> bytes:
 
 async def _encode_in_slices(
     namespace: NamespaceState, cursor: str, *, as_msgpack: bool
-) -> list[bytes]:
+) -> Iterable[bytes]:
     """Encode a consistent view of the full table, one slice per loop iteration."""
     executors = {
         name: _routed_executor(namespace, record)

@@ -37,6 +37,11 @@ SEARCH_INTERVAL_S: Final = 1.0
 SEARCHED_SHARDS_PER_S: Final = 50_000
 """How fast shards that must move, but found no room, are examined again."""
 
+LONG_PLACEMENT_STEPS: Final = 50
+LONG_PLACEMENT_MAX: Final = 4_000
+"""A placement that would take more steps uses batches of up to this size, because each step also
+reads every executor."""
+
 HOLDS_MAX: Final = 6.0
 """The longest initial hold in multiples of `initial_hold_s`: 30 s by default. It keeps an executor
 in a restart loop from delaying assignment forever."""
@@ -83,16 +88,18 @@ def plan_assignments(
 def _unassigned_batches(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Iterator[list[Shard]]:
-    """Yield the unassigned shards in batches of `PLANNED_MAX`, except those that fit nowhere."""
+    """Yield the unassigned shards in batches, except those that fit nowhere."""
     shards, vacant = namespace.shards, namespace.vacant
     index, room = soft.limits.index, current_room(namespace)
     keys: Iterator[str]
+    size = PLANNED_MAX
     if index is not None and room is not None:
         keys = keys_that_fit(namespace, index, room, open_names(namespace, soft, now), at_ms)
     else:
         yield from imported_batches(namespace, at_ms, PLANNED_MAX)
         keys = iter(sorted(vacant) if len(vacant) <= PLANNED_MAX else vacant)
-    while batch := shards.get_all(islice(keys, PLANNED_MAX)):
+        size = max(size, min(len(vacant) // LONG_PLACEMENT_STEPS, LONG_PLACEMENT_MAX))
+    while batch := shards.get_all(islice(keys, size)):
         yield batch
 
 

@@ -1,7 +1,8 @@
 """Builds an executor's assignment list and keeps its recent changes."""
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import merge
 from itertools import takewhile
 from typing import Final, Literal
 
@@ -20,22 +21,22 @@ _ENTRY_KEYS: Final = 20
 
 def build_assignments(
     epochs: Mapping[str, int], outgoing: Iterable[Shard], incoming: Iterable[Shard]
-) -> list[Assignment]:
+) -> Iterator[Assignment]:
     """Return the assignments for an executor's shards and handoffs, sorted by key.
 
     Only shards in a handoff are read: in a large table, each record costs a CPU cache miss.
     """
     released = {shard.key for shard in outgoing if shard.state is ShardState.RELEASING}
-    owned: list[Assignment] = [
+    owned: Iterator[Assignment] = (
         (key, epochs[key], "release" if key in released else "run") for key in sorted(epochs)
-    ]
+    )
     # Keep "prepare" listed until the grant, or the target would discard its warm-up.
     warming: list[Assignment] = [
         (shard.key, shard.epoch, "prepare")
         for shard in incoming
         if shard.is_warm or shard.state is ShardState.PREPARING
     ]
-    return sorted(owned + warming) if warming else owned
+    return merge(owned, sorted(warming)) if warming else owned
 
 
 def changed_keys(changes: Iterable[ShardChange]) -> dict[str, list[str]]:

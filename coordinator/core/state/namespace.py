@@ -5,7 +5,7 @@ the job of the rules.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 from weakref import WeakSet
@@ -244,17 +244,21 @@ class NamespaceState:
 
         The list is empty if the incarnation is unknown, evicted or waiting for its predecessor.
         """
+        return [*self.iter_assignments(executor, incarnation, keys)]
+
+    def iter_assignments(
+        self, executor: str, incarnation: str, keys: Collection[str] | None
+    ) -> Iterator[Assignment]:
+        """Like `assignments`, but for reading in slices. Later commits do not affect the result."""
         record = self.executors.get(executor)
-        if record is None or record.incarnation != incarnation or record.evicted:
-            return []
-        if record.predecessor is not None:
-            return []
+        if assignment_identity(record) != (incarnation, None, False):
+            return iter(())
         owned, incoming = self.owned(executor), [*self.incoming(executor)]
         if keys is not None:
             owned = {key: owned[key] for key in keys if key in owned}
             incoming = [key for key in incoming if key in keys]
         outgoing = self.shards.get_all(owned.keys() & self.in_flight.keys())
-        return build_assignments(owned, outgoing, self.shards.get_all(incoming))
+        return build_assignments(dict(owned), outgoing, self.shards.get_all(incoming))
 
     def assignments_revision(self, executor: str) -> int:
         """Return the revision at which the executor's assignments last changed.

@@ -9,8 +9,8 @@ from typing import Final
 from coordinator.core.model.shard import Shard, new_shards
 from coordinator.core.state.table import Table, part_of
 
-SLICE_SHARDS: Final = 2_500
-"""Shards per `PrepareShards` command, which take about 5 ms."""
+SLICE_SHARDS: Final = 4_000
+"""Shards per `PrepareShards` command, which take under 10 ms."""
 
 
 class PreparedShards:

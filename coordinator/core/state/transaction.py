@@ -101,7 +101,19 @@ class Transaction(ChangeSet):
             marks = reserved_marks(shard.executor)
         else:
             marks = shard.marks.settled().changed({"reserved": shard.executor})
-        self.put(shard.replace(state=VACANT, executor=None, cause=cause, marks=marks))
+        self.put(
+            make_shard(
+                shard.key,
+                VACANT,
+                None,
+                shard.epoch,
+                cause,
+                shard.previous,
+                shard.since_ms,
+                shard.claimed_epoch,
+                marks,
+            )
+        )
 
     def emit(
         self,

@@ -8,6 +8,7 @@ from coordinator.core.controller.placement import PLANNED_MAX
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Claim, NamespaceKind, Placement
+from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state.routing import changes_after
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import NS, applied, bootstrapped, close_window, join, space
@@ -81,8 +82,9 @@ def test_a_large_executor_is_closed_in_its_own_step() -> None:
     controller = Controller(state, 0.0)
     soft = controller.soft_state(space(state), 0.0)
     soft.leases.renew("e1", space(state).executors["e1"].incarnation, LEASE_S, 9.0)
-    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.CloseIncarnation]
-    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.ContinueRemoval]
+    rest = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
+    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.CloseIncarnation, *rest]
+    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.ContinueRemoval, *rest]
     while run_step(state, controller, 10.2):
         pass
     assert len(space(state).owned("e1")) == len(KEYS)
@@ -126,10 +128,11 @@ def given_and_failed(state: ClusterState, keys: list[str]) -> None:
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
     state = large(1, placed=False)
     controller = Controller(state, 0.0)
-    resting = [key for part in space(state).vacant.parts for key in sorted(part)][:PLANNED_MAX]
+    resting = [key for part in space(state).vacant.parts[:8] for key in part]
+    assert PLANNED_MAX < len(resting) < 2 * PLANNED_MAX
     given_and_failed(state, resting)
     run_step(state, controller, 1.0)
-    assert len(space(state).owned("e0")) == PLANNED_MAX
+    assert len(space(state).owned("e0")) == 2 * PLANNED_MAX - len(resting)
     assert not set(resting) & set(space(state).owned("e0"))
 
 

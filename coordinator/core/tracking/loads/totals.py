@@ -85,7 +85,8 @@ class ExecutorTotals:
 
     def before_change(self, key: str, before: Shard | None, after: Shard | None) -> None:
         """Adjust the totals for a shard change. None stands for a shard that does not exist."""
-        source, target = _place(before), _place(after)
+        source = "" if before is None else before.marks.target or before.executor or ""
+        target = "" if after is None else after.marks.target or after.executor or ""
         if source == target:
             return
         load = self.loads.smoothed(key)
@@ -133,11 +134,6 @@ class ExecutorTotals:
         measured = [load for load in self.loads.loads_of(unreported) if load is not None]
         load = fsum(measured) + (0.0 if kept is None else kept.total)
         return Totals(load, len(keys), len(unreported) - len(measured))
-
-
-def _place(shard: Shard | None) -> str:
-    """The executor toward which the shard counts; empty if none."""
-    return "" if shard is None else shard.marks.target or shard.executor or ""
 
 
 def moving_out(namespace: NamespaceState) -> dict[str, int]:

@@ -1,0 +1,45 @@
+"""The kit follows its assignments by deltas, and by full sets if a node ignores the request."""
+
+import asyncio
+import json
+from itertools import cycle
+
+import pytest
+
+from shard_coordinator.testing import LocalCluster
+
+
+class Recorder:
+    def __init__(self, cluster, keeps_header):
+        self.inner, self.keeps_header, self.bodies = cluster.transport(), cycle(keeps_header), []
+        self.close = self.inner.close
+
+    async def request(self, method, url, *, headers, **options):
+        if "/assignments" in url and not next(self.keeps_header):
+            del headers["Prefer"]
+        response = await self.inner.request(method, url, headers=headers, **options)
+        if "/assignments" in url and response.status == 200:
+            self.bodies.append(json.loads(response.body))
+        return response
+
+
+async def nothing(_shard):
+    pass
+
+
+@pytest.mark.parametrize("keeps_header", [(True,), (False,), (True, False)])
+async def test_shards_move_away_and_back(keeps_header):
+    callbacks = {"on_start": nothing, "on_stop": nothing}
+    async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
+        node = Recorder(cluster, keeps_header)
+        async with cluster.executor("a", transport=node, **callbacks) as first:
+            await asyncio.sleep(30)
+            node.bodies.clear()
+            async with cluster.executor("b", **callbacks) as second:
+                await asyncio.sleep(120)
+                assert len(first.running()) == len(second.running()) == 10
+                assert not first.running().keys() & second.running().keys()
+            await asyncio.sleep(10)
+            assert len(first.running()) == 20
+            assert {"removed" in body for body in node.bodies} == set(keeps_header)
+            assert all(len(body["assignments"]) <= 10 for body in node.bodies if "removed" in body)

@@ -1,0 +1,93 @@
+"""A large reservation takes several commands, and anything can happen between them."""
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller import membership
+from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.types import CloseCause
+from coordinator.core.rules import removal
+from coordinator.core.state_machine import ClusterState
+from tests.core import builders as b
+
+KEYS = {str(number) for number in range(0, 24, 2)}
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(removal, "BATCH_SHARDS", 2)
+    monkeypatch.setattr(membership, "PLANNED_MAX", 4)
+    monkeypatch.setattr(membership, "UNBATCHED_MAX", 4)
+
+
+def leave(state):
+    b.applied(state, b.leaving("e1", 30))
+    namespace = b.space(state)
+    soft = Controller(state, 0.0).soft_state(namespace, 0.0)
+    fleet, record = build_fleet(namespace, soft, 0.0), namespace.executors["e1"]
+    command = membership.close_command(
+        namespace, soft, fleet, record, cause=CloseCause.LEFT, now=0.0, at_ms=0
+    )
+    b.applied(state, command)
+    return state
+
+
+def run(state, steps=20):
+    """Run steps, each under a new leader that starts from a snapshot."""
+    for _ in range(steps):
+        state = ClusterState.from_image(state.image())
+        for command in Controller(state, 0.0).step(state, 0.0, b.AT_MS).commands:
+            assert b.applied(state, command).count <= 2 or isinstance(command, c.AssignShards)
+    return state
+
+
+def test_only_a_large_reservation_is_batched():
+    assert not b.space(leave(b.fleet(2, 8))).reservations["e1"].is_batched
+    state = leave(b.fleet(2, 24))
+    assert b.space(state).reserved_count == 2
+    state = run(state)
+    assert b.space(state).reserved("e1").keys() == KEYS
+    assert "e1" not in b.space(state).executors
+    b.refused(state, c.SettleReserved(namespace=b.NS, executor="e1", keys=("0",), at_ms=0))
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_the_successor_gets_every_shard_whenever_it_joins(steps):
+    state = run(leave(b.fleet(2, 24)), steps)
+    floor = state.next_epoch
+    b.applied(state, b.join("e1", "e1-2"))
+    assert state.next_epoch <= floor + 2
+    state = run(state)
+    assert b.held(state, "e1", "e1-2").keys() == KEYS
+    assert min(b.space(state).owned("e1").values()) >= floor
+
+
+@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize("command", [b.evict("e1"), b.drain("e1"), b.end_reservation("e1")])
+def test_cancelling_reassigns_every_shard(steps, command):
+    state = run(leave(b.fleet(2, 24)), steps)
+    b.applied(state, command)
+    assert not b.space(state).vacant
+    assert set(b.owners(run(state)).values()) == {"e2"}
+
+
+def test_pinned_and_parked_shards_are_not_returned():
+    state = b.fleet(2, 24)
+    for command in (b.pin("8", "e2"), b.pin("6", "e1")):
+        b.applied(state, command)
+    state = run(leave(state))
+    b.applied(state, b.join("e1", "e1-2"))
+    b.applied(state, b.park("4"))
+    late = c.SettleReserved(namespace=b.NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
+    assert b.applied(state, late).count == 0
+    assert b.held(run(state), "e1", "e1-2").keys() == KEYS - {"4", "8"}
+
+
+def test_nothing_is_returned_during_a_claim_window():
+    state = run(leave(b.fleet(2, 24)))
+    b.applied(state, b.join("e1", "e1-2"))
+    b.applied(
+        state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)
+    )
+    assert set(b.space(run(state)).vacant) == KEYS

@@ -1,0 +1,74 @@
+"""Bundles reach few executors per step and still end in an even placement."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core.controller.bundles import place_bundles
+from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.policy import Policy
+from tests.core import builders as b
+
+POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)
+
+
+def targets_by_step(state, controller, now):
+    targets = []
+    while commands := controller.step(state, now, b.AT_MS).commands:
+        for command in commands:
+            controller.record_outcome(command, state.apply(command), state, now)
+        targets.append({p.executor for one in commands for p in getattr(one, "placements", ())})
+    assert state.check_invariants() == []
+    return targets
+
+
+def unplaced(capacities, shards, policy=POLICY):
+    state = b.empty(shards, policy=policy)
+    for number, capacity in enumerate(capacities):
+        state.apply(b.join(f"e{number}", capacity=capacity))
+    return state
+
+
+def test_first_placement_follows_capacities_and_pins():
+    state = unplaced([1.0, 3.0] * 25, 5_000)
+    pinned = next(iter(b.space(state).vacant))
+    state.apply(b.pin(pinned, "e8"))
+    assert len(targets_by_step(state, Controller(state, 0.0), 0.0)[0]) <= 17
+    assert [len(b.space(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
+    assert b.shard(state, pinned).executor == "e8"
+
+
+def test_ceilings_hold_with_a_backlog():
+    state = unplaced([1.0] * 10, 2_500, replace(POLICY, max_shards_per_executor=30))
+    controller = Controller(state, 0.0)
+    for _ in range(5):
+        targets_by_step(state, controller, 0.0)
+    assert {len(b.space(state).owned(f"e{n}")) for n in range(10)} == {30}
+
+
+def test_a_large_failover_evens_out_loads():
+    state = unplaced([1.0] * 60, 12_000)
+    controller, namespace, rng = Controller(state, 0.0), b.space(state), random.Random(1)
+    targets_by_step(state, controller, 0.0)
+    soft = controller.soft_state(namespace, 0.0)
+    loads = {key: rng.expovariate(1_000) for key in namespace.shards}
+    for number in range(60):
+        soft.loads.record_loads(f"e{number}", loads, namespace.owned(f"e{number}"), 1.0)
+    for number in range(40):
+        soft.leases.renew(f"e{number}", f"e{number}-1", 10.0, 9.0)
+    assert len(targets_by_step(state, controller, 10.2)[0]) <= 25
+    totals = [sum(map(loads.get, namespace.owned(name))) for name in namespace.executors]
+    assert totals == pytest.approx([sum(loads.values()) / 40] * 40, rel=0.02)
+
+
+def test_a_heavy_shard_is_placed_alone():
+    state = unplaced([1.0] * 3, 41)
+    namespace = b.space(state)
+    soft = Controller(state, 0.0).soft_state(namespace, 0.0)
+    soft.loads.restore([(key, 500.0 if key == "7" else 1.0, 1.0) for key in namespace.shards], 0.0)
+    fleet = build_fleet(namespace, soft, 0.0)
+    assert place_bundles(soft, fleet, [], 4) == []
+    assert len(place_bundles(soft, fleet, [*namespace.shards.values()], 4)) == 41
+    assert sorted(fleet.loads.values()) == [20.0, 20.0, 500.0]

@@ -1,0 +1,47 @@
+"""A delta turns any earlier assignment set into the current one."""
+
+import pytest
+
+from coordinator.core.state import assignments
+from coordinator.core.state_machine import ClusterState
+from tests.core.builders import applied, assign, close, fleet, join, space
+from tests.core.test_properties import begun, walk
+
+
+@pytest.mark.parametrize("limit", [70, assignments.LOGGED_KEYS_MAX])
+def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
+    monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", limit)
+    deltas = 0
+    for seed in range(15):
+        state, history = begun(), {}
+        for command in walk(seed, state):
+            state.apply(command)
+            namespace = space(state)
+            for name, record in namespace.executors.items():
+                full = namespace.assignments(name, record.incarnation)
+                earlier = history.setdefault((name, record.incarnation), {})
+                earlier[namespace.revision] = full
+                for revision, rows in [*earlier.items()][::-3]:
+                    changes = namespace.assignment_log.since(name, revision)
+                    deltas += bool(changes)
+                    if changes is not None:
+                        keys = {key for change in changes for key in change}
+                        delta = namespace.assignments(name, record.incarnation, keys)
+                        assert sorted(delta + [row for row in rows if row[0] not in keys]) == full
+    assert deltas > 100
+
+
+def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):
+    monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", 50)
+    state = fleet(2, 4, are_placed=False)
+    log, first = space(state).assignment_log, space(state).revision
+    for key in "012":
+        assign(state, (key, "e1"))
+    assert log.since("e1", first) is None
+    assert log.since("e1", first + 1) == [("2",), ("1",)]
+    assert log.since("e2", first) == []
+    assert space(ClusterState.from_image(state.image())).assignment_log.since("e2", first) is None
+    applied(state, join("e2", "e2-2"))
+    assert log.since("e2", first) is None
+    applied(state, close("e1"))
+    assert log.since("e1", space(state).revision) is None
