@@ -24,6 +24,7 @@ from coordinator.api.schemas import (
     executors,
     namespaces,
     plans,
+    pools,
     shards,
 )
 from coordinator.core.model import policy
@@ -246,6 +247,9 @@ ANSWERS: list[tuple[Record, Record]] = [
     (outlooks.FleetView, plans.FleetView),
     (outlooks.PlanView, plans.PlanResponse),
     (outlooks.WhatIfView, plans.WhatIfResponse),
+    (views.ZoneLossView, plans.ZoneLossView),
+    (views.PoolView, pools.PoolView),
+    (views.PoolsPage, pools.PoolsResponse),
     (outlooks.CapacityRow, plans.CapacityRow),
     (outlooks.CapacityView, plans.CapacityResponse),
     (outlooks.RealisedView, plans.RealisedView),
@@ -302,7 +306,7 @@ def test_every_record_of_a_client_is_in_one_of_the_tables() -> None:
         and one.__module__ == module.__name__
     }
     # A policy goes out as the core's own record.
-    policies = {views.Policy, views.BalancerPolicy, views.HandoffPolicy}
+    policies = {views.Policy, views.BalancerPolicy, views.HandoffPolicy, views.Pool}
     assert known - tabled == policies
 
 

@@ -213,14 +213,14 @@ groups:
           summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts or crashes."
           runbook: docs/runbook.md#shardcoordinatorexecutorbackedoff
       - alert: ShardCoordinatorShardsWaiting
-        expr: max by (namespace, reason) (shard_coordinator_shards_waiting) > 0
+        expr: max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0
         for: 2m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} fit on no executor ({{ $labels.reason }})."
           runbook: docs/runbook.md#shardcoordinatorshardswaiting
       - alert: ShardCoordinatorShardsMisplaced
-        expr: max by (namespace) (shard_coordinator_hold{kind="misplaced"}) == 1
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
