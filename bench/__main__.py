@@ -31,6 +31,7 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "planner": (),
     "kit": (),
     "scale": (),
+    "scale-recovery": ("--recovery",),
     "scale-fixed": ("--kind", "fixed", "--no-growth"),
     "soak": ("--minutes", "30"),
 }
@@ -43,7 +44,7 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "fanout": ("--routers", "1000", "--changes", "2"),
     "idle": ("--executors", "100", "--seconds", "5"),
     "fleet": ("scale_out", "--size", "4", "--patience", "0"),
-    "scale": ("--shards", "2000", "--executors", "50", "--no-growth"),
+    "scale": ("--shards", "2000", "--executors", "50", "--no-growth", "--quick"),
     "soak": ("--minutes", "1"),
 }
 """Overrides for `--quick`, which only checks that a benchmark runs."""

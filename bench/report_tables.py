@@ -112,6 +112,30 @@ TABLES: Final = {
             "100 lost: event loop lag, p99": "loss_of_a_tenth_lag_p99",
         },
     ),
+    "recovery": _grid(
+        "1,000,000 shards on 1,000 executors",
+        {"Coordinator": "scale-recovery:{}", "Release 0.1.0": "scale-recovery:{}:peer"},
+        {
+            "100 lost: lease expiry until all new owners know": "loss_of_a_tenth_told_after_expiry",
+            "First placement, from the first join": "place_took",
+            "Peak memory of a node": "memory_max",
+        },
+    ),
+    "stalls": _grid(
+        "",
+        {
+            "Longest stall": "scale-recovery:{}_lag_max",
+            "Elections": "scale-recovery:{}_elections",
+            "Stall in 0.1.0": "scale-recovery:{}_lag_max:peer",
+            "Elections in 0.1.0": "scale-recovery:{}_elections:peer",
+        },
+        {
+            "Create a fixed namespace of 1,000,000 shards": "create",
+            "Announced restart with 50,000 shards": "announced_restart",
+            "Inherit 50,000 shards after a crash": "inherit",
+            "Cancel a reservation of 50,000 shards": "cancel_reservation",
+        },
+    ),
     "planner": _grid(
         "Balancing pass",
         {"CPU time": "planner:pass_{}", "Longest event loop step": "planner:turn_{}"},

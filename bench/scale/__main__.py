@@ -125,16 +125,15 @@ def main() -> int:
     began = time.monotonic()
     rows: list[Row] = []
     broken: list[str] = []
-    is_recovery = told.recovery or told.quick or told.no_release
-    if is_recovery:
+    if told.recovery:
         rows, broken = asyncio.run(
             recovery.compare(told.entries, is_quick=told.quick, has_release=not told.no_release)
         )
-    for shards in () if is_recovery else told.shards:
+    for shards in () if told.recovery else told.shards:
         size = Size(shards, min(told.executors, shards), told.kind)
         found, said = asyncio.run(measured(size, told.entries))
         rows, broken = rows + found, broken + said
-    if not is_recovery and not told.no_growth:
+    if not told.recovery and not told.no_growth:
         found, said = grown()
         rows, broken = rows + found, broken + said
     summary = {

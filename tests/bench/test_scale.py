@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from bench.rows import Row
+from bench.scale import recovery
 from bench.scale.__main__ import bars_of, judged
 from bench.scale.growth import fitted
 from bench.scale.node import Change, Note
@@ -102,3 +103,16 @@ def test_an_interval_holds_the_true_slope_nineteen_times_in_twenty_also_when_min
 def test_two_minutes_tell_nothing():
     assert trend([(second, float(second)) for second in range(100)]).is_flat(0.0, 1.0)
     assert trend([]).mean == 0.0
+
+
+def test_recovery_targets_are_limits_and_ratios_to_the_release():
+    values = dict.fromkeys(recovery.SHOWN, 0.0) | {
+        "create_elections": 1.0,
+        "place_took": 5.0,
+        "loss_of_a_tenth_told_after_expiry": 2.0,
+    }
+    ours = {name: Row(name, value, "") for name, value in values.items()}
+    released = {name: Row(name, 20.0, "") for name in values}
+    _, missed = recovery.judge(ours, released, is_quick=False)
+    assert missed == ["create_elections: 1, target 0", "place_took: ratio 4, target 5"]
+    assert recovery.judge(ours, released, is_quick=True)[1] == missed[:1]

@@ -1,7 +1,14 @@
 """When the leader loop pauses between steps."""
 
 from coordinator.core.commands import Command, RecordLoads, SettleLease
-from coordinator.leader.loop import BUSY_STEPS_MAX, count_busy_steps, is_background, is_pause_due
+from coordinator.leader.loop import (
+    BUSY_STEPS_MAX,
+    PAUSE_MIN_S,
+    count_busy_steps,
+    is_background,
+    is_pause_due,
+    pause_s,
+)
 
 LOADS: Command = RecordLoads(namespace="jobs", sweep_ms=0, number=0, chunk=b"", is_last=False)
 OTHER: Command = SettleLease(namespace="jobs", policy_version=1)
@@ -30,3 +37,8 @@ def test_checkpoint_steps_reset_the_busy_count():
         busy = count_busy_steps((LOADS, OTHER), busy)
     assert is_pause_due((LOADS, OTHER), busy)
     assert count_busy_steps((), busy) == 0
+
+
+def test_a_long_step_is_followed_by_a_pause_only_if_it_is_background_work():
+    assert [pause_s((OTHER,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
+    assert pause_s((LOADS,), 0.03) == 0.03

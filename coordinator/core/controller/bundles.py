@@ -33,7 +33,8 @@ def place_bundles(soft: SoftState, fleet: Fleet, shards: list[Shard], size: int)
     known = soft.loads.loads_of(keys) if len(soft.loads) else [None] * len(keys)
     loads = [fleet.mean if load is None else load for load in known]
     weights = [0.0] * len(keys) if fleet.is_by_count else loads
-    bundles = {keys[indexes[0]]: indexes for indexes in _split(weights, size)}
+    mean = fleet.mean or fsum(fleet.loads.values()) / max(1, sum(fleet.counts.values()))
+    bundles = {keys[indexes[0]]: indexes for indexes in _split(weights, size, size * mean)}
     result = place(
         (PlanShard(key, fsum(weights[at] for at in indexes)) for key, indexes in bundles.items()),
         fleet.open_executors.values(),
@@ -50,9 +51,8 @@ def place_bundles(soft: SoftState, fleet: Fleet, shards: list[Shard], size: int)
     return placements
 
 
-def _split(weights: list[float], size: int) -> Iterator[list[int]]:
-    """Group indexes into bundles of at most `size` mean weights. A heavier shard stays alone."""
-    limit = size * fsum(weights) / max(1, len(weights))
+def _split(weights: list[float], size: int, limit: float) -> Iterator[list[int]]:
+    """Group indexes into bundles of at most this size and weight. A heavier shard stays alone."""
     bundle: list[int] = []
     total = 0.0
     for index, weight in enumerate(weights):

@@ -57,6 +57,10 @@ def join_command(
 UNBATCHED_MAX = 2_000
 """Shards that one command may reserve or return, in about 20 ms. More need format 2."""
 
+UNEVEN_RATIO = 0.01
+"""In a failover, even the last bundles may be this fraction of an executor's shards. Placing them
+one by one would wake every executor several times."""
+
 AHEAD_S = 1.0
 """How long before an expiry the executor totals are refreshed. It equals the longest time between
 steps, so at least one step runs in this period."""
@@ -269,6 +273,7 @@ def _place_batches(
         shards = [s for s in shards if s.pin not in (None, record.id)]
     lost = namespace.ending.union(name for name, _ in soft.leases.expired(now))
     backlog = sum(len(namespace.owned(name)) for name in lost) - PLANNED_MAX
+    backlog = max(backlog, int(UNEVEN_RATIO * len(namespace.shards)))
     chosen = {one.key: one for one in choose_executors(soft, fleet, shards, record.id, backlog)}
     size = removal.BATCH_SHARDS
     return [

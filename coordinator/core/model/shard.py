@@ -379,6 +379,15 @@ def make_shard(  # noqa: PLR0917 - keyword arguments would double the cost
     return shard
 
 
+def is_new(shard: Shard) -> bool:
+    """Whether the record is what `new_shards` returns for its key."""
+    return not shard.epoch and _values_after_key(shard) == _NEW_VALUES
+
+
+_values_after_key = attrgetter(*(field.name for field in fields(Shard)[1:]))
+_NEW_VALUES: Final[tuple[Any, ...]] = _values_after_key(Shard(key=""))
+
+
 def new_shards(keys: Iterable[str]) -> list[Shard]:
     """Return shards that have never been assigned."""
     cause = Cause.PLACED

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Final, Protocol, TypeVar, overload
 from zlib import crc32
 
-from coordinator.core.model.shard import Shard
+from coordinator.core.model.shard import Shard, is_new, new_shards
 
 PARTS: Final = 64
 """The number of partitions. With a million keys, a partition holds 10,000 to 21,000. An empty one
@@ -28,6 +28,9 @@ _PARTS: Final = bytes(part for part in range(PARTS) for _ in range(*_BOUNDS[part
 _Record = TypeVar("_Record")
 _Default = TypeVar("_Default")
 _MISSING: Final = object()
+_NEW: Final = Shard(key="")
+"""Stands for any never assigned shard in a view. A first placement is faster than a snapshot, which
+would otherwise keep most of the old records: 100 MB per million."""
 
 
 def part_of(name: str) -> int:
@@ -171,7 +174,7 @@ class ShardsView(Iterable[Shard]):
         if part >= self._reading:
             if new is None:
                 self._capture_names(part)
-            self._before[part].setdefault(key, old)
+            self._before[part].setdefault(key, _NEW if old and is_new(old) else old)
 
     def __iter__(self) -> Iterator[Shard]:
         while self._reading < PARTS:
@@ -179,7 +182,9 @@ class ShardsView(Iterable[Shard]):
             before, records = self._before[part], self._table.parts[part]
             for name in self._capture_names(part):
                 old = before.get(name, records.get(name))
-                if old is not None:
+                if old is _NEW:
+                    yield from new_shards([name])
+                elif old is not None:
                     yield old
             # Free each partition separately: freeing a million keys at once takes 25 ms.
             self._names[part], self._before[part] = (), {}

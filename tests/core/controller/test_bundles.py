@@ -72,3 +72,13 @@ def test_a_heavy_shard_is_placed_alone():
     assert place_bundles(soft, fleet, [], 4) == []
     assert len(place_bundles(soft, fleet, [*namespace.shards.values()], 4)) == 41
     assert sorted(fleet.loads.values()) == [20.0, 20.0, 500.0]
+
+
+def test_a_batch_of_only_heavy_shards_is_spread():
+    state = unplaced([1.0] * 3, 100)
+    namespace, heavy = b.space(state), ["0", "1", "2"]
+    soft = Controller(state, 0.0).soft_state(namespace, 0.0)
+    soft.loads.restore([(key, 50.0 if key in heavy else 1.0, 1.0) for key in namespace.shards], 0.0)
+    fleet = build_fleet(namespace, soft, 0.0)
+    place_bundles(soft, fleet, namespace.shards.get_all(heavy), 8)
+    assert [*fleet.counts.values()] == [1, 1, 1]
