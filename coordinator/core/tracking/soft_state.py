@@ -233,7 +233,7 @@ class SoftState:
         if heartbeat.executor not in self.reports.keys:
             self.starts.adopt(namespace, heartbeat)
         self.starts.confirm(heartbeat)
-        if heartbeat.shards and (self.failures or self.backoff):
+        if heartbeat.shards and (self.failures or heartbeat.executor in self.backoff):
             owned = namespace.owned(heartbeat.executor)
             running = {
                 key: held.epoch

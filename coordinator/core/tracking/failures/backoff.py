@@ -64,6 +64,11 @@ class ExecutorBackoff:
     def __len__(self) -> int:
         return len(self._records)
 
+    def __contains__(self, executor: str) -> bool:
+        return bool(self._records) and any(
+            (executor, why) in self._records for why in BackoffReason
+        )
+
     def record_failed_start(self, executor: str, key: str, epoch: int, now: float) -> None:
         """Count a failed start.
 
