@@ -19,7 +19,12 @@ from coordinator.core.commands import (
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import assess_crash
 from coordinator.core.controller.mass_failure import is_withheld
-from coordinator.core.controller.placement import PLANNED_MAX, choose_executors, first_chunk
+from coordinator.core.controller.placement import (
+    PLANNED_MAX,
+    choose_executors,
+    first_chunk,
+    step_size,
+)
 from coordinator.core.model.types import CloseCause, Executor, Placement
 from coordinator.core.rules import removal
 from coordinator.core.state.namespace import NamespaceState
@@ -83,7 +88,7 @@ def plan_expiries(
         # Record every crash before using any verdict: together they may be a storm.
         if not soft.crashes.is_recorded(executor, incarnation):
             assess_crash(namespace, soft, executor, incarnation, now)
-    room = PLANNED_MAX
+    room = step_size(sum(len(namespace.owned(executor)) for executor, _ in expired))
     for executor, incarnation in expired:
         record = namespace.executors.get(executor)
         if record is None or incarnation not in (record.incarnation, record.predecessor):
@@ -93,7 +98,7 @@ def plan_expiries(
             continue
         # Close only as many as one step can reassign. Later steps handle the rest.
         planned = min(len(namespace.owned(executor)), PLANNED_MAX)
-        if planned > room and room < PLANNED_MAX:
+        if planned > room:
             break
         room -= planned
         if record.predecessor is None:

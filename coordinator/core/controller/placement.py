@@ -25,11 +25,21 @@ PLANNED_MAX = 1_000
 """Shards placed per step: up to 15 ms to plan, 8 to apply. Without a bound, placing 100,000
 shards would block the leader past the election timeout."""
 
+BACKLOG_STEPS = 16
+BACKLOG_PLANNED_MAX = 4_000
+"""A backlog that would take more steps raises the limit up to this, because each step also reads
+every executor and waits for a commit."""
+
 _RECORD_BYTES = 16
 """The size of a placement without its names."""
 
 PREFERRED_SHARE_MAX = 1.2
 """The most that a version or ramp-up preference puts on one executor, in fair shares."""
+
+
+def step_size(backlog: int) -> int:
+    """Return how many of the waiting shards one step may place."""
+    return max(PLANNED_MAX, min(backlog // BACKLOG_STEPS, BACKLOG_PLANNED_MAX))
 
 
 def choose_executors(

@@ -19,6 +19,7 @@ from coordinator.core.controller.placement import (
     choose_executors,
     chunk_placements,
     first_chunk,
+    step_size,
 )
 from coordinator.core.controller.poison import place_suspects, suspects_among
 from coordinator.core.model.policy import InitialPlacement
@@ -36,11 +37,6 @@ SEARCH_INTERVAL_S: Final = 1.0
 
 SEARCHED_SHARDS_PER_S: Final = 50_000
 """How fast shards that must move, but found no room, are examined again."""
-
-LONG_PLACEMENT_STEPS: Final = 50
-LONG_PLACEMENT_MAX: Final = 4_000
-"""A placement that would take more steps uses batches of up to this size, because each step also
-reads every executor."""
 
 HOLDS_MAX: Final = 6.0
 """The longest initial hold in multiples of `initial_hold_s`: 30 s by default. It keeps an executor
@@ -98,7 +94,7 @@ def _unassigned_batches(
     else:
         yield from imported_batches(namespace, at_ms, PLANNED_MAX)
         keys = iter(sorted(vacant) if len(vacant) <= PLANNED_MAX else vacant)
-        size = max(size, min(len(vacant) // LONG_PLACEMENT_STEPS, LONG_PLACEMENT_MAX))
+        size = step_size(len(vacant))
     while batch := shards.get_all(islice(keys, size)):
         yield batch
 
