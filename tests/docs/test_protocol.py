@@ -63,7 +63,13 @@ def test_every_heartbeat_field_is_described(heading, schema):
 
 def test_json_examples_match_their_schemas():
     examples = re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL)
-    schemas = (HeartbeatRequest, AssignmentsResponse, AcksRequest, RoutingResponse)
+    schemas = (
+        HeartbeatRequest,
+        AssignmentsResponse,
+        AssignmentsResponse,
+        AcksRequest,
+        RoutingResponse,
+    )
     for example, schema in zip(examples, schemas, strict=True):
         decoded = json.loads(msgspec.json.encode(msgspec.json.decode(example, type=schema)))
         assert json.loads(example).items() <= decoded.items()

@@ -10,7 +10,9 @@ from tests.core.builders import fleet, space
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_key_order_matches_sorting_under_changes(seed: int) -> None:
+@pytest.mark.parametrize("sorted_max", [0, 2_000])
+def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypatch) -> None:
+    monkeypatch.setattr("coordinator.core.state.indexes.SORTED_MAX", sorted_max)
     rng, namespace = random.Random(seed), space(fleet(2, 30))
     keys, after = sorted(namespace.shards), ""
     for _ in range(400):
