@@ -89,18 +89,16 @@ def test_counts_follow_every_change(changes: list[Shard]) -> None:
     struck, there = StrikeIndex(), dict[str, Shard]()
     for record in changes:
         if record.key in there:
-            struck.remove(there[record.key])
+            struck.update([there[record.key]], -1)
         there[record.key] = record
-        struck.add(record)
+        struck.update([record], 1)
         assert counted(struck) == scan_shards(list(there.values()))
     assert len(struck) == sum(bool(shard.strikes) for shard in there.values())
     assert all(("s" in struck) == bool(there["s"].strikes) for _ in there if "s" in there)
     fresh = StrikeIndex()
-    for record in there.values():
-        fresh.add(record)
+    fresh.update(there.values(), 1)
     assert fresh == struck
-    for record in there.values():
-        struck.remove(record)
+    struck.update(there.values(), -1)
     assert struck == StrikeIndex()
     assert not any(struck.tables())
     assert struck != there
