@@ -61,7 +61,9 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
 
 
 def mixed_commands(seed: int, state: ClusterState) -> Iterator[c.Command]:
-    return (one for one in walk(seed, state, STEPS) if not isinstance(one, c.UndoAction))
+    # An import holds several actions, and an undo reverts only one of them.
+    skipped = (c.UndoAction, c.ImportShards, c.RestoreRecords)
+    return (one for one in walk(seed, state, STEPS) if not isinstance(one, skipped))
 
 
 def undo(event: Event) -> c.UndoAction:
