@@ -1,7 +1,8 @@
 """Checks that `shardctl shard inspect` explains every move that the executors recorded.
 
-For a shard's latest move, "why here" must name the previous owner. Each earlier move needs an event
-with the same two executors and a reason. These are pure functions.
+For a shard's latest move, "why here" may name the previous owner. Otherwise events with reasons
+must lead from one executor to the other. There are several if an owner in between was killed or
+drained before it started the shard. These are pure functions.
 """
 
 from collections.abc import Iterable, Mapping
@@ -48,12 +49,11 @@ def explanation(move: Move, view: ShardView | None) -> str:
     is_last = view.executor == move.target and move.epoch_first <= view.epoch <= move.epoch_last
     if is_last and move.source in (word.rstrip(",:;.") for word in view.why_here.split()):
         return view.why_here
-    return next((_reason(event) for event in view.history if _describes(event, move)), "")
-
-
-def _describes(event: EventView, move: Move) -> bool:
-    is_between = (event.executor, event.target) == (move.source, move.target)
-    return event.shard == move.key and is_between and bool(_reason(event))
+    reached: dict[str | None, list[str]] = {move.source: []}
+    for event in reversed(view.history):  # oldest first
+        if event.shard == move.key and event.executor in reached and _reason(event):
+            reached.setdefault(event.target, [*reached[event.executor], _reason(event)])
+    return "; then ".join(reached.get(move.target, ()))
 
 
 def _reason(event: EventView) -> str:

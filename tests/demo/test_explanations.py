@@ -56,3 +56,11 @@ def test_what_explains_another_executor_another_epoch_or_nothing_explains_no_mov
     assert not explanation(LAST, view(why_here="it was moved from d to balance the load"))
     assert not explanation(LAST, view(epoch=5))
     assert not explanation(LAST, view(executor="b"))
+
+
+def test_a_move_through_an_owner_that_never_started_the_shard_needs_both_events_in_order():
+    balanced, lost = event("b", "dead", detail="balanced"), event("dead", "c", detail="lost")
+    why_here = "dead was lost"
+    assert explanation(LAST, view(lost, balanced, why_here=why_here)) == "balanced; then lost"
+    assert not explanation(LAST, view(balanced, lost, why_here=why_here))
+    assert not explanation(LAST, view(lost, why_here=why_here))
