@@ -1,0 +1,27 @@
+# Scales the executors of the namespace `orders` with KEDA. See "Autoscaling" in docs/placement.md.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: orders-executors
+spec:
+  scaleTargetRef:
+    name: orders-executors # your Deployment; add `kind: StatefulSet` for one of those
+  minReplicaCount: 2
+  maxReplicaCount: 50
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        scaleDown:
+          stabilizationWindowSeconds: 600
+          # Each removed executor hands over its shards.
+          policies: [{ type: Pods, value: 1, periodSeconds: 120 }]
+  triggers:
+    - type: prometheus
+      metricType: AverageValue # replicas = value / threshold, rounded up
+      metadata:
+        serverAddress: http://prometheus-operated.monitoring:9090
+        query: max(max_over_time(shard_coordinator_executors_needed{namespace="orders"}[2m]))
+        # Kubernetes ignores a shortfall of up to 10 %. With "1", shards could wait indefinitely.
+        threshold: "0.9"
+        # By default, KEDA reads an empty result as 0.
+        ignoreNullValues: "false"
