@@ -640,6 +640,7 @@ class PoolView(Struct, frozen=True):
     outside: int = 0  # its shards that run in another pool
     over_ceiling: int = 0  # executors above a ceiling
     needed: int | None = None
+    may_run_outside: bool = False  # whether `when_empty` allows `outside` now
 
 
 class PoolsPage(Struct, frozen=True):

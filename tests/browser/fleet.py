@@ -49,8 +49,8 @@ class Fleet:
         status = await self.nodes.sight(self.nodes.living[0])
         return status if status is not None and status.leader in self.nodes.living else None
 
-    async def executor(self, name: str, host: str) -> None:
-        """Run an executor until it is cancelled."""
+    async def executor(self, name: str, host: str, **options: Any) -> None:
+        """Run an executor until it is cancelled. `options` go to the kit."""
 
         async def start(shard: Shard) -> None:
             shard.set_load(0.01 * random.Random(shard.key).lognormvariate(0.0, 1.0))
@@ -65,6 +65,7 @@ class Fleet:
             join_timeout_s=TIMEOUT_S,
             on_start=start,
             on_stop=lambda _: None,
+            **options,
         ):
             await asyncio.Event().wait()
 

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.browser.conftest import Shot, Window
+from tests.browser.conftest import Shot
 from tests.browser.fleet import (
     LARGE,
     NAMESPACE,
@@ -23,18 +23,12 @@ from tests.browser.fleet import (
     executors,
     large_fleet,
 )
+from tests.browser.page import MARKS, Open, live, serious_violations, text, wait_for_script
 from tests.waiting import until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.browser,
-    pytest.mark.timeout(300),
-    pytest.mark.asyncio(loop_scope="session"),
-]
+pytestmark = MARKS
 
-Open = Callable[..., Coroutine[Any, Any, Window]]
 NS = f"/v1/namespaces/{NAMESPACE}"
-SERIOUS = {"serious", "critical"}
 CONNECTION_ERRORS = ("ERR_CONNECTION", "ERR_EMPTY", "net::ERR")
 """Console errors caused by a killed node."""
 
@@ -44,21 +38,6 @@ async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet
     """A shared fleet. Tests must undo their changes."""
     async with cluster(tmp_path_factory.mktemp("fleet")) as fleet, executors(fleet):
         yield fleet
-
-
-async def text(window: Window, selector: str) -> str:
-    result: str = await window.page.inner_text(selector)
-    return result
-
-
-async def live(window: Window) -> None:
-    await window.page.wait_for_selector("#status.live")
-    await wait_for_script(window, "document.querySelectorAll('#executors tr').length > 0")
-
-
-async def wait_for_script(window: Window, script: str, value: Any = None) -> None:
-    """Wait until a script returns true. The page's CSP blocks `wait_for_function`."""
-    await until(lambda: window.page.evaluate(script, value), 60.0)
 
 
 def format_number(value: float) -> str:
@@ -96,6 +75,8 @@ async def test_values_match_the_api(window: Open, fleet: Fleet, shot: Shot):
     assert balance["hottest_executor"] in (cells or "")
     await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
     assert page.errors == []
+    for name in ("pools-card", "executors-pool", "executors-memory", "capacity-waiting"):
+        assert await page.page.is_hidden(f"#{name}")
     await shot(page.page, "small-light")
 
 
@@ -269,13 +250,7 @@ async def test_axe_finds_no_serious_violations(
             await page.page.keyboard.press("ArrowRight")
             await page.page.keyboard.press("Enter")
             await page.page.wait_for_selector("#detail[open] .facts")
-        result = await page.page.evaluate("axe.run()")
-        violations = [
-            (item["id"], [node["html"] for node in item["nodes"]][:3])
-            for item in result["violations"]
-            if item["impact"] in SERIOUS
-        ]
-        assert violations == []
+        assert await serious_violations(page) == []
 
 
 async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path: Path, shot: Shot):

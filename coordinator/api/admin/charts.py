@@ -2,12 +2,14 @@
 
 from collections.abc import Mapping
 from heapq import nsmallest
+from math import inf
 from typing import Final
 
 from aiohttp import web
 
 from coordinator.api.admin.balance_views import describe_blocked, hold_views, pause_view
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
+from coordinator.api.admin.pools import pool_views
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import NS
@@ -28,9 +30,10 @@ from coordinator.core.controller.balancing.sampling import BOUND_MAX
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
-from coordinator.core.planner.bounds import compute_bound
 from coordinator.core.planner.incremental import EXECUTOR_WORK
+from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.status import current_baseline
+from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
@@ -107,7 +110,7 @@ def _build_placement(
     hashed = None
     if len(soft.loads):
         hashed = yield from current_baseline(soft, loads.values(), capacities, BOUND_MAX)
-    bound = yield from compute_bound([*loads.values()], [*capacities.values()])
+    bound = yield from pooled_bound(inputs.executors, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now)
     # Count the same executors as GET /balance.
     counted = {
@@ -153,6 +156,7 @@ def _build_placement(
         cooling=holds.count(ShardHold.COOLDOWN),
         unmeasured=holds.count(ShardHold.UNMEASURED),
         moves=dict(soft.stats.moves_total),
+        pools=pool_views(namespace, soft, now) if namespace.has_limits else [],
         executors=columns,
     )
 
@@ -171,6 +175,7 @@ def _build_columns(
             continue
         shards = inputs.holdings.by_executor[name]
         cells = _heaviest_cells(shards, inputs.holdings.holds, cells_max)
+        usage = live_limits(namespace).usage[name]
         column = ExecutorColumn(
             executor=name,
             host=executor.profile.host,
@@ -179,6 +184,10 @@ def _build_columns(
             load=shards.total,
             utilisation=shards.total / member.capacity,
             shards=len(shards.keys),
+            pool=usage.pool,
+            max_shards=None if usage.max_shards == inf else int(usage.max_shards),
+            max_memory=None if usage.max_memory == inf else int(usage.max_memory),
+            memory=usage.memory,
             heartbeat_age_s=soft.leases.silent_for(name, now),
             silent=soft.leases.is_silent(name, ttl_s, now),
             may_receive=member.is_open,

@@ -13,6 +13,8 @@ from coordinator.api.schemas.pools import PoolsResponse, PoolView
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.queries.pools import pool_statuses
 from coordinator.core.state.limits import describe_wait
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
 
 routes: Final = RouteTable()
 
@@ -21,8 +23,13 @@ routes: Final = RouteTable()
 async def list_pools(ctx: RequestContext[None]) -> web.Response:
     """List the pools, with their waiting shards."""
     namespace, soft = leader_view(ctx)
-    fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
-    pools = [
+    pools = pool_views(namespace, soft, ctx.app.clock.monotonic())
+    return ctx.respond_read(PoolsResponse(has_limits=namespace.has_limits, pools=pools), namespace)
+
+
+def pool_views(namespace: NamespaceState, soft: SoftState, now: float) -> list[PoolView]:
+    """Describe every pool, including the default one."""
+    return [
         PoolView(
             pool=status.name,
             executors=status.executors,
@@ -35,9 +42,9 @@ async def list_pools(ctx: RequestContext[None]) -> web.Response:
             waiting_why=status.example and describe_wait(namespace, status.example),
             waiting_example=status.example,
             outside=status.outside,
+            may_run_outside=status.may_run_outside,
             over_ceiling=status.over_ceiling,
             needed=status.needed,
         )
-        for status in pool_statuses(namespace, soft, fleet)
+        for status in pool_statuses(namespace, soft, build_fleet(namespace, soft, now))
     ]
-    return ctx.respond_read(PoolsResponse(has_limits=namespace.has_limits, pools=pools), namespace)

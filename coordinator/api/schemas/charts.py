@@ -4,6 +4,7 @@ from msgspec import Struct
 
 from coordinator.api.schemas.balance import HoldView, PauseView
 from coordinator.api.schemas.data_plane import SchedulingStatus
+from coordinator.api.schemas.pools import PoolView
 from coordinator.core.model.policy import BalancerMode
 
 Cell = tuple[str, float, str]
@@ -20,6 +21,10 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     utilisation: float  #: Load divided by capacity.
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of its shards.
+    pool: str  #: The pool that its zone and labels select.
+    max_shards: int | None  #: Its shard ceiling.
+    max_memory: int | None  #: Its memory ceiling.
+    memory: int  #: Total memory of its shards. A shard in handoff counts at both ends.
     heartbeat_age_s: float | None  #: Seconds since its last heartbeat.
     silent: bool  #: No heartbeat for half a lease. No shards move to or from it.
     may_receive: bool  #: False if it is draining, cordoned, leaving or silent.
@@ -64,6 +69,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     cooling: int  #: Number of shards in cooldown after a move.
     unmeasured: int  #: Number of shards with no reported load.
     moves: dict[str, int]  #: Number of moves in this leader's term, by cause.
+    pools: list[PoolView]  #: The pools; empty unless a pool or ceiling is configured.
     executors: list[ExecutorColumn]  #: The executors, sorted by name.
 
 

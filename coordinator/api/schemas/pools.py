@@ -17,6 +17,7 @@ class PoolView(Struct, frozen=True, kw_only=True):
     waiting_why: str | None  #: Explanation of `waiting_reason`.
     waiting_example: str | None  #: The key of a waiting shard.
     outside: int  #: Number of its shards that run in another pool.
+    may_run_outside: bool  #: Whether `when_empty` allows that now.
     over_ceiling: int  #: Number of its executors that are above a ceiling.
     needed: int | None  #: Fewest executors for `high_mark` and the ceilings; null without either.
 

@@ -1,7 +1,7 @@
 // The dialog that describes one shard or executor and offers `shardctl` commands to copy.
 
 import {
-  formatCount, formatDuration, formatNumber, formatTime, humanize, shellQuote,
+  formatCount, formatDuration, formatInteger, formatNumber, formatTime, formatUse, humanize, shellQuote,
 } from "./format.js";
 import { byId, el, setText } from "./dom.js";
 import { paths } from "./paths.js";
@@ -10,10 +10,12 @@ export class Detail {
   #dialog = byId("detail");
   #api;
   #namespace;
+  #hasPools;
 
-  constructor(api, namespace) {
+  constructor(api, namespace, hasPools) {
     this.#api = api;
     this.#namespace = namespace;
+    this.#hasPools = hasPools;
     byId("detail-close").addEventListener("click", () => this.#dialog.close());
     this.#dialog.addEventListener("click", (event) => {
       if (event.target === this.#dialog) this.#dialog.close();
@@ -29,7 +31,8 @@ export class Detail {
     if (!this.#dialog.open) this.#dialog.showModal();
     try {
       const { body } = await this.#api.get(paths[kind](namespace, name));
-      const parts = kind === "shard" ? renderShard(body) : renderExecutor(body);
+      const pool = this.#hasPools() ? body.pool : null;
+      const parts = kind === "shard" ? renderShard(body, pool) : renderExecutor(body, pool);
       byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name));
     } catch (error) {
       byId("detail-body").replaceChildren(el("p", { role: "alert" }, error.message));
@@ -43,16 +46,18 @@ function renderFields(pairs) {
     ...present.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, String(value))]));
 }
 
-function renderShard(shard) {
+function renderShard(shard, pool) {
   return [
     shard.why_here ? el("p", {}, `Why here: ${shard.why_here}.`) : null,
     shard.why_no_move ? el("p", {}, `Balancing: ${shard.why_no_move}.`) : null,
     renderFields([
       ["Owner", shard.executor ?? "none"],
       ["Host", shard.host],
+      ["Pool", pool],
       ["State", humanize(shard.state)],
       ["Next owner", shard.next],
       ["Load", shard.load === null ? "not measured" : formatNumber(shard.load)],
+      ["Memory", shard.memory && formatInteger(shard.memory)],
       ["Epoch", shard.epoch],
       ["Pinned to", shard.pinned],
       ["Parked", shard.parked],
@@ -72,13 +77,14 @@ function renderShard(shard) {
   ].filter(Boolean);
 }
 
-function renderExecutor(executor) {
+function renderExecutor(executor, pool) {
   const process = executor.process ?? {};
   return [
     renderFields([
       ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "")],
       ["Host", executor.host],
       ["Zone", executor.zone],
+      ["Pool", pool],
       ["Address", executor.address],
       ["Version", executor.version],
       ["Utilisation", executor.utilisation === null ? null : formatNumber(executor.utilisation)],
@@ -87,6 +93,8 @@ function renderExecutor(executor) {
         : `${formatNumber(executor.load)} of ${formatNumber(executor.capacity)}`],
       ["Shards", formatCount(executor.shards, "shard") +
         (executor.releasing ? `, ${executor.releasing} being released` : "")],
+      ["Shard ceiling", executor.max_shards && formatInteger(executor.max_shards)],
+      ["Memory", executor.memory || executor.max_memory ? formatUse(executor.memory, executor.max_memory) : null],
       ["Heartbeat", executor.heartbeat_age_s === null ? null : `${formatDuration(executor.heartbeat_age_s)} ago`],
       ["CPU cores", process.cpu_cores === undefined ? null : formatNumber(process.cpu_cores)],
       ["Event loop lag", process.event_loop_lag_s == null ? null : formatDuration(process.event_loop_lag_s)],

@@ -16,6 +16,9 @@ export const formatTick = (value) => (value >= 1000 ? formatInteger(value) : Str
 export const formatInteger = (value) => (value ?? 0).toLocaleString("en");
 export const formatPercent = (ratio) => `${(ratio * 100).toFixed(ratio < 0.1 ? 1 : 0)} %`;
 
+/** "12 of 20", or "12" without a ceiling. */
+export const formatUse = (used, ceiling) => formatInteger(used) + (ceiling ? ` of ${formatInteger(ceiling)}` : "");
+
 export function formatCount(number, singular, plural = `${singular}s`) {
   return `${formatInteger(number)} ${number === 1 ? singular : plural}`;
 }

@@ -9,6 +9,7 @@ import {
   formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
 } from "./format.js";
 import { PlacementMap } from "./map.js";
+import { hasPools, showPools } from "./pools.js";
 import {
   EventsTable, ExecutorsTable, displayStatus, showCapacity, showDrains, showNodes, showPlan,
 } from "./tables.js";
@@ -23,7 +24,7 @@ const state = {
 };
 
 const api = new Api(login);
-const detail = new Detail(api, () => namespace());
+const detail = new Detail(api, () => namespace(), () => state.placement !== null && hasPools(state.placement));
 const open = (kind, name) => detail.open(kind, name);
 const chart = new Chart();
 const map = new PlacementMap(open);
@@ -40,6 +41,7 @@ const handlers = {
   },
   namespaces: showNamespaces,
   placement(placement) {
+    placement.pools ??= []; // a leader of an older version sends none
     state.placement = placement;
     state.updatedAt = Date.now();
     state.error = null;
@@ -49,6 +51,7 @@ const handlers = {
     executors.show(placement);
     showTiles(placement);
     showHolds(placement.holds ?? []);
+    showPools(placement.pools, open);
     showStatus();
     drawChart();
   },
@@ -64,7 +67,7 @@ const handlers = {
   },
   drains: showDrains,
   plan: showPlan,
-  capacity: showCapacity,
+  capacity: (report) => showCapacity(report, state.placement?.pools.length > 0),
   "plan-error": (error) => setText(byId("plan-text"), error.message),
   "capacity-error": (error) => setText(byId("capacity-text"), error.message),
   large(shards) {
@@ -140,8 +143,9 @@ function showTiles(placement) {
   setText(byId("tile-executors-more"), all.length === 0 ? "none has joined"
     : [...statusCounts].map(([name, number]) => `${formatInteger(number)} ${humanize(name)}`).join(", "));
   setText(byId("tile-shards"), formatInteger(placement.shards));
+  const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
   setText(byId("tile-shards-more"), [
-    `${formatInteger(placement.vacant)} unassigned`,
+    `${formatInteger(placement.vacant)} unassigned${waiting ? ` (${formatInteger(waiting)} without room)` : ""}`,
     placement.in_flight ? `${formatInteger(placement.in_flight)} moving` : "",
     placement.parked ? `${formatInteger(placement.parked)} parked` : "",
     placement.pinned ? `${formatInteger(placement.pinned)} pinned` : "",

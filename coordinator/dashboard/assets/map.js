@@ -1,12 +1,15 @@
 // The placement map: one column per executor, hottest first, and one cell per shard, sized by load.
+// Pools are balanced separately, so each has its own group of columns and its own mean.
 //
 // It uses a canvas to stay fast with a thousand executors. A readout describes the selected cell,
 // and Enter or a click opens it.
 
 import { formatCount, formatNumber, formatPercent, humanize } from "./format.js";
 import { byId, setText } from "./dom.js";
+import { hasPools } from "./pools.js";
 
 const HEIGHT = 240;
+const LABEL_PX = 18; // room for the pools' names above the columns
 const LINE_PX = 1;
 const CELL_MIN_PX = 3; // smaller cells get no separator or mark
 
@@ -14,6 +17,7 @@ export class PlacementMap {
   #canvas = byId("map");
   #readout = byId("map-readout");
   #columns = [];
+  #groups = new Map();
   #placement = null;
   #cells = [];
   #selected = null;
@@ -31,11 +35,12 @@ export class PlacementMap {
 
   show(placement) {
     this.#placement = placement;
-    this.#columns = [...placement.executors].sort(
-      (a, b) => b.utilisation - a.utilisation || (a.executor < b.executor ? -1 : 1));
+    this.#columns = [...placement.executors].sort((a, b) =>
+      compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
+    this.#groups = groupByPool(this.#columns, placement);
     const summary = placement.executors.length === 0
       ? "No executor has joined."
-      : `${formatCount(placement.executors.length, "executor")}, hottest first: ` +
+      : `${formatCount(placement.executors.length, "executor")}, ${hasPools(placement) ? "by pool and " : ""}hottest first: ` +
         `${placement.hottest_executor} at ${formatNumber(placement.hottest)}, ` +
         `${placement.coldest_executor} at ${formatNumber(placement.coldest)}. Arrow keys select a shard ` +
         "and Enter opens it. The Executors table has the same data.";
@@ -58,7 +63,8 @@ export class PlacementMap {
     ctx.setTransform(scale, 0, 0, scale, 0, 0);
     ctx.clearRect(0, 0, width, HEIGHT);
     const palette = readPalette();
-    const upper = Math.max(1e-9, this.#placement.hottest * 1.06);
+    const upper = Math.max(1e-9, this.#placement.hottest * 1.06) /
+      (hasPools(this.#placement) ? 1 - LABEL_PX / HEIGHT : 1);
     this.#cells = [];
     const step = width / Math.max(1, this.#columns.length);
     const gap = step > 24 ? 4 : step > 6 ? 1 : 0;
@@ -67,13 +73,13 @@ export class PlacementMap {
       const left = columnIndex * step + (step - gap - column) / 2;
       this.#drawColumn(ctx, palette, executor, columnIndex, left, column, upper);
     });
-    const drawLevel = (value, colour, dash) => {
+    const drawLevel = (value, colour, dash, left = 0, right = width) => {
       const y = Math.round(HEIGHT - (value / upper) * HEIGHT) + 0.5;
       ctx.strokeStyle = colour;
       ctx.setLineDash(dash);
       ctx.beginPath();
-      ctx.moveTo(0, y);
-      ctx.lineTo(width, y);
+      ctx.moveTo(left, y);
+      ctx.lineTo(right, y);
       ctx.stroke();
       ctx.setLineDash([]);
     };
@@ -83,7 +89,11 @@ export class PlacementMap {
       ctx.textAlign = "center";
       ctx.fillText("No executor has joined.", width / 2, HEIGHT / 2);
     } else {
-      drawLevel(this.#placement.mean, palette.mean, []);
+      for (const [pool, { first, count, mean }] of this.#groups) {
+        const [left, right] = [first * step, (first + count) * step - gap];
+        drawLevel(mean, palette.mean, [], left, right);
+        if (hasPools(this.#placement)) drawPoolLabel(ctx, palette, pool, left, right);
+      }
       drawLevel(this.#placement.best_possible_hottest, palette.best, [5, 4]);
     }
     this.#drawSelection(ctx, palette);
@@ -112,9 +122,8 @@ export class PlacementMap {
 
   // Warm is above the best possible, cool is below the mean. Adjacent cells alternate shades.
   #cellColour(palette, executor, index) {
-    const { mean, best_possible_hottest: best } = this.#placement;
-    const isHot = executor.utilisation > 1.1 * best;
-    const isCold = executor.utilisation < 0.9 * mean;
+    const isHot = executor.utilisation > 1.1 * this.#placement.best_possible_hottest;
+    const isCold = executor.utilisation < 0.9 * this.#groups.get(executor.pool).mean;
     return (isHot ? palette.warm : isCold ? palette.cool : palette.even)[index % 2];
   }
 
@@ -167,7 +176,8 @@ export class PlacementMap {
     const used = executor.has_capacity
       ? `${formatNumber(executor.utilisation)} of its capacity`
       : `load ${formatNumber(executor.load)}`;
-    const executorText = `${executor.executor} — ${used}, ` +
+    const pool = hasPools(this.#placement) ? ` in pool ${executor.pool}` : "";
+    const executorText = `${executor.executor}${pool} — ${used}, ` +
       `${formatCount(executor.shards, "shard")}${executor.status === "active" ? "" : `, ${executor.status}`}`;
     const share = executor.load > 0 ? ` (${formatPercent(cell.load / executor.load)} of the executor's load)` : "";
     const shardText = cell.key === null
@@ -182,6 +192,36 @@ export class PlacementMap {
     if (cell.key === null) this.#open("executor", this.#columns[cell.columnIndex].executor);
     else this.#open("shard", cell.key);
   }
+}
+
+const compare = (a, b) => Number(a > b) - Number(a < b);
+
+// Each pool's range of columns and mean utilisation. Closed executors count while they have load.
+function groupByPool(columns, placement) {
+  const groups = new Map();
+  columns.forEach((executor, index) => {
+    if (!groups.has(executor.pool)) groups.set(executor.pool, { first: index, count: 0, load: 0, capacity: 0 });
+    const group = groups.get(executor.pool);
+    group.count += 1;
+    group.load += executor.load;
+    if (executor.may_receive || executor.load > 0) group.capacity += executor.capacity;
+    group.mean = hasPools(placement) ? group.load / (group.capacity || 1) : placement.mean;
+  });
+  return groups;
+}
+
+function drawPoolLabel(ctx, palette, pool, left, right) {
+  ctx.save();
+  ctx.beginPath();
+  ctx.rect(left, 0, right - left, LABEL_PX);
+  ctx.clip();
+  ctx.fillStyle = palette.quiet;
+  ctx.font = "12.5px system-ui, sans-serif";
+  ctx.textAlign = "left";
+  ctx.fillText(pool, left, LABEL_PX - 6);
+  ctx.globalAlpha = 0.25;
+  ctx.fillRect(left, LABEL_PX - 3, right - left, 3);
+  ctx.restore();
 }
 
 // A ring marks a cooldown, hatching a pin, and a bar a handoff.

@@ -2,9 +2,10 @@
 
 import {
   formatAge, formatCount, formatDuration, formatInteger, formatNumber, formatPercent, formatTime,
-  humanize,
+  formatUse, humanize,
 } from "./format.js";
 import { blankRow, byId, el, renderList, setText, setVisible, setWidth } from "./dom.js";
+import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
 const EVENTS_SHOWN = 40;
@@ -29,6 +30,11 @@ export class ExecutorsTable {
   show(placement) {
     this.#rows = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
     this.hottest = Math.max(1e-9, placement.hottest);
+    this.hasPools = hasPools(placement);
+    this.hasMemory = placement.executors.some((executor) => executor.max_memory);
+    setVisible(byId("executors-pool"), this.hasPools);
+    setVisible(byId("executors-memory"), this.hasMemory);
+    byId("executors-filter").placeholder = `name, ${this.hasPools ? "pool" : "host"} or status`;
     this.#draw();
   }
 
@@ -40,7 +46,7 @@ export class ExecutorsTable {
   #draw() {
     const filter = byId("executors-filter").value.trim().toLowerCase();
     const matches = this.#rows.filter((row) =>
-      !filter || `${row.executor}\n${row.host}\n${row.status}`.toLowerCase().includes(filter));
+      [row.executor, row.host, row.status, this.hasPools ? row.pool : ""].join("\n").toLowerCase().includes(filter));
     const pages = Math.max(1, Math.ceil(matches.length / PAGE_SIZE));
     this.#page = Math.max(0, Math.min(this.#page, pages - 1));
     const shown = matches.slice(this.#page * PAGE_SIZE, (this.#page + 1) * PAGE_SIZE);
@@ -55,30 +61,40 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("", "", "", "meter", "number", "number", "number");
+    const row = blankRow("", "", "", "", "meter", "number", "number", "number", "number");
     row.cells[0].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
-    row.cells[2].append(el("span", { class: "badge" }));
-    row.cells[3].append(el("span", { class: "bar", "aria-hidden": "true" }, el("span")), el("span"));
+    row.cells[3].append(el("span", { class: "badge" }));
+    row.cells[4].append(el("span", { class: "bar", "aria-hidden": "true" }, el("span")), el("span"));
     return row;
   }
 
   #updateRow(row, executor) {
     row.dataset.executor = executor.executor;
-    setText(row.cells[0].firstChild, executor.executor);
-    setText(row.cells[1], executor.host || "–");
-    const badge = row.cells[2].firstChild;
+    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat] = row.cells;
+    setText(name.firstChild, executor.executor);
+    setText(host, executor.host || "–");
+    setVisible(pool, this.hasPools);
+    setText(pool, executor.pool);
+    const badge = status.firstChild;
     const state = displayStatus(executor);
     setText(badge, humanize(state));
     badge.className = `badge ${state}`;
-    const [bar, value] = row.cells[3].children;
+    const [bar, value] = utilisation.children;
     setWidth(bar.firstChild, executor.utilisation / this.hottest);
     setText(value, executor.has_capacity ? formatNumber(executor.utilisation) : "–");
-    setText(row.cells[4], formatNumber(executor.load));
-    setText(row.cells[5], formatInteger(executor.shards));
-    setText(row.cells[6], formatDuration(executor.heartbeat_age_s));
+    setText(load, formatNumber(executor.load));
+    showUse(shards, executor.shards, executor.max_shards);
+    setVisible(memory, this.hasMemory);
+    showUse(memory, executor.memory, executor.max_memory);
+    setText(heartbeat, formatDuration(executor.heartbeat_age_s));
   }
+}
+
+function showUse(cell, used, ceiling) {
+  setText(cell, formatUse(used, ceiling));
+  cell.classList.toggle("bad", used > (ceiling ?? Infinity));
 }
 
 export class EventsTable {
@@ -176,25 +192,43 @@ export function showPlan(plan) {
   setVisible(byId("plan-table"), plan.moved.length > 0);
 }
 
-export function showCapacity(report) {
-  const mark = report.high_mark === null
-    ? "Set balancer.high_mark to see how many executors are needed."
-    : report.needed === null
-      ? `The heaviest shard alone exceeds the high mark of ${formatNumber(report.high_mark)}, ` +
-        "so more executors do not help."
-      : `Staying under the high mark of ${formatNumber(report.high_mark)} takes ` +
-        `${formatCount(report.needed_planned ?? report.needed, "executor")} (now ${report.executors}).`;
+export function showCapacity(report, hasLimits) {
   const caveat = report.lower_bound
     ? ` Real demand is higher, because of saturation on ${report.saturated.join(", ")}.` : "";
   const capacity = report.has_capacity ? `, capacity ${formatNumber(report.capacity)}` : "; no capacity is declared";
-  setText(byId("capacity-text"), `Demand ${formatNumber(report.demand)}${capacity}. ${mark}${caveat}`);
-  renderList(byId("capacity"), report.table, () => blankRow("number", "number", "number", "number", "number", "number"),
+  setText(byId("capacity-text"), `Demand ${formatNumber(report.demand)}${capacity}. ` +
+    `${describeNeed(report, hasLimits)}${caveat}${describeZoneLoss(report.zone_loss)}`);
+  const hasWaiting = report.table.some((line) => line.unplaced > 0);
+  setVisible(byId("capacity-waiting"), hasWaiting);
+  renderList(byId("capacity"), report.table, () => blankRow(...Array(7).fill("number")),
     (row, line) => {
       row.className = line.executors === report.executors ? "here" : "";
       const cells = [formatInteger(line.executors), formatNumber(line.mean), formatNumber(line.best_possible),
-        formatNumber(line.planned), formatNumber(line.static_hash), formatInteger(line.moves)];
+        formatNumber(line.planned), formatNumber(line.static_hash), formatInteger(line.moves),
+        formatInteger(line.unplaced)];
+      setVisible(row.lastChild, hasWaiting);
       cells.forEach((text, index) => setText(row.cells[index], text));
     });
+}
+
+function describeNeed(report, hasLimits) {
+  const mark = `the high mark of ${formatNumber(report.high_mark)}`;
+  if (report.needed === null) {
+    return report.high_mark === null
+      ? "Set balancer.high_mark to see how many executors are needed."
+      : `The heaviest shard alone exceeds ${mark}, so more executors do not help.`;
+  }
+  const limits = [report.high_mark !== null && mark, hasLimits && "the pools and ceilings"].filter(Boolean);
+  return `Staying within ${limits.join(" and ")} takes ` +
+    `${formatCount(report.needed_planned ?? report.needed, "executor")} (now ${report.executors}).`;
+}
+
+function describeZoneLoss(loss) {
+  if (!loss) return "";
+  const outcome = loss.survives ? "every shard would still run"
+    : loss.unplaced > 0 ? `${formatCount(loss.unplaced, "shard")} would wait`
+      : `the hottest executor would reach ${formatNumber(loss.hottest)}, above ${formatNumber(loss.mark)}`;
+  return ` Without the largest zone, ${loss.zone}, ${outcome}.`;
 }
 
 export function showNodes(cluster, api) {

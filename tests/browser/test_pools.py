@@ -1,0 +1,168 @@
+"""Pools, ceilings and waiting shards in Chromium, on a real cluster."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from tests.browser.conftest import Shot, Window
+from tests.browser.fleet import NAMESPACE, POLICY, TIMEOUT_S, Fleet, cluster
+from tests.browser.page import MARKS, Open, live, serious_violations, text
+from tests.waiting import until
+
+pytestmark = MARKS
+
+MARKUP = "<img src=x onerror=document.title='owned'>`a`"
+ZONE = "<b>us</b>"
+POOLS = [
+    {"name": "acme", "keys": [MARKUP], "labels": {"tenant": "acme"}},
+    {"name": "batch", "prefixes": ["batch/"], "zones": ["spot"], "when_empty": "anywhere"},
+    {"name": "eu", "prefixes": ["eu/"], "zones": ["eu-1"]},
+]
+LIMITS = {
+    "pools": POOLS,
+    "max_shards_per_executor": 10,
+    "max_memory_per_executor": 2000,
+    "default_shard_memory": 100,
+}
+EXECUTORS: dict[str, dict[str, Any]] = {
+    "eu-a": {"zone": "eu-1"},
+    "eu-b": {"zone": "eu-1", "max_shards": 4},
+    **{f"us-{letter}": {"zone": ZONE} for letter in "abc"},
+}
+SHARDS = {"eu": 17, "us": 16, "batch": 2}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet]:
+    """A fleet in which `acme` and `batch` have no executor, and `eu` lacks room for 3 shards."""
+    async with cluster(tmp_path_factory.mktemp("pools")) as fleet:
+        operator = fleet.operator
+        await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY | LIMITS)
+        running = [
+            asyncio.create_task(fleet.executor(name, name, **options))
+            for name, options in EXECUTORS.items()
+        ]
+        try:
+            await until(lambda: _have_joined(fleet), TIMEOUT_S)
+            keys = [f"{pool}/{number}" for pool, count in SHARDS.items() for number in range(count)]
+            await operator.declare_shards(NAMESPACE, [*keys, MARKUP])
+            await until(lambda: _is_placed(fleet), TIMEOUT_S)
+            yield fleet
+        finally:
+            await operator.change_policy(NAMESPACE, {"pools": []})
+            for task in running:
+                task.cancel()
+            await asyncio.gather(*running, return_exceptions=True)
+
+
+async def _have_joined(fleet: Fleet) -> bool:
+    body = await fleet.get(f"/v1/namespaces/{NAMESPACE}/executors")
+    return len(body["executors"]) == len(EXECUTORS)
+
+
+async def _is_placed(fleet: Fleet) -> bool:
+    body = await fleet.get(f"/v1/namespaces/{NAMESPACE}/balance/placement")
+    return bool(body["vacant"] == 4 and body["unmeasured"] == 0)
+
+
+async def table(page: Window, body: str) -> dict[str, dict[str, str]]:
+    """The visible cells of a table, by first cell and column heading."""
+    rows = await page.page.evaluate(
+        "id => [...document.getElementById(id).parentElement.rows].map(row => [...row.cells]"
+        ".filter(cell => !cell.hidden).map(cell => cell.innerText.trim()))",
+        body,
+    )
+    return {row[0]: dict(zip(rows[0], row, strict=True)) for row in rows[1:]}
+
+
+async def test_pools_show_waiting_shards_with_their_reason(window: Open, fleet: Fleet, shot: Shot):
+    page = await window(fleet.nodes.urls[0])
+    await live(page)
+    pools = await table(page, "pools")
+    columns = ("Executors", "Available", "Needed", "Shards", "Memory", "Waiting")
+    assert {name: [row[column] for column in columns] for name, row in pools.items()} == {
+        "acme": ["0", "0", "1", "0", "\N{EN DASH}", "1"],
+        "batch": ["0", "0", "1", "0", "\N{EN DASH}", "0"],
+        "default": ["3", "3", "2", "18", "1,800", "0"],
+        "eu": ["2", "2", "3", "14", "1,400", "3"],
+    }
+    assert pools["acme"]["Notes"] == f"{MARKUP} waits: no executor of pool 'acme' accepts shards."
+    assert pools["batch"]["Notes"] == "2 shards run in another pool while this one is empty."
+    assert pools["default"]["Notes"] == ""
+    full = "every available executor of pool 'eu' is at its shard ceiling"
+    assert pools["eu"]["Notes"].endswith(f" and 2 more wait: {full}.")
+    assert await text(page, "#tile-shards-more") == "4 unassigned (4 without room)"
+    assert MARKUP in await text(page, "#holds")
+    await page.page.wait_for_selector("#capacity-waiting")
+    assert f"Without the largest zone, {ZONE}, 22 shards would wait" in await text(
+        page, "#capacity-text"
+    )
+    await shot(page.page, "pools-light")
+
+    await page.page.click("#pools tr:first-child button")
+    await page.page.wait_for_selector("#detail[open] .facts")
+    assert await text(page, "#detail-title") == f"Shard {MARKUP}"
+    assert "no executor of pool 'acme' accepts shards" in await text(page, "#detail-body")
+    assert "Pool\nacme" in await text(page, "#detail .facts")
+    assert await page.page.locator("img, b").count() == 1  # the logo
+    assert page.errors == []
+
+
+async def test_executors_show_their_pool_and_ceilings(window: Open, fleet: Fleet, shot: Shot):
+    page = await window(fleet.nodes.urls[1], width=420)
+    await live(page)
+    await page.page.fill("#executors-filter", "default")
+    assert set(await table(page, "executors")) == {"us-a", "us-b", "us-c"}
+    await page.page.fill("#executors-filter", "")
+    row = (await table(page, "executors"))["eu-b"]
+    assert (row["Pool"], row["Shards"], row["Memory"]) == ("eu", "4 of 4", "400 of 2,000")
+    await page.page.focus("#map")
+    await page.page.keyboard.press("ArrowRight")
+    assert " in pool default — " in await text(page, "#map-readout")
+    assert await page.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    await shot(page.page, "pools-narrow")
+    await page.page.click("#executors button:text-is('eu-b')")
+    await page.page.wait_for_selector("#detail[open] .facts")
+    facts = await text(page, "#detail .facts")
+    assert all(part in facts for part in ("Pool\neu", "Shard ceiling\n4", "Memory\n400 of 2,000"))
+    assert page.errors == []
+
+
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+async def test_pools_are_accessible(window: Open, fleet: Fleet, axe: str, *, dark: bool):
+    page = await window(fleet.nodes.urls[0], dark=dark, bypass_csp=True)
+    await live(page)
+    await page.page.evaluate(axe)
+    assert await serious_violations(page) == []
+
+
+async def test_misplaced_shards_are_shown_until_the_rule_goes(
+    window: Open, fleet: Fleet, shot: Shot
+):
+    page = await window(fleet.nodes.urls[2], dark=True)
+    await live(page)
+    us = {"name": "us", "prefixes": ["us/"], "zones": ["nowhere"]}
+    stricter = {"pools": [*POOLS, us], "max_shards_per_executor": 8}
+    await fleet.operator.change_policy(NAMESPACE, stricter)
+    await page.page.wait_for_selector("#pools .bad:has-text('16 shards run in another pool until')")
+    await page.page.wait_for_selector("#pools .bad:has-text('1 executor is above a ceiling')")
+    assert await text(page, "#executors td.bad") == "10 of 8"
+    await shot(page.page, "misplaced-dark")
+    await fleet.operator.change_policy(NAMESPACE, LIMITS)
+    await page.page.wait_for_selector("#executors td.bad", state="detached")
+    assert set(await table(page, "pools")) == {"acme", "batch", "default", "eu"}
+    assert page.errors == []
+
+
+async def test_nothing_is_added_without_limits(window: Open, fleet: Fleet):
+    await fleet.operator.create_namespace("plain", kind="open")
+    page = await window(f"{fleet.nodes.urls[0]}/#ns={NAMESPACE}")
+    await page.page.wait_for_selector("#pools-card")
+    await page.page.select_option("#namespace", "plain")
+    await page.page.wait_for_selector("#pools-card", state="hidden")
+    assert "pool" not in (await text(page, "main")).lower()
+    assert "Memory" not in await text(page, "main")
+    assert page.errors_except("503") == []

@@ -1,0 +1,70 @@
+"""The dashboard in Chromium, behind the example nginx configuration: TLS, a token and a prefix."""
+
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from shard_coordinator import Operator
+from tests.api.keys import Keys
+from tests.api.nodes import running, settings_of
+from tests.browser.page import MARKS, Open, text
+from tests.ports import free_port
+from tests.system.test_proxies import make_certificate, proxy_arguments
+from tests.waiting import until
+
+pytestmark = MARKS
+
+NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin") or ""
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.skipif(not NGINX, reason="nginx is not installed")
+async def test_every_request_stays_below_the_prefix(window: Open, tmp_path: Path):
+    ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
+    settings = settings_of(
+        3,
+        f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
+        f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"\n'
+        "[namespaces.jobs]\nkind = 'open'\n",
+    )
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    url = f"https://{address}/shards"
+    page = await window("about:blank", ignore_https_errors=True)
+
+    async with running(*settings) as nodes:
+        await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), 60.0)
+        arguments = proxy_arguments("nginx", tmp_path, address, settings)
+        with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once
+            try:
+                requested: list[str] = []
+                page.page.on("request", lambda request: requested.append(request.url))
+                await until(lambda: _is_listening(port), 60.0)
+                await page.page.goto(url)
+                await page.page.fill("#token", keys["admin"])
+                await page.page.press("#token", "Enter")
+                await page.page.wait_for_selector("#status.live")
+                async with Operator(
+                    url, token=keys["admin"], tls=ssl.create_default_context(cafile=ca)
+                ) as operator:
+                    await operator.declare_shards("jobs", ["a/b c"])
+                await page.page.wait_for_selector("#tile-shards:text-is('1')")
+                await page.page.fill("#find-key", "a/b c")
+                await page.page.press("#find-key", "Enter")
+                await page.page.wait_for_selector("#detail[open] .facts")
+                assert await text(page, "#detail-title") == "Shard a/b c"
+                assert await page.page.is_hidden("#banner")
+                assert [one for one in requested if not one.startswith(url)] == []
+                assert page.errors_except("401") == []
+                await page.page.close()
+            finally:
+                nginx.kill()
