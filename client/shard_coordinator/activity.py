@@ -1,4 +1,4 @@
-"""Tracks the requests and streams that are in progress on one shard."""
+"""Tracks the use of one shard, and whether it admits new requests."""
 
 from collections.abc import Callable
 from typing import Final
@@ -7,16 +7,19 @@ from typing import Final
 class Activity:
     """A shard's requests in progress. Thread-safe, because each step is one atomic operation.
 
-    A thread other than the event loop's must call `begin` before it checks `Shard.may_act`. A stop
-    then either sees the request, or the request sees the stop.
+    A thread other than the event loop's must call `begin` before it checks `Shard.may_act` and
+    `is_closed`. A stop or a retirement then either sees the request, or the request sees it.
     """
 
-    __slots__ = ("_clock", "_requests", "_used_at")
+    __slots__ = ("_clock", "_closed_until", "_requests", "_used_at", "finished_at")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock: Final = clock
         self._requests: Final[dict[object, None]] = {}
         self._used_at = clock()
+        self._closed_until: float | None = None
+        self.finished_at: float | None = None
+        """When `Shard.finish` was called. The shard is closed while this is set."""
 
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
@@ -27,11 +30,35 @@ class Activity:
         self._used_at = self._clock()
         del self._requests[request]
 
+    def touch(self) -> None:
+        """Record a use without a duration."""
+        self._used_at = self._clock()
+
     def requests(self) -> list[object]:
         """Return the requests in progress."""
         return list(self._requests)
 
     @property
     def idle_s(self) -> float:
-        """Seconds since the last request ended or the handle was created; 0 during a request."""
+        """Seconds since the shard was last used or started; 0 during a request."""
         return 0.0 if self._requests else self._clock() - self._used_at
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether new requests must wait, because the shard is about to be retired."""
+        until = self._closed_until
+        return self.finished_at is not None or (until is not None and self._clock() < until)
+
+    def close_if_idle(self, ttl_s: float, for_s: float) -> bool:
+        """Close an open shard for `for_s` if it was unused for `ttl_s`. Return whether it was."""
+        if self.is_closed:
+            return False
+        self._closed_until = self._clock() + for_s  # first, so that no request begins unseen
+        is_idle = self.idle_s >= ttl_s
+        if not is_idle:
+            self.reopen()
+        return is_idle
+
+    def reopen(self) -> None:
+        """Undo `close_if_idle`."""
+        self._closed_until = None

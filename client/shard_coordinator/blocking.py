@@ -432,7 +432,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
         return self._checked_inner.status
 
     def owned(self, key: Key) -> shard_coordinator.Shard | None:
-        """Return the shard's handle if it has started and `may_act()` is true, otherwise None."""
+        """Return the shard's handle if it has started, may act and is not about to be retired."""
         return self._checked_inner.owned(key)
 
     def running(self) -> dict[str, int]:
@@ -496,6 +496,6 @@ def _in_progress(shard: Shard) -> Iterator[bool]:
     request = object()
     shard.activity.begin(request)
     try:
-        yield shard.may_act()
+        yield shard.may_act() and not shard.activity.is_closed
     finally:
         shard.activity.end(request)

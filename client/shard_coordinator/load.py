@@ -105,7 +105,7 @@ class LoadRecorder:
         self._clock: Final = clock
         self._cpu_clock: Final = cpu_clock
         self._lock = threading.Lock()
-        self._handles: dict[ShardName, Busy] = {}
+        self._handles: dict[ShardName, Busy] = {}  # those used in this window or the last
         self._busy: dict[Busy, None] = {}  # sections used in this window
         self._threads: Final = ThreadCpu(HANDLES_MAX)
         self._began_at = clock()
@@ -182,6 +182,7 @@ class LoadRecorder:
         window_s = max(0.0, now - self._began_at)
         self._began_at, self._cpu_s = now, cpu_s
         walls: dict[ShardName, float] = {}
+        self._handles = {handle._name: handle for handle in self._busy}  # noqa: SLF001
         for handle in list(self._busy):
             wall_s, is_open = handle._take_wall_time(now)  # noqa: SLF001
             if not is_open:

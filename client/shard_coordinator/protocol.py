@@ -98,12 +98,14 @@ class FailedStart(Struct, frozen=True):
 
 
 class Acks(Struct, frozen=True, omit_defaults=True):
-    """Completed releases and prepares, and failed starts. Safe to send late or twice."""
+    """Completed steps, failed starts and requests to retire. Safe to send late or twice."""
 
     incarnation: str
     released: list[EpochRef] = []
     prepared: list[EpochRef] = []
     failed: list[FailedStart] = []
+    idle: list[EpochRef] = []  # running shards to retire
+    finished: list[EpochRef] = []
 
 
 # Responses to executors
@@ -120,6 +122,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     on_lease_loss: str = "stop"
     not_renewed: list[str] = []  # shards excluded from the renewal: their release is overdue
     accepts_starting: bool = False  # older nodes reject `Heartbeat.starting`
+    idle_shard_ttl_s: float | None = None
 
 
 class Assignment(Struct, frozen=True):
@@ -143,6 +146,7 @@ class AcksAnswer(Struct, frozen=True):
     """The cursor at which the acknowledgements took effect."""
 
     cursor: str = ""
+    kept: list[str] = []  # the idle and finished shards that are exempt from retirement
 
 
 # Responses to routers

@@ -24,7 +24,7 @@ from shard_coordinator._support.retry import (
 )
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
-from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
+from shard_coordinator.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.transport import Transport
@@ -39,6 +39,7 @@ _SNAPSHOT_TIMEOUT_S: Final = 30.0  # enough for a million shards over a slow lin
 _TIMEOUT_PER_SHARD_S: Final = 20e-6
 _CONTACT_MAX_S: Final = 3.0  # a node without leader contact for this long misses changes
 LOOKUP_TIMEOUT_S: Final = 10.0
+_WAITING: Final = frozenset({"shard_unassigned", "quota_exceeded"})
 # The shortest time between refreshes. A burst of misdirected requests usually has one cause, so one
 # refresh serves them all.
 REFRESH_EVERY_S: Final = 0.2
@@ -189,13 +190,12 @@ class Router:
     async def lookup(self, key: Key, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
         """Request the owner from the coordinator, creating the shard in an open namespace.
 
-        Retries while the shard is unassigned. Raises `ShardParked`, `NotFound`, or the last error
-        at the deadline.
+        Retries while the shard is unassigned, or the namespace is full until other shards end.
+        Raises `ShardParked`, `NotFound`, or the last error at the deadline.
         """
         key = key_text(key)
-        call = calls.owner(self._namespace, key)
         try:
-            response = await self._connection.send(call, timeout_s=timeout_s)
+            response = await self._request_owner(key, self._clock() + timeout_s)
         except errors.TimedOut as error:
             # The leader delays its response while it waits for an owner, so the deadline can pass
             # although the coordinator is healthy.
@@ -215,6 +215,20 @@ class Router:
             moving_to=None if response.next is None else response.next.executor,
             moving_to_address="" if response.next is None else response.next.address,
         )
+
+    async def _request_owner(self, key: str, deadline: float) -> OwnerAnswer:
+        """Wait for an owner or for room. The retry budget is for failures, and many calls wait."""
+        call = calls.owner(self._namespace, key)
+        while True:
+            try:
+                return await self._connection.send(call, timeout_s=deadline - self._clock())
+            except (errors.Unassigned, errors.RateLimited) as error:
+                if error.reason not in _WAITING or not error.retry_after_s:
+                    raise
+                wait_s = spread_s(error.retry_after_s, self._rng)
+                if self._clock() + wait_s >= deadline:
+                    raise
+            await asyncio.sleep(wait_s)
 
     async def misdirected(self, key: Key, epoch: int) -> Owner | None:
         """Return the owner to try after an executor rejected a request routed with `epoch`.

@@ -1,12 +1,13 @@
 """The thread-safe `Shard` handle that callbacks receive, and the state behind it."""
 
+import contextlib
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator.activity import Activity
-from shard_coordinator.errors import LeaseLost
+from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
 
 # The largest load that the API accepts.
@@ -88,6 +89,7 @@ class HandleState:
         "lease",
         "memory",
         "meter",
+        "on_finish",
         "was_prepared",
     )
 
@@ -102,6 +104,7 @@ class HandleState:
         self.meter = LoadMeter(now)
         self.memory: int | None = None
         self.handle: Shard | None = None
+        self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
 
 
 class Shard:
@@ -117,7 +120,7 @@ class Shard:
         self._state: Final = tenure
         self._clock: Final = clock
         self.activity: Final = Activity(clock)
-        """The requests in progress, as counted by `Switchboard` and the ASGI middleware."""
+        """The shard's use, as counted by `in_use`, `Switchboard` and the ASGI middleware."""
 
     def __repr__(self) -> str:
         return f"<Shard {self._namespace}/{self.key} epoch={self.epoch}>"
@@ -166,9 +169,45 @@ class Shard:
         if not self.may_act():
             raise LeaseLost(f"{self!r} is not owned: its lease expired or it was released")
 
+    def touch(self) -> None:
+        """Report a use, which restarts the namespace's `idle_shard_ttl_s`."""
+        self.activity.touch()
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Keep the shard from timing out during the block, which may contain `await`.
+
+        Raises `Misdirected` if the shard is stopping or about to be retired.
+        """
+        request = object()
+        self.activity.begin(request)
+        try:
+            if self.activity.is_closed or not self.may_act():
+                raise Misdirected(f"shard {self.key!r} is stopping")
+            yield
+        finally:
+            self.activity.end(request)
+
+    def finish(self) -> None:
+        """Retire the shard, because its work is done. Returns at once; safe in any thread.
+
+        The shard admits no more requests, and stops once those in progress have ended, at most 5 s
+        later. The next lookup creates it again under a higher epoch. A shard that is pinned or in a
+        fixed namespace keeps running. The call has no effect once the shard is stopping.
+        """
+        state = self._state
+        if state.is_granted and state.on_finish is not None and self.activity.finished_at is None:
+            self.activity.finished_at = self._clock()
+            state.on_finish(self)
+
     def add_load(self, amount: float = 1.0) -> None:
-        """Count load, which is reported as a rate per second. Include requests that you reject."""
+        """Count load, which is reported as a rate per second. Include requests that you reject.
+
+        A positive amount also counts as a use; see `touch`.
+        """
         self._state.meter.add(_validate_load(amount))
+        if amount:
+            self.activity.touch()
 
     def set_load(self, level: float) -> None:
         """Set the load until the next call, in the unit of the executor's `capacity`."""

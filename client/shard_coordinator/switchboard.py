@@ -32,7 +32,8 @@ class Switchboard:
             case Owner() as owner: ...  # forward to owner.address
             case None: ...  # no known owner
 
-    The executor and router must share a namespace, and the caller must enter both.
+    The executor and router must share a namespace, and the caller must enter both. Every local
+    shard that a method returns or serves counts as used.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class Switchboard:
         """Return the handle of a locally owned shard, otherwise its remote owner or None."""
         shard = self._executor.owned(key)
         if shard is not None:
+            shard.touch()
             return shard
         owner = self._router.owner(key)
         # If the table names this executor, the shard has not started yet or has already stopped.
@@ -68,6 +70,7 @@ class Switchboard:
                 raise errors.Misdirected(f"shard {key!r} is not owned by {self._executor.name!r}")
             await asyncio.sleep(min(delay_s, max(0.0, deadline - self._clock())))
             delay_s = min(delay_s * 2, _RETRY_MAX_S)
+        shard.touch()
         return shard
 
     def _is_arriving(self, key: str) -> bool:

@@ -18,7 +18,7 @@ from msgspec.structs import asdict, replace
 from coordinator.config.loader import ErrorCollector, build, override
 from coordinator.config.policy import PolicyFields, ShardCount, contradictions, merged
 from coordinator.core.model.policy import Policy
-from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.types import NamespaceKind, kind_error
 from coordinator.runtime.addresses import is_loopback, split_address
 from shard_coordinator._support.toml import parse_toml
 from shard_coordinator._support.values import (
@@ -362,7 +362,10 @@ def _check_namespaces(settings: Settings, errors: ErrorCollector) -> None:
             errors.add(f"{path}.shard_count", "is missing: a fixed namespace needs it")
         if namespace.kind is NamespaceKind.OPEN and namespace.shard_count is not None:
             errors.add(f"{path}.shard_count", "is not allowed for an open namespace")
-        for key, message in contradictions(merged(Policy(), namespace.policy)):
+        policy = merged(Policy(), namespace.policy)
+        if error := kind_error(namespace.kind, policy):
+            errors.add(f"{path}.policy.idle_shard_ttl_s", error)
+        for key, message in contradictions(policy):
             errors.add(f"{path}.policy.{key}", message)
 
 

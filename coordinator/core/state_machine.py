@@ -29,7 +29,13 @@ from coordinator.core.commands import (
     Refused,
 )
 from coordinator.core.model.policy import SHARDS_MAX
-from coordinator.core.model.types import EPOCH_MAX, ClaimWindow, Namespace, NamespaceKind
+from coordinator.core.model.types import (
+    EPOCH_MAX,
+    ClaimWindow,
+    Namespace,
+    NamespaceKind,
+    kind_error,
+)
 from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
 from coordinator.core.rules.epochs import check_floor, record_floor
@@ -285,6 +291,8 @@ class ClusterState:
         return outcome
 
     def _check_create(self, command: CreateNamespace) -> Outcome:
+        if error := kind_error(command.kind, command.policy):
+            return Refused(Reason.INVALID, f"policy.idle_shard_ttl_s {error}")
         existing = self.namespaces.get(command.namespace)
         if existing is not None:
             info = existing.info

@@ -15,6 +15,7 @@ from coordinator.core.commands import (
     Applied,
     CloseIncarnation,
     DeclareShards,
+    EndShards,
     Entry,
     EvictExecutor,
     InheritShards,
@@ -27,7 +28,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.membership import close_command, join_command
 from coordinator.core.model.policy import LeaseLoss
-from coordinator.core.model.shard import Fate
+from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
@@ -36,6 +37,7 @@ from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
+from coordinator.store import added_fields
 from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
@@ -54,6 +56,7 @@ class HeartbeatResult(NamedTuple):
     term: int
     on_lease_loss: LeaseLoss
     not_renewed: tuple[str, ...]
+    idle_shard_ttl_s: float | None
 
 
 class ConfirmedTerm(NamedTuple):
@@ -379,12 +382,34 @@ class LeaderService:
 
         return await _run_shielded(commit())
 
+    async def end_shards(self, command: EndShards) -> Outcome:
+        """Commit an owner's request to retire shards, unless it would change nothing."""
+        view, outcome = self.view(command.namespace), self._store.check(command)
+        if view is None or isinstance(outcome, Refused) or not outcome.count:
+            return outcome
+
+        async def commit() -> Outcome:
+            outcome, totals = await self._store.execute(command), view[1].stats.ended_total
+            if isinstance(outcome, Applied):
+                totals[command.cause] = totals.get(command.cause, 0) + outcome.count
+            return outcome
+
+        return await _run_shielded(commit())
+
+    def expects_room(self, namespace: str) -> bool:
+        """Whether the namespace's shards end by themselves, so that it does not stay full."""
+        view = self.view(namespace)
+        return view is not None and bool(
+            view[0].info.policy.idle_shard_ttl_s or view[1].stats.ended_total
+        )
+
     async def owner_of(
         self, namespace: str, key: str, *, create: bool, timeout_s: float
     ) -> Refused | None:
         """Declare the shard if `create` is set, and wait up to `timeout_s` for it to get an owner.
 
-        Returns None if the shard exists, with or without an owner. The caller then reads the state.
+        A shard that is being retired is declared again once it is gone. Returns None unless the
+        shard is missing and cannot be declared. The caller then reads the state.
         """
         self._loop.current()
         deadline = self._clock.monotonic() + timeout_s
@@ -400,11 +425,7 @@ class LeaderService:
                 if isinstance(outcome, Refused):
                     return outcome
                 continue
-            # A reservation or a lack of room can last long, and would tie up long-poll slots.
-            is_reserved = shard.reserved is not None
-            if shard.executor is not None or shard.fate is Fate.PARKED or is_reserved:
-                return None
-            if describe_wait(state, key):
+            if not _gets_owner_soon(state, shard):
                 return None
             left_s = deadline - self._clock.monotonic()
             if not await self._store.watches.wait((namespace, None), state.revision, left_s):
@@ -415,12 +436,26 @@ class LeaderService:
         name = (namespace, key)
         task = self._declaring.get(name)
         if task is None:
-            task = asyncio.get_running_loop().create_task(
-                self._store.execute(DeclareShards(namespace=namespace, keys=(key,)))
+            command = added_fields.limited_to(
+                DeclareShards(namespace=namespace, keys=(key,), are_temporary=True),
+                self._store.consensus.format_for_all,
             )
+            if isinstance(outcome := self._store.check(command), Refused):
+                return outcome  # lookups in a full namespace must not fill the log
+            task = asyncio.get_running_loop().create_task(self._store.execute(command))
             self._declaring[name] = task
             task.add_done_callback(lambda _: self._declaring.pop(name, None))
         return await asyncio.shield(task)
+
+
+def _gets_owner_soon(state: NamespaceState, shard: Shard) -> bool:
+    """Whether a lookup should wait for the shard's next owner."""
+    if shard.fate is Fate.RETIRED:
+        return True
+    if shard.executor is not None or shard.fate is Fate.PARKED:
+        return False
+    # A reservation or a lack of room can last long, and would tie up long-poll slots.
+    return shard.reserved is None and not describe_wait(state, shard.key)
 
 
 async def _run_shielded(work: Coroutine[Any, Any, Outcome]) -> Outcome:
@@ -463,4 +498,5 @@ def _heartbeat_result(state: NamespaceState, heartbeat: Heartbeat, term: int) ->
         term=term,
         on_lease_loss=policy.on_lease_loss,
         not_renewed=(*state.overdue_of(heartbeat.executor), *rejected_claims(state, heartbeat)),
+        idle_shard_ttl_s=policy.idle_shard_ttl_s,
     )

@@ -97,6 +97,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "SettleReserved": commands.SettleReserved,
     "PrepareShards": commands.PrepareShards,
     "MarkSilent": commands.MarkSilent,
+    "EndShards": commands.EndShards,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -112,6 +113,7 @@ _FORMAT_2: Final[tuple[type[Command], ...]] = (
     commands.MarkSilent,
     commands.SettleReserved,
     commands.PrepareShards,
+    commands.EndShards,
 )
 """The commands that format 2 introduced."""
 
@@ -295,6 +297,7 @@ _PARTS: Final[dict[str, Any]] = {
     "past": list[BalancePoint],
     "shards": list[_ShardRow],
     "memory": list[tuple[str, int]],
+    "temporary": list[str],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -307,6 +310,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "reservations": lambda namespace, rows: namespace.load_records(reservations=rows),
     "events": lambda namespace, rows: namespace.load_records(events=rows),
     "memory": NamespaceState.load_memory,
+    "temporary": NamespaceState.load_temporary,
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -371,6 +375,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
             yield "past", points
         yield from _lazy_parts("shards", map(values_of, namespace.shards))
         yield from _lazy_parts("memory", iter(namespace.memory.items()))
+        yield from _lazy_parts("temporary", iter(namespace.temporary))
 
 
 def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:

@@ -55,6 +55,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "key": KEYS,
     "note": ("", "why"),
     "replaces_auto_park": (False, True),
+    "are_temporary": (False, True, True),
+    "is_idle": (False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),
     "count": (-1, 0, 2, 50),
@@ -98,7 +100,8 @@ _POOLS: dict[str, Sequence[Any]] = {
         for ttl_s in (10.0, 1.0)
         for warmup in (True, False)
         for most in (1_000_000, 3, 0)
-    ),
+    )
+    + (Policy(idle_shard_ttl_s=5.0),) * 3,
     "profile": tuple(
         ExecutorProfile(host=host, status=status, back_within_s=back_within_s, version=version)
         for status, back_within_s in 6 * ((ExecutorStatus.ACTIVE, 0.0),)
@@ -142,6 +145,7 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR091
                     executor=pick((None, *EXECUTORS)),
                     pin=pick((None, None, "", "a")),
                     park_note=pick((None, None, None, "why")),
+                    is_temporary=pick((None, False, True)),
                 )
                 for _ in range(pick((0, 1, 3)))
             )
@@ -229,7 +233,7 @@ def aimed(entry: c.Entry, state: ClusterState) -> c.Entry:
                 entry,
                 moves=tuple(replace(m, epoch=_aim(state, m.key, m.epoch)) for m in entry.moves),
             )
-        case c.AbortHandoffs() | c.MarkOverdue() | c.FinishOverdue():
+        case c.AbortHandoffs() | c.MarkOverdue() | c.FinishOverdue() | c.EndShards():
             return replace(entry, claims=_aim_all(state, entry.claims))
         case c.ProceedMassFailure():
             return replace(

@@ -191,7 +191,11 @@ class ShardMiddleware:
             wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
             try:
                 return await self._attempt(worker, key, there, wait_s)
-            except errors.Unavailable:
+            except (errors.Unavailable, errors.RateLimited) as error:
+                if isinstance(error, errors.RateLimited):
+                    if not _expects_room(error):
+                        raise
+                    delay_s = _RETRY_MAX_S
                 is_full = self._waiting >= REQUESTS_WAITING_MAX
                 if is_full or worker.is_in_outage or lease_now_s() >= deadline:
                     raise
@@ -236,6 +240,11 @@ class ShardMiddleware:
 async def _local(shard: Shard) -> Shard:
     """The application runs outside the retry loop, which must not catch its exceptions."""
     return shard
+
+
+def _expects_room(error: errors.RateLimited) -> bool:
+    """Whether the namespace is full only until other shards end."""
+    return error.reason == "quota_exceeded" and (error.retry_after_s or math.inf) <= _ATTEMPT_S
 
 
 def _response_for(error: errors.ShardCoordinatorError) -> tuple[int, str]:

@@ -10,6 +10,7 @@ from shard_coordinator.executor.heartbeats import HeartbeatSender
 from shard_coordinator.executor.name_lock import NameLock
 from shard_coordinator.executor.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.profile import ExecutorProfile
+from shard_coordinator.executor.retirement import RetirementReporter
 from shard_coordinator.executor.runner import ShardCallbacks, ShardRunner
 from shard_coordinator.executor.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.lease import LeaseState
@@ -25,6 +26,7 @@ class Components:
     heartbeats: HeartbeatSender
     poller: AssignmentPoller
     acks: AckSender
+    retirements: RetirementReporter
     loads: LoadSampler
     lock: NameLock | None
 
@@ -100,4 +102,7 @@ def build_components(
         rng=rng,
         on_closed=on_closed,
     )
-    return Components(connection, runner, heartbeats, poller, acks, loads, lock)
+    retirements = RetirementReporter(
+        profile, connection, runner, incarnation=incarnation, clock=clock
+    )
+    return Components(connection, runner, heartbeats, poller, acks, retirements, loads, lock)

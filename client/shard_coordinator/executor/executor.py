@@ -191,7 +191,7 @@ class Executor:
         return self._components.heartbeats.status
 
     def owned(self, key: Key) -> Shard | None:
-        """Return the shard's handle if it has started and `may_act()` is true, otherwise None."""
+        """Return the shard's handle if it has started, may act and is not about to be retired."""
         return self._components.runner.owned(
             key if isinstance(key, str) else optional_key_text(key)
         )
@@ -226,6 +226,7 @@ class Executor:
             self._components.heartbeats.run(),
             self._components.poller.run(),
             self._components.acks.run(),
+            self._components.retirements.run(),
             self._components.runner.watch_lease(),
             self._components.loads.run(
                 lambda: self._components.heartbeats.interval_s,

@@ -170,6 +170,7 @@ class HeartbeatSender:
         self._silent_since = None
         if self._lock is not None:
             self._lock.write(self.incarnation)
+        self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
         self._runner.acknowledge_report()
         self._monitor.acknowledge()
         self._runner.renew(

@@ -1,10 +1,13 @@
 """Performs the reconciler's actions: runs callbacks, updates shard handles, watches the lease."""
 
 import asyncio
+import contextlib
 import logging
 import math
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, assert_never
 
 from shard_coordinator._support.callbacks import cancel_tasks, try_callback
@@ -69,6 +72,9 @@ class ShardRunner:
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
+        self.idle_ttl_s: float | None = None
+        self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
+        self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
         self._callbacks: Final = callbacks
         self._clock: Final = clock
@@ -203,11 +209,33 @@ class ShardRunner:
                     self.feed(TimePassed())
 
     def owned(self, key: str) -> Shard | None:
-        """Return the shard's handle if it has started and `may_act()` is true."""
+        """Return the shard's handle if it has started, may act and admits requests."""
         shard = self._shards.get(key)
         if shard is None or shard.handle is None or not shard.is_started:
             return None
-        return shard.handle if shard.handle.may_act() else None
+        handle = shard.handle
+        return handle if handle.may_act() and not handle.activity.is_closed else None
+
+    def started(self) -> list[Shard]:
+        """Return the handles of the shards that have started and are not stopping."""
+        return [
+            s.handle for s in self._shards.values() if s.handle and s.is_started and s.is_granted
+        ]
+
+    def holds(self, handle: Shard) -> bool:
+        """Whether this run of the shard has neither failed to start nor finished stopping."""
+        shard = self._shards.get(handle.key)
+        return shard is not None and shard.handle is handle
+
+    def is_started(self, handle: Shard) -> bool:
+        """Whether this run of the shard has completed its start and still may act."""
+        return self.holds(handle) and self._shards[handle.key].is_started and handle.may_act()
+
+    def set_idle_ttl(self, ttl_s: float | None) -> None:
+        """Set how long a shard may be unused before it is reported."""
+        if ttl_s != self.idle_ttl_s:
+            self.idle_ttl_s = ttl_s
+            self.retirement_due.set()
 
     def report(
         self, now: float, loads: Mapping[str, float] | None, window_min_s: float
@@ -286,7 +314,13 @@ class ShardRunner:
     def _handle(self, shard: HandleState) -> Shard:
         if shard.handle is None:
             shard.handle = Shard(self._namespace, shard, self._clock)
+            shard.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
         return shard.handle
+
+    def _queue_finished(self, loop: asyncio.AbstractEventLoop, handle: Shard) -> None:
+        self.finished.append(handle)
+        with contextlib.suppress(RuntimeError):  # the loop has closed
+            loop.call_soon_threadsafe(self.retirement_due.set)
 
     async def _begin(self, shard: HandleState, callback: ShardCallback) -> None:
         async with self._start_slots:
@@ -302,6 +336,7 @@ class ShardRunner:
         if error is None and was_begun:
             shard.was_prepared = True
             shard.is_started = callback is self._callbacks.on_start
+            self._handle(shard).touch()
         self.feed(CallbackEnded(shard.key, error, was_begun))
 
     async def _stop(self, shard: HandleState) -> None:

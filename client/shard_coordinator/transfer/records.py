@@ -18,6 +18,7 @@ class ShardRecord(Struct, frozen=True, gc=False, omit_defaults=True):
     pin_reason: str = ""
     pin_until_ms: int | None = None
     parked: str | None = None  # the reason, if it is parked
+    temporary: bool | None = None  # whether it can time out; by default a new shard cannot
 
 
 class ImportReport(Struct, frozen=True):

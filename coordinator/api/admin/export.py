@@ -95,6 +95,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     soft, shards = view[1], ShardsView(namespace.shards)
     namespace.add_observer(shards)
     drains, cordons = tuple(namespace.drains.values()), tuple(namespace.cordons.values())
+    temporary = namespace.temporary.copy()
     part = partial(BackupPart, namespace=info.name)
     action = partial(msgspec.convert, type=SavedAction, from_attributes=True)
 
@@ -112,7 +113,11 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
             yield part(records=SavedRecords(saved_at_ms=at_ms, drains=actions))
         for actions in _batches(map(action, cordons)):
             yield part(records=SavedRecords(saved_at_ms=at_ms, cordons=actions))
-        kept = (_record(shard, soft.loads) for shard in shards if shard.fate is not Fate.RETIRED)
+        kept = (
+            _record(shard, soft.loads, is_temporary=shard.key in temporary)
+            for shard in shards
+            if shard.fate is not Fate.RETIRED
+        )
         for records in _batches(kept):
             if app.leader.view(info.name) != view:  # The captured tables or loads are being freed.
                 break
@@ -124,7 +129,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     return parts()
 
 
-def _record(shard: Shard, loads: LoadTracker) -> ShardRecord:
+def _record(shard: Shard, loads: LoadTracker, *, is_temporary: bool) -> ShardRecord:
     is_parked = shard.fate is Fate.PARKED
     _, load, weight = next(iter(loads.entries([shard.key])), ("", None, 0.0))
     return ShardRecord(
@@ -137,6 +142,7 @@ def _record(shard: Shard, loads: LoadTracker) -> ShardRecord:
         pin_reason=shard.pin_note,
         pin_until_ms=shard.pin_until_ms,
         parked=shard.note[:TEXT_CHARS_MAX] if is_parked else None,
+        temporary=is_temporary or None,
     )
 
 

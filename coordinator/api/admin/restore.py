@@ -77,7 +77,7 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
     body = ctx.body
     command = RestoreRecords(
         **origin_fields(ctx),
-        shards=_imported(body.shards),
+        shards=_imported(body.shards, is_restore=True),
         drains=msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True),
         cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
     )
@@ -164,7 +164,9 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     )
 
 
-def _imported(rows: Sequence[ShardRecord]) -> tuple[ImportedShard, ...]:
+def _imported(
+    rows: Sequence[ShardRecord], *, is_restore: bool = False
+) -> tuple[ImportedShard, ...]:
     return tuple(
         ImportedShard(
             key=shard_key(row.key, f"shards[{index}].key"),
@@ -173,6 +175,8 @@ def _imported(rows: Sequence[ShardRecord]) -> tuple[ImportedShard, ...]:
             pin_note=row.pin_reason,
             pin_until_ms=row.pin_until_ms,
             park_note=row.parked,
+            # A backup omits the field for a declared shard, which a claim may have made temporary.
+            is_temporary=bool(row.temporary) if is_restore else row.temporary,
         )
         for index, row in enumerate(rows)
     )

@@ -152,6 +152,7 @@ def _shard_view(
             for strike in shard.strikes
         ],
         retiring=shard.fate is Fate.RETIRED,
+        temporary=shard.key in namespace.temporary,
         overdue=shard.overdue,
         cooldown_left_s=stats.cooldown_left_s if stats else None,
         reserved=shard.reserved,

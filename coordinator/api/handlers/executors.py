@@ -18,14 +18,16 @@ from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentRecord,
     AssignmentsResponse,
+    ClaimRecord,
     CursorResponse,
     HeartbeatRequest,
     HeartbeatResponse,
 )
-from coordinator.core.commands import Acknowledge, Refused
+from coordinator.core.commands import Acknowledge, EndShards, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
 from coordinator.core.model.types import Claim, CloseCause, ExecutorProfile, ExecutorStatus
+from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.tracker import ProcessSignals
@@ -132,6 +134,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         term=result.term,
         on_lease_loss=result.on_lease_loss,
         not_renewed=result.not_renewed,
+        idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
     )
 
 
@@ -316,12 +319,14 @@ def _check_incarnation(namespace: NamespaceState, executor: str, incarnation: st
 
 
 async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
-    """Commit the shards that an executor has released, prepared or failed to start."""
+    """Commit the shards that an executor has released, prepared, failed to start or given up."""
     body, namespace = ctx.body, ctx.namespace
     _check_host_scope(ctx.caller, namespace, ctx.executor, body.incarnation)
     _check_keys("released", [claim.key for claim in body.released])
     _check_keys("prepared", [claim.key for claim in body.prepared])
     _check_keys("failed", [claim.key for claim in body.failed])
+    _check_keys("idle", [claim.key for claim in body.idle])
+    _check_keys("finished", [claim.key for claim in body.finished])
     command = Acknowledge(
         namespace=namespace.info.name,
         executor=ctx.executor,
@@ -331,10 +336,36 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
         failed=tuple(Claim(claim.key, claim.epoch) for claim in body.failed),
         at_ms=ctx.app.clock.wall_ms(),
     )
-    outcome = await ctx.app.store.execute(command)
+    ends_shards = bool(body.idle or body.finished)
+    if body.released or body.prepared or body.failed or not ends_shards:
+        outcome = await ctx.app.store.execute(command)
+        if isinstance(outcome, Refused):
+            raise refused(outcome)
+    kept = await _end_shards(ctx, body.finished, is_idle=False)
+    kept += await _end_shards(ctx, body.idle, is_idle=True)
+    cursor = ctx.cursor_of(ctx.namespace)
+    return ctx.respond(CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET))
+
+
+async def _end_shards(
+    ctx: RequestContext[AcksRequest], claims: list[ClaimRecord], *, is_idle: bool
+) -> list[str]:
+    """Begin to retire shards, and return the keys of those that are exempt."""
+    if not claims:
+        return []
+    command = EndShards(
+        namespace=ctx.namespace_name,
+        executor=ctx.executor,
+        incarnation=ctx.body.incarnation,
+        claims=tuple(Claim(claim.key, claim.epoch) for claim in claims),
+        is_idle=is_idle,
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    outcome = await ctx.app.leader.end_shards(command)
     if isinstance(outcome, Refused):
         raise refused(outcome)
-    return ctx.respond(CursorResponse(cursor=ctx.cursor_of(ctx.namespace)))
+    namespace = ctx.namespace
+    return [claim.key for claim in claims if is_kept(namespace, claim.key, is_idle=is_idle)]
 
 
 async def deregister(ctx: RequestContext[None]) -> web.Response:

@@ -14,7 +14,7 @@ from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
 from coordinator.api.schemas.data_plane import NextOwner, OwnerResponse
-from coordinator.core.commands import Refused
+from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.limits import describe_wait
@@ -23,6 +23,9 @@ from coordinator.core.state.routing import is_routable
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
+ROOM_RETRY_S: Final = 0.5
+"""When to repeat a lookup in a full namespace whose shards end. The node does not wait itself,
+because a flood of new keys would use up its long-poll slots."""
 
 _OWNED_STATES: Final[Mapping[ShardState, Literal["owned", "preparing", "releasing"]]] = {
     ShardState.OWNED: "owned",
@@ -77,7 +80,7 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
     if create and not may_create:
         raise ApiError("forbidden", f"create=true needs the {Permission.CREATE.value!r} permission")
     shard = namespace.shards.get(key)
-    if shard is not None:
+    if shard is not None and shard.fate is not Fate.RETIRED:
         _check_not_parked(shard)
     elif is_open and create:
         app.access.check_shard_creation(ctx.request)
@@ -90,11 +93,15 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
     with app.polls.slot():
         outcome = await app.leader.owner_of(name, key, create=create, timeout_s=OWNER_WAIT_S)
     if isinstance(outcome, Refused):
+        if outcome.reason is Reason.QUOTA_EXCEEDED and app.leader.expects_room(name):
+            detail = f"{outcome.detail}; retry, because other shards end"
+            raise ApiError("quota_exceeded", detail, retry_after_s=ROOM_RETRY_S)
         raise refused(outcome)
     namespace = ctx.ready_namespace()
     shard = namespace.shards.get(key)
-    if shard is None:
-        raise ApiError("shard_not_found", f"shard {key!r} was retired during the lookup")
+    if shard is None or shard.fate is Fate.RETIRED:
+        reason = "shard_unassigned" if create else "shard_not_found"
+        raise ApiError(reason, f"shard {key!r} is being retired")
     _check_not_parked(shard)
     return ctx.respond_read(_owner_response(app, namespace, shard), namespace)
 

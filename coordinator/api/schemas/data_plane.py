@@ -83,6 +83,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """What to do if the lease expires while no node is reachable."""
     not_renewed: tuple[str, ...] = ()  #: Shards excluded from the renewal: release is overdue.
     accepts_starting: bool = True  #: Heartbeats may include `starting`. Older nodes omit this.
+    idle_shard_ttl_s: float | UnsetType = UNSET
+    """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):
@@ -99,8 +101,8 @@ class AssignmentsResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: Pass this as `after` in the next poll.
     lease_ttl_s: float  #: The policy's lease length in seconds. A poll does not renew the lease.
     assignments: list[AssignmentRecord]  #: Every assigned shard, or in a delta the changed ones.
-    #: Present only in a delta: the keys to remove from the set at `after`.
     removed: list[str] | UnsetType = UNSET
+    """Present only in a delta: the keys to remove from the set at `after`."""
 
 
 class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -125,12 +127,16 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     released: list[ClaimRecord] = []  #: Shards that have stopped.
     prepared: list[ClaimRecord] = []  #: Shards that have warmed up.
     failed: list[FailedClaim] = []  #: Shards that failed to start or warm up.
+    idle: list[ClaimRecord] = []  #: Running shards to retire, unused for `idle_shard_ttl_s`.
+    finished: list[ClaimRecord] = []  #: Running shards to retire, because their work is done.
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):
     """Confirmation of a change."""
 
     cursor: str  #: A revision that includes the change.
+    kept: list[str] | UnsetType = UNSET
+    """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
 
 
 class NextOwner(Struct, frozen=True, kw_only=True):

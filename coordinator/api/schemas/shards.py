@@ -87,6 +87,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     parked: str | None  #: Why the shard is parked; null if it is not.
     strikes: list[StrikeView]  #: Recent failures, oldest first. Cleared after a healthy period.
     retiring: bool  #: Whether the shard will be deleted once its owner stops it.
+    temporary: bool  #: Whether `idle_shard_ttl_s` applies: it was looked up but never declared.
     overdue: bool  #: The owner did not release it in time, so its lease is no longer renewed.
     cooldown_left_s: float | None  #: Seconds until the balancer may move it again.
     reserved: str | None  #: The restarting executor that it is reserved for.

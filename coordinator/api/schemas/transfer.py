@@ -40,6 +40,8 @@ class ShardRecord(
     pin_reason: Reason = ""
     pin_until_ms: UnixMs | None = None  #: The pin's expiry in Unix milliseconds.
     parked: Reason | None = None  #: The reason, if the shard is parked.
+    temporary: bool | None = None
+    """Whether `idle_shard_ttl_s` applies. If omitted, a new or restored shard is declared."""
 
 
 class SavedPause(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -67,6 +67,7 @@ from coordinator.core.commands.outcomes import (
 )
 from coordinator.core.commands.shards import (
     DeclareShards,
+    EndShards,
     ForgetStrikes,
     NoteStrays,
     ParkPoison,
@@ -107,6 +108,7 @@ __all__ = [
     "EndMassFailure",
     "EndReservation",
     "EndRestore",
+    "EndShards",
     "Entry",
     "EvictExecutor",
     "ExpireActions",
@@ -178,6 +180,7 @@ NamespaceCommand = (
     | MoveShard
     | DeclareShards
     | RetireShard
+    | EndShards
     | ParkShard
     | ParkPoison
     | ForgetStrikes

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.formats import since_format
+from coordinator.core.model.types import Claim
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -11,6 +12,26 @@ class DeclareShards:
 
     namespace: str
     keys: tuple[str, ...]
+    are_temporary: bool = field(default=False, metadata=since_format(2))
+    """Set by a lookup: the new shards can time out. Otherwise none of the keys can from now on."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndShards:
+    """Retire shards at their owner's request, once it has stopped them."""
+
+    namespace: str
+    executor: str
+    incarnation: str
+    claims: tuple[Claim, ...]
+    is_idle: bool
+    """Whether the shards are unused. Otherwise the owner has finished them."""
+    at_ms: int
+
+    @property
+    def cause(self) -> str:
+        """The cause in events and metrics."""
+        return "idle" if self.is_idle else "finished"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,6 +19,8 @@ class ImportedShard:
     pin_note: str = ""
     pin_until_ms: int | None = None
     park_note: str | None = None
+    is_temporary: bool | None = None
+    """Whether the shard can time out. A new shard cannot, unless this is true."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

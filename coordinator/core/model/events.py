@@ -82,6 +82,8 @@ class EventKind(StrEnum):
     SHARD_HELD_ASTRAY = "shard_held_astray"
     """An executor reports holding a shard that it does not own."""
     SHARD_RETIRED = "shard_retired"
+    SHARDS_ENDED = "shards_ended"
+    """Shards are being retired at their owner's request. `cause` is `idle` or `finished`."""
     SHARD_PINNED = "shard_pinned"
     SHARD_UNPINNED = "shard_unpinned"
     MASS_FAILURE_RAISED = "mass_failure_raised"
@@ -110,6 +112,7 @@ class EventKind(StrEnum):
 
 ROUTINE: Final = (
     EventKind.SHARDS_PLACED,
+    EventKind.SHARDS_ENDED,
     EventKind.HANDOFF_STARTED,
     EventKind.HANDOFF_FINISHED,
     EventKind.HANDOFF_ABORTED,

@@ -302,6 +302,14 @@ class Policy:
     max_shards: int = _setting(
         1_000_000, "The maximum number of shards in the namespace.", ge=1, le=SHARDS_MAX
     )
+    idle_shard_ttl_s: float | None = _setting(
+        None,
+        "In an open namespace, a shard that a lookup created is retired once its owner has seen no "
+        "use of it for this long. Declared, pinned and parked shards stay.",
+        ge=0.5,
+        le=365 * _DAY_S,
+        since=2,
+    )
     mass_failure_hold_s: float | None = _setting(
         60.0,
         "After this long, a paused failover proceeds as far as the live executors have room. With "

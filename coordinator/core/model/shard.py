@@ -275,6 +275,11 @@ class Shard:
         return self.marks.fate
 
     @property
+    def is_ending(self) -> bool:
+        """Whether it is being retired at its owner's request. An operator's has a `next_cause`."""
+        return self.marks.fate is Fate.RETIRED and self.marks.next_cause is None
+
+    @property
     def note(self) -> str:
         """The reason for parking the shard."""
         return self.marks.note

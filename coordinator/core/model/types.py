@@ -243,3 +243,10 @@ class HandoffStart:
     target: str
     cause: Cause
     note: str = ""  # The expected effect, shown in the `handoff_started` event.
+
+
+def kind_error(kind: NamespaceKind, policy: Policy) -> str:
+    """Return why `idle_shard_ttl_s` does not suit this kind of namespace, or "" if it does."""
+    if kind is NamespaceKind.FIXED and policy.idle_shard_ttl_s is not None:
+        return "is not allowed for a fixed namespace, whose shards never end"
+    return ""

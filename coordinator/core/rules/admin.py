@@ -20,7 +20,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import EventKind
-from coordinator.core.model.types import Pause, TargetKind
+from coordinator.core.model.types import Pause, TargetKind, kind_error
 from coordinator.core.rules import reservations
 from coordinator.core.rules.limits import pin_conflict
 from coordinator.core.state.transaction import Transaction
@@ -37,6 +37,8 @@ def set_policy(txn: Transaction, command: SetPolicy) -> Outcome:
             Reason.PRECONDITION_FAILED,
             f"the policy is at version {info.policy_version}, not {command.expected_version}",
         )
+    if error := kind_error(info.kind, command.policy):
+        return Refused(Reason.INVALID, f"policy.idle_shard_ttl_s {error}")
     if conflict := pin_conflict(txn.base, command.policy):
         return Refused(Reason.CONFLICT, conflict)
     if command.policy != info.policy:

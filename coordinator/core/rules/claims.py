@@ -51,7 +51,11 @@ def adopt(txn: Transaction, command: AdoptClaims) -> Outcome:
         if room > 0 or not is_new:
             result = _apply_claim(txn, record, claim, command)
         counts[result] += 1
-        room -= is_new and claim.key in txn.shards
+        if is_new and claim.key in txn.shards:
+            room -= 1
+            # Whether it was declared is lost. If all were kept, idle ones could fill the quota.
+            if txn.base.info.policy.idle_shard_ttl_s is not None:
+                txn.temporary[claim.key] = True
     for kind, count in (
         (EventKind.CLAIMS_ADOPTED, counts[ClaimResult.ADOPTED]),
         (EventKind.CLAIMS_REFUSED, counts[ClaimResult.REFUSED]),

@@ -218,6 +218,8 @@ def complete(txn: Transaction, shard: Shard, at_ms: int) -> None:
         txn.grant(shard, shard.target, cause, at_ms)
     else:
         txn.free(shard, cause)
+    if shard.is_ending:
+        return  # `SHARDS_ENDED` covers its whole batch
     after = txn.shard(shard.key)
     txn.emit(
         EventKind.HANDOFF_FINISHED,
@@ -303,7 +305,9 @@ def _in_handoff(txn: Transaction, claim: Claim) -> Shard | None:
     return shard
 
 
-def release_for(txn: Transaction, shard: Shard, fate: Fate) -> None:
+def release_for(
+    txn: Transaction, shard: Shard, fate: Fate, *, cause: Cause | None = Cause.OPERATOR
+) -> None:
     """Tell the owner to stop a shard that is being parked or retired."""
     txn.put(
         shard.replace(
@@ -311,6 +315,6 @@ def release_for(txn: Transaction, shard: Shard, fate: Fate) -> None:
             target=None,
             is_warm=False,
             fate=fate,
-            next_cause=Cause.OPERATOR,
+            next_cause=cause,
         )
     )

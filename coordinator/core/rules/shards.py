@@ -23,8 +23,29 @@ from coordinator.core.state.transaction import Transaction
 
 
 def declare(txn: Transaction, command: DeclareShards) -> Outcome:
-    """Create the shards that do not exist yet."""
-    return declare_within(txn, command, txn.base.info.policy.max_shards)
+    """Create the shards that do not exist yet. Unless a lookup asks, all of them are kept."""
+    outcome = declare_within(txn, command, txn.base.info.policy.max_shards)
+    if command.are_temporary:
+        txn.temporary.update(dict.fromkeys(txn.shards, True))
+        return outcome
+    txn.temporary.update(
+        dict.fromkeys(filter(txn.base.temporary.__contains__, command.keys), False)
+    )
+    for key in filter(txn.base.in_flight.__contains__, command.keys):
+        shard_to_keep(txn, key)
+    return outcome
+
+
+def shard_to_keep(txn: Transaction, key: str) -> Shard | None:
+    """Return a shard that an operator wants to exist, and undo its owner's request to end it.
+
+    The stop in progress completes first. The shard then gets a new epoch.
+    """
+    shard = txn.shard(key)
+    if shard is not None and shard.is_ending:
+        shard = shard.replace(fate=None, next_cause=Cause.OPERATOR)
+        txn.put(shard)
+    return shard
 
 
 def declare_within(txn: Transaction, command: DeclareShards, limit: int) -> Outcome:
@@ -72,7 +93,7 @@ def retire(txn: Transaction, command: RetireShard) -> Outcome:
 
 def park(txn: Transaction, command: ParkShard) -> Outcome:
     """Remove a shard from routing and tell its owner to stop it."""
-    shard = txn.shard(command.key)
+    shard = shard_to_keep(txn, command.key)
     if shard is None:
         return _not_found(command.key)
     if shard.fate is Fate.RETIRED:
@@ -121,7 +142,7 @@ def unpark(txn: Transaction, command: UnparkShard) -> Outcome:
 
 def pin(txn: Transaction, command: PinShard) -> Outcome:
     """Pin a shard to an executor. The leader then moves it there."""
-    shard = txn.shard(command.key)
+    shard = shard_to_keep(txn, command.key)
     if shard is None:
         return _not_found(command.key)
     is_restarting = command.executor in txn.base.reservations

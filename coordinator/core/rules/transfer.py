@@ -25,7 +25,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
-from coordinator.core.model.types import ClaimWindow
+from coordinator.core.model.types import ClaimWindow, NamespaceKind
 from coordinator.core.rules import admin, shards
 from coordinator.core.state.transaction import Transaction
 
@@ -99,9 +99,12 @@ def takes_preference(shard: Shard) -> bool:
 def _merge_shards(txn: Transaction, rows: Sequence[ImportedShard], by: str, limit: int) -> Outcome:
     command = DeclareShards(namespace=txn.base.info.name, keys=tuple(row.key for row in rows))
     outcome = shards.declare_within(txn, command, limit)
+    is_open = txn.base.info.kind is NamespaceKind.OPEN
     for row in rows:
-        shard = txn.shard(row.key)
+        shard = shards.shard_to_keep(txn, row.key)
         if shard is not None and shard.fate is not Fate.RETIRED:
+            if is_open and row.is_temporary not in (None, row.key in txn.base.temporary):
+                txn.temporary[row.key] = bool(row.is_temporary)
             _merge_shard(txn, shard, row, by)
     return outcome
 

@@ -27,6 +27,7 @@ class ChangeSet:
     reservations: dict[str, Reservation | None] = field(default_factory=dict)
     closed: list[tuple[str, str, CloseCause]] = field(default_factory=list)
     memory: dict[str, int] = field(default_factory=dict)
+    temporary: dict[str, bool] = field(default_factory=dict)
     info: Namespace | None = None
     events: list[Event] = field(default_factory=list)
 
@@ -41,6 +42,7 @@ class ChangeSet:
             or self.reservations
             or self.closed
             or self.memory
+            or self.temporary
             or self.info is not None
             or self.events
         )

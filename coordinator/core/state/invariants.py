@@ -8,7 +8,7 @@ from coordinator.core.state.namespace import NamespaceState
 _INDEXES = (
     *("_owned", "_incoming", "_reserved", "imported"),
     *("vacant", "in_flight", "pinned", "expiring", "strikes", "ending"),
-    *("memory", "_with_ceiling"),
+    *("memory", "temporary", "_with_ceiling"),
 )
 
 

@@ -64,6 +64,7 @@ class NamespaceImage:
     forgotten_ms: int | None = None
     """The time of the newest dropped ownership record."""
     memory: Mapping[str, int] = field(default_factory=dict)
+    temporary: tuple[str, ...] = ()
 
 
 class NamespaceState:
@@ -97,6 +98,7 @@ class NamespaceState:
         "ring",
         "shards",
         "strikes",
+        "temporary",
         "tenures",
         "vacant",
     )
@@ -120,6 +122,8 @@ class NamespaceState:
         self.pinned: dict[str, None] = {}
         self.expiring: dict[str, None] = {}
         """Keys of the shards whose pin has an expiry time."""
+        self.temporary: dict[str, None] = {}
+        """Keys of the shards that can time out, because a lookup and no operator created them."""
         self.strikes = StrikeIndex()
         self.ring = ChangeRing(revision)
         self.assignment_log = AssignmentLog()
@@ -277,7 +281,7 @@ class NamespaceState:
 
     def tables(self) -> list[Mapping[str, object]]:
         """Return the potentially large tables, so that they can be freed incrementally."""
-        flat = (self.in_flight, self.pinned, self.expiring)
+        flat = (self.in_flight, self.pinned, self.expiring, self.temporary)
         nested = (self._owned, self._incoming, self._reserved, self.imported)
         per_executor = (keys for by_executor in nested for keys in by_executor.values())
         strikes = self.strikes.tables()
@@ -295,6 +299,11 @@ class NamespaceState:
                 self.pools = PoolMap(self.info.policy.pools)
         self.load_memory(changes.memory.items())
         self.memory.before_write(self.shards, changes.shards)
+        for key, is_temporary in changes.temporary.items():
+            if is_temporary:
+                self.temporary[key] = None
+            else:
+                self.temporary.pop(key, None)
         for executor, incarnation, cause in changes.closed:
             self.closed[executor, incarnation] = cause
         while len(self.closed) > CLOSED_MAX:
@@ -352,6 +361,7 @@ class NamespaceState:
         for part, (key, _, new) in zip(parts, rows, strict=True):
             if new is None:
                 self.shards.pop(key, None)
+                self.temporary.pop(key, None)
             else:
                 part[key] = new
         self._index([new for _, _, new in rows if new is not None])
@@ -453,6 +463,7 @@ class NamespaceState:
             reservations=tuple(self.reservations.values()),
             loads=self.loads,
             memory=self.memory.frozen(),
+            temporary=tuple(self.temporary),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -474,6 +485,7 @@ class NamespaceState:
         )
         state.load(image.shards)
         state.load_memory(image.memory.items())
+        state.load_temporary(image.temporary)
         return state
 
     def load_records(
@@ -509,6 +521,10 @@ class NamespaceState:
         for shard in added:
             self.shards[shard.key] = shard
         self._index(added)
+
+    def load_temporary(self, keys: Iterable[str]) -> None:
+        """Mark loaded shards as temporary. Use only before the namespace has readers."""
+        self.temporary.update((self.shards[key].key, None) for key in keys if key in self.shards)
 
     def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
         """Set the memory of shards that are already loaded."""

@@ -49,6 +49,8 @@ class LeaderStats:
     unowned_since: float | None = None
     """When every shard last had an owner; None if all have one now."""
     moves_total: dict[str, int] = field(default_factory=dict)
+    ended_total: dict[str, int] = field(default_factory=dict)
+    """Shards retired at their owner's request, by cause."""
     expirations_total: int = 0
     _opened: dict[HandoffId, tuple[float, str]] = field(default_factory=dict)
     _unowned: int = 0
@@ -76,7 +78,8 @@ class LeaderStats:
                 self.handoffs.observe(now - since)
             self.handoff_ends[end] = self.handoff_ends.get(end, 0) + 1
         for handoff in open_now:
-            self._opened.setdefault(handoff, (now, shards[handoff[0]].target or ""))
+            if not (shard := shards[handoff[0]]).is_ending:  # it would count as an aborted move
+                self._opened.setdefault(handoff, (now, shard.target or ""))
 
     def oldest_handoff_s(self, now: float) -> float:
         """The age of the oldest open handoff, as far as this leader knows."""

@@ -1,0 +1,73 @@
+"""The processes of a service with short-lived keys, for tests on a `LocalCluster`."""
+
+import asyncio
+import contextlib
+
+from shard_coordinator import LoadRecorder, Switchboard
+
+
+class Service:
+    """Processes that forward calls to each other, and check each run of each shard."""
+
+    def __init__(self, cluster, *, stop_s=0.0):
+        self.cluster, self.stop_s = cluster, stop_s
+        self.processes = {}
+        self.running = {}
+        self.epochs = {}
+        """The epoch of each key's latest run."""
+        self.rebirths = 0
+        self.errors = []
+
+    async def start(self, shard):
+        if shard.key in self.running or shard.epoch <= self.epochs.get(shard.key, 0):
+            self.errors.append(f"{shard} runs twice, or its epoch did not rise")
+        self.rebirths += shard.key in self.epochs
+        self.running[shard.key], self.epochs[shard.key] = shard, shard.epoch
+
+    async def stop(self, shard):
+        await asyncio.sleep(self.stop_s)
+        del self.running[shard.key]
+
+    @contextlib.asynccontextmanager
+    async def process(self, name):
+        recorder = LoadRecorder()
+        executor = self.cluster.executor(
+            name,
+            on_start=self.start,
+            on_stop=self.stop,
+            address=name,
+            recorder=recorder,
+            leave_timeout_s=1,
+        )
+        async with executor, self.cluster.router() as router:
+            await router.ready(timeout_s=5)
+            self.processes[name] = process = Process(self, executor, router, recorder)
+            yield process
+            del self.processes[name]
+        assert not self.errors
+
+
+class Process:
+    def __init__(self, service, executor, router, recorder):
+        self.service, self.executor, self.router = service, executor, router
+        self.recorder = recorder
+        self.switchboard = Switchboard(executor, router)
+
+    async def call(self, key, *, work_s=0.0, finish=False, **options):
+        """Return the epoch under which the call ran. Fails if the shard stops during it."""
+
+        async def here(shard):
+            with self.recorder.busy(shard):
+                if finish:
+                    shard.finish()
+                await asyncio.sleep(work_s)
+                shard.require_owned()
+            return shard.epoch
+
+        async def there(owner):
+            await asyncio.sleep(0.001)
+            peer = self.service.processes[owner.address]
+            async with peer.switchboard.serving(key, timeout_s=1) as shard:
+                return await here(shard)
+
+        return await self.switchboard.call(key, here, there, **options)

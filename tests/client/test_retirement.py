@@ -1,0 +1,221 @@
+"""Shards that end because they are idle or finished, and the calls that race with that."""
+
+import asyncio
+import contextlib
+import itertools
+import random
+
+import pytest
+
+from shard_coordinator import Misdirected, Operator, RateLimited, blocking
+from shard_coordinator.executor.retirement import FINISH_GRACE_S
+from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transfer.records import ShardRecord
+from tests.client.rooms import Service
+
+TTL_S = 4.0
+TTL = {"idle_shard_ttl_s": TTL_S}
+
+
+@contextlib.asynccontextmanager
+async def rooms(policy, *, stop_s=0.0, **options):
+    async with LocalCluster(policy=policy, **options) as cluster:
+        service = Service(cluster, stop_s=stop_s)
+        async with service.process("a") as a, service.process("b") as b:
+            yield cluster, service, a, b
+
+
+async def test_an_idle_shard_ends_and_returns_with_a_higher_epoch():
+    async with rooms(TTL) as (cluster, service, a, b):
+        epoch = await a.call("room")
+        await cluster.advance(TTL_S - 0.1)
+        assert "room" in service.running
+        await cluster.advance(1)
+        assert (service.running, cluster.owners(), len(a.router)) == ({}, {}, 0)
+        assert await b.call("room") > epoch
+
+
+async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards():
+    async with rooms({}) as (cluster, service, a, _):
+        operator = cluster.operator()
+        for key in ("room", "pinned", "parked", "declared later"):
+            await a.call(key)
+        await cluster.declare("declared", "declared later")
+        await operator.import_shards("test", [ShardRecord("imported")])
+        await operator.pin_shard("test", "pinned", cluster.owners()["pinned"], reason="test")
+        await operator.drain_shard("test", "parked", reason="test")
+        await cluster.advance(60)
+        before = {key: shard.epoch for key, shard in service.running.items()}
+        del before["room"]
+        await operator.change_policy("test", TTL)
+        await cluster.advance(10 * TTL_S)
+        assert {key: shard.epoch for key, shard in service.running.items()} == before
+        assert await a.call("declared") == before["declared"]
+        assert a.router.is_parked("parked")
+        await operator.unpin_shard("test", "pinned")
+        await cluster.until(lambda: "pinned" not in cluster.owners())
+
+
+async def test_each_kind_of_use_keeps_a_shard():
+    async with rooms(TTL) as (cluster, service, a, _):
+        keys = ("touched", "loaded", "found", "held", "gauge")
+        handles = {key: (await a.call(key), service.running[key])[1] for key in keys}
+        stream = asyncio.create_task(a.call("stream", work_s=5 * TTL_S))
+        with handles["held"].in_use():
+            for _ in range(4 * round(TTL_S)):
+                handles["touched"].touch()
+                handles["loaded"].add_load()
+                handles["gauge"].set_load(1)
+                service.processes[cluster.owners()["found"]].switchboard.find("found")
+                await cluster.advance(1)
+        assert set(service.running) == {"touched", "loaded", "found", "held", "stream"}
+        await stream
+        await cluster.until(lambda: not cluster.owners())
+        with pytest.raises(Misdirected), handles["held"].in_use():
+            pass
+
+
+async def test_a_finished_shard_completes_its_requests_and_admits_no_more():
+    async with rooms({}) as (cluster, _, a, b):
+        await cluster.declare("job")
+        epoch = await a.call("job")
+        slow = asyncio.create_task(b.call("job", work_s=2))
+        await cluster.advance(0.1)
+        assert await a.call("job", finish=True) == epoch
+        assert await b.call("job") > epoch
+        assert await slow == epoch
+
+
+async def test_an_endless_stream_does_not_keep_a_finished_shard():
+    async with rooms({}) as (cluster, service, a, _):
+        await a.call("job")
+        with service.running["job"].in_use():
+            service.running["job"].finish()
+            await cluster.until(lambda: not cluster.owners(), within_s=FINISH_GRACE_S + 1)
+
+
+async def test_a_shard_can_finish_during_its_start():
+    stopped = []
+
+    async def start(shard):
+        shard.finish()
+        await asyncio.sleep(1)
+
+    async with (
+        LocalCluster() as cluster,
+        cluster.executor("a", on_start=start, on_stop=stopped.append),
+    ):
+        await cluster.declare("job")
+        await cluster.until(lambda: stopped and not cluster.owners())
+
+
+@pytest.mark.parametrize("why", ["fixed", "pinned", "old node"])
+async def test_a_shard_that_cannot_finish_keeps_serving(why, caplog):
+    async with rooms({}, shard_count=1 if why == "fixed" else None) as (cluster, _, a, _):
+        if why == "old node":
+            cluster._node.consensus.format_for_all = 1
+        epoch = await a.call("0")
+        if why == "pinned":
+            await cluster.place(cluster.owners(), is_pinned=True)
+        await a.call("0", finish=True)
+        assert await a.call("0") == epoch
+        assert "shard_not_finished" in caplog.text
+
+
+async def test_idle_shards_serve_through_an_outage_and_a_finish_survives_it():
+    async with rooms(TTL) as (cluster, service, a, _):
+        epoch = await a.call("room")
+        await a.call("job")
+        await cluster.settle()
+        cluster.down()
+        service.running["job"].finish()
+        await cluster.advance(TTL_S + 1)
+        assert await a.call("room", timeout_s=0.5) == epoch
+        cluster.up()
+        await cluster.until(lambda: list(cluster.owners()) == ["room"], within_s=TTL_S)
+
+
+async def test_after_a_state_loss_a_backup_tells_which_shards_were_declared(tmp_path):
+    async with rooms({"idle_shard_ttl_s": 60}) as (cluster, service, a, _):
+        await a.call("room")
+        await cluster.declare("declared")
+        await cluster.operator().save_backup(tmp_path / "backup")
+        await a.call("later")
+        await cluster.forget()
+        await cluster.until(lambda: len(cluster.owners()) == 3)
+        await cluster.operator().restore_backup(tmp_path / "backup")
+        await cluster.advance(120)
+        assert list(service.running) == list(cluster.owners()) == ["declared"]
+
+
+@pytest.mark.parametrize("stop_s", [0.0, 3.0])
+async def test_calls_around_the_moment_of_retirement_are_all_served(stop_s):
+    async with rooms(TTL, stop_s=stop_s) as (_, service, a, b):
+
+        async def visit(number):
+            await a.call(f"room-{number}")
+            await asyncio.sleep(TTL_S + number * 0.01)
+            await asyncio.gather(*(one.call(f"room-{number}", work_s=0.1) for one in (a, b)))
+
+        await asyncio.gather(*map(visit, range(80)))
+        assert 0 < service.rebirths < 80
+
+
+async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
+    async with rooms({"max_shards": 1}) as (cluster, _, a, _):
+        await a.call("first")
+        began_at = cluster.now()
+        with pytest.raises(RateLimited, match="max_shards"):
+            await a.call("second")
+        assert cluster.now() - began_at < 0.1
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("keys", "max_shards"), [(500, 50), pytest.param(100_000, 1_000, marks=pytest.mark.slow)]
+)
+async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards):
+    policy = {"idle_shard_ttl_s": 1, "max_shards": max_shards}
+    async with rooms(policy) as (cluster, service, a, b):
+        rng, numbers, sizes = random.Random(1), iter(range(keys)), set()
+
+        async def client():
+            for number in numbers:
+                await rng.choice((a, b)).call(f"k{number}", finish=number % 4 == 0, timeout_s=60)
+                if number % 10 == 0:  # an earlier key, which may be running, ending or gone
+                    again = max(0, number - rng.randrange(2 * max_shards))
+                    await rng.choice((a, b)).call(f"k{again}", timeout_s=60)
+                sizes.add(len(cluster._node.state.namespaces["test"].shards))
+
+        await asyncio.gather(*(client() for _ in range(max_shards // 5)))
+        await cluster.until(lambda: not cluster.owners() and not len(a.router))
+        assert (len(service.epochs), max(sizes)) == (keys, max_shards)
+        assert service.rebirths > keys // 50
+        events = cluster._node.state.namespaces["test"].events
+        ended = [event.count for event in events if event.kind == "shards_ended"]
+        assert sum(ended) > 3 * len(ended)
+        assert not [event for event in events if event.kind.startswith("handoff")]
+
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
+    def run():
+        options = {"endpoints": cluster.endpoints, "namespace": namespace}
+        callbacks = {"on_start": lambda _: None, "on_stop": lambda _: None}
+        with (
+            blocking.Executor(**options, **callbacks, name="a", leave_timeout_s=0.5) as executor,
+            blocking.Router(**options) as router,
+        ):
+            switchboard = blocking.Switchboard(executor, router)
+
+            def here(shard):
+                shard.finish()
+                return shard.epoch
+
+            return [switchboard.call("job", here, pytest.fail, timeout_s=30) for _ in range(5)]
+
+    epochs = await asyncio.to_thread(run)
+    assert all(old < new for old, new in itertools.pairwise(epochs))
+    async with Operator(cluster.endpoints) as operator:
+        events = await operator.events(namespace, kinds=["shards_ended"])
+    assert {event.cause for event in events.events} == {"finished"}

@@ -1,0 +1,211 @@
+"""Shards that their owner reports as idle or finished."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.model.events import EventKind
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.shard import ShardState
+from coordinator.core.model.types import Claim, NamespaceKind
+from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
+from tests.core import builders as b
+
+TTL = Policy(idle_shard_ttl_s=60.0)
+
+
+def look_up(state, *keys):
+    return b.applied(state, c.DeclareShards(namespace=b.NS, keys=keys, are_temporary=True))
+
+
+def rooms(*keys, policy=TTL):
+    """An open namespace in which e1 owns these looked-up shards and the declared shard "0"."""
+    state = b.fleet(2, 1, policy=policy, kind=NamespaceKind.OPEN)
+    look_up(state, *keys)
+    b.assign(state, *((key, "e1") for key in keys))
+    return state
+
+
+def claims(state, *keys):
+    return tuple(Claim(key, b.epoch(state, key)) for key in keys)
+
+
+def end(state, *keys, is_idle=True):
+    return c.EndShards(
+        namespace=b.NS,
+        executor="e1",
+        incarnation="e1-1",
+        claims=claims(state, *keys),
+        is_idle=is_idle,
+        at_ms=b.AT_MS,
+    )
+
+
+def release(state, *keys):
+    command = c.Acknowledge(
+        namespace=b.NS,
+        executor="e1",
+        incarnation="e1-1",
+        released=claims(state, *keys),
+        prepared=(),
+        failed=(),
+        at_ms=b.AT_MS,
+    )
+    b.applied(state, command)
+
+
+def pin(key):
+    return c.PinShard(namespace=b.NS, key=key, executor="e1", note="")
+
+
+def park(key):
+    return c.ParkShard(namespace=b.NS, key=key, note="why")
+
+
+def imported(key, **fields):
+    rows = (c.ImportedShard(key=key, **fields),)
+    return c.ImportShards(namespace=b.NS, shards=rows, wait_until_ms=0, by="", at_ms=b.AT_MS)
+
+
+def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch():
+    state = rooms("a")
+    report, epoch = end(state, "a"), b.epoch(state, "a")
+    assert b.applied(state, report).count == 1
+    assert b.applied(state, report).count == 0
+    assert look_up(state, "a").count == 0
+    assert b.held(state, "e1")["a"] == "release"
+    release(state, "a")
+    assert "a" not in b.space(state).shards
+    assert not b.space(state).temporary
+    assert b.applied(state, report).count == 0
+    look_up(state, "a")
+    b.assign(state, ("a", "e1"))
+    assert b.epoch(state, "a") > epoch
+    assert b.applied(state, report).count == 0
+    assert b.held(state, "e1")["a"] == "run"
+
+
+def test_a_batch_is_one_routine_event():
+    keys = [f"k{number}" for number in range(30)]
+    state = rooms(*keys)
+    before = len(b.space(state).events)
+    b.applied(state, end(state, *keys))
+    release(state, *keys)
+    (event,) = [*b.space(state).events][before:]
+    assert (event.kind, event.cause, event.count) == (EventKind.SHARDS_ENDED, "idle", 30)
+
+
+def test_declared_pinned_and_parked_shards_do_not_time_out():
+    state = rooms("pinned", "parked", "declared")
+    b.applied(state, pin("pinned"))
+    b.applied(state, park("parked"))
+    b.applied(state, c.DeclareShards(namespace=b.NS, keys=("declared",)))
+    look_up(state, "0", "declared")
+    assert b.applied(state, end(state, "0", "pinned", "parked", "declared")).count == 0
+
+
+def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
+    state = rooms("a", "pinned", policy=b.PLAIN)
+    b.applied(state, pin("pinned"))
+    assert b.applied(state, end(state, "a")).count == 0
+    assert b.applied(state, end(state, "0", "a", "pinned", is_idle=False)).count == 2
+    assert b.held(state, "e1") == {"0": "release", "a": "release", "pinned": "run"}
+
+
+def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
+    state = rooms("a", policy=b.PLAIN)
+    b.applied(state, c.SetPolicy(namespace=b.NS, policy=TTL))
+    assert b.applied(state, end(state, "0", "a")).count == 1
+
+
+def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
+    state = b.fleet(1, 1)
+    b.applied(state, imported("0", is_temporary=True))
+    assert not b.space(state).temporary
+    assert b.applied(state, end(state, "0", is_idle=False)).count == 0
+    for command in (
+        c.SetPolicy(namespace=b.NS, policy=TTL),
+        b.create(NamespaceKind.FIXED, 4, name="other", policy=TTL),
+    ):
+        assert "idle_shard_ttl_s" in b.refused(state, command).detail
+
+
+@pytest.mark.parametrize(
+    ("command", "after"),
+    [
+        (c.DeclareShards(namespace=b.NS, keys=("a",)), ShardState.VACANT),
+        (pin("a"), ShardState.VACANT),
+        (imported("a"), ShardState.VACANT),
+        (park("a"), ShardState.PARKED),
+    ],
+)
+def test_an_operator_action_during_the_stop_keeps_the_shard(command, after):
+    state = rooms("a")
+    b.applied(state, end(state, "a"))
+    b.applied(state, command)
+    assert b.held(state, "e1")["a"] == "release"
+    release(state, "a")
+    assert b.shard(state, "a").state is after
+
+
+def test_only_the_current_owner_can_end_a_shard():
+    state = rooms("a")
+    report = end(state, "a")
+    assert b.applied(state, replace(report, executor="e2", incarnation="e2-1")).count == 0
+    assert b.refused(state, replace(report, incarnation="x")).reason is c.Reason.INCARNATION_CLOSED
+    b.applied(state, replace(b.join("e1"), incarnation="e1-2"))
+    assert b.applied(state, replace(report, incarnation="e1-2")).count == 0
+
+
+def test_an_import_declares_new_shards_and_changes_others_only_if_it_says_so():
+    state = rooms("a", "b")
+    for command in (
+        imported("new"),
+        imported("a"),
+        imported("b", is_temporary=False),
+        imported("0", is_temporary=True),
+    ):
+        b.applied(state, command)
+    assert [*b.space(state).temporary] == ["a", "0"]
+
+
+@pytest.mark.parametrize(("policy", "temporary"), [(TTL, ["a"]), (b.PLAIN, [])])
+def test_a_claimed_shard_can_time_out_once_the_window_has_closed(policy, temporary):
+    state = b.empty(policy=policy, is_recovering=True)
+    b.applied(state, b.join("e1"))
+    adopt = c.AdoptClaims(
+        namespace=b.NS,
+        executor="e1",
+        incarnation="e1-1",
+        claims=(Claim("a", 7),),
+        is_held=True,
+        at_ms=b.AT_MS,
+    )
+    b.applied(state, adopt)
+    assert [*b.space(state).temporary] == temporary
+    assert b.refused(state, end(state, "a")).reason is c.Reason.RECOVERING
+    b.close_window(state)
+    assert b.applied(state, end(state, "a")).count == len(temporary)
+
+
+def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
+    state = rooms("b", "a")
+    b.applied(state, end(state, "a"))
+    reader = read_snapshot(encode_snapshot(state.view()))
+    with pytest.raises(StopIteration) as done:  # noqa: PT012
+        while True:
+            next(reader)
+    assert [*b.space(done.value.value).temporary] == ["b", "a"]
+    assert b.shard(done.value.value, "a").is_ending
+
+
+def test_older_nodes_are_sent_none_of_this():
+    state = rooms("a")
+    for command in (
+        end(state, "a"),
+        c.DeclareShards(namespace=b.NS, keys=("a",), are_temporary=True),
+        c.SetPolicy(namespace=b.NS, policy=TTL),
+    ):
+        with pytest.raises(NotReadableYetError):
+            FORMATS.encode(command, 1)
