@@ -4,7 +4,15 @@ import asyncio
 from typing import Any, Final
 
 from shard_coordinator.asgi.link import Channel, Kind, Link
-from shard_coordinator.asgi.messages import SERVICE_RESTART, Message, Receive, Scope, Send, respond
+from shard_coordinator.asgi.messages import (
+    SERVICE_RESTART,
+    Message,
+    Progress,
+    Receive,
+    Scope,
+    Send,
+    respond,
+)
 from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = (
@@ -46,12 +54,12 @@ async def forward(
         }
     channel = link.open((key, portable, first))
     upload: asyncio.Task[Exception | None] | None = None
-    last_sent = ""
+    sent = channel.relayed
     try:
         while True:
             kind, payload = await channel.get()
             if kind is Kind.MESSAGE:
-                last_sent = payload["type"]
+                sent.first, sent.last = sent.first or payload, payload
                 if headers := payload.get("headers"):
                     payload["headers"] = list(map(tuple, headers))
                 await send(payload)
@@ -67,18 +75,20 @@ async def forward(
         return
     if upload is not None and upload.done() and (error := upload.result()) is not None:
         raise error
-    await _report_failure(kind, payload, last_sent, scope, send)
+    await _report_failure(kind, payload, sent, scope, send)
 
 
 async def _report_failure(
-    kind: Kind, reason: str, last_sent: str, scope: Scope, send: Send
+    kind: Kind, reason: str, sent: Progress, scope: Scope, send: Send
 ) -> None:
     if kind is Kind.REJECT:
         raise Misdirected(reason)
-    if kind is Kind.ABORT and not last_sent:
+    if kind is Kind.ABORT and sent.first is None:
         await respond(scope, send, 502, "The worker was lost. It may have processed the request.")
-    elif kind is Kind.ABORT and last_sent in {"websocket.accept", "websocket.send"}:
+    elif kind is Kind.ABORT and sent.is_open_websocket:
         await send({"type": "websocket.close", "code": SERVICE_RESTART})
+    elif kind is Kind.ABORT and sent.is_open_event_stream:
+        await send({"type": "http.response.body", "body": b""})
     else:
         raise OwnerError(reason)  # the server sends a 500, or breaks off a partial response
 

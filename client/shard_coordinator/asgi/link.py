@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from shard_coordinator.asgi.messages import Message
+from shard_coordinator.asgi.messages import Message, Progress
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
@@ -45,8 +45,6 @@ _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Kind, Any]]).decode
 class Channel:
     """One side of a forwarded request."""
 
-    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "last")
-
     def __init__(self, link: "Link", number: int) -> None:
         self._link: Final = link
         self._number: Final = number
@@ -54,6 +52,8 @@ class Channel:
         self._waiters: Final[list[asyncio.Future[None]]] = []
         self._window = WINDOW_BYTES
         self._consumed = 0
+        self.relayed: Final = Progress()
+        """What the forwarding worker has sent to its client."""
         self.last: tuple[Kind, Any] | None = None
         """The frame that closed the channel."""
 

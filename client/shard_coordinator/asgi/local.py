@@ -14,6 +14,7 @@ from shard_coordinator.asgi.messages import (
     SERVICE_RESTART,
     App,
     Message,
+    Progress,
     Receive,
     Scope,
     Send,
@@ -99,6 +100,13 @@ class LocalShards:
         elif exchange.is_cancelled:
             await exchange.end_response(scope)
 
+    def end_event_streams(self) -> None:
+        """End the event streams of all shards, which keep running."""
+        for shard in self._states:
+            for request in shard.activity.requests():
+                if isinstance(request, _Exchange) and request.is_open_event_stream:
+                    request.wind_down(0.0, is_overdue=True)
+
     async def _finish_requests(self, shard: Shard) -> None:
         began_at = lease_now_s()
         while requests := shard.activity.requests():
@@ -110,13 +118,11 @@ class LocalShards:
             await asyncio.sleep(_POLL_S)
 
 
-class _Exchange:
+class _Exchange(Progress):
     """One request in progress, and how far its response has come."""
 
     closing: asyncio.Task[None] | None = None
     is_cancelled = False
-    _first: Message | None = None
-    _last: Message | None = None
 
     def __init__(self, send: Send, busy: Busy | None) -> None:
         self.task: Any = asyncio.current_task()
@@ -126,14 +132,14 @@ class _Exchange:
             busy.__enter__()
 
     async def send(self, message: Message) -> None:
-        if self._first is None:
-            self._first = message
+        if self.first is None:
+            self.first = message
             if self.busy is not None:
                 self.end_busy()
         elif self.closing is not None:
             raise ConnectionResetError("the WebSocket was closed because its shard is moving")
         await self._send(message)
-        self._last = message
+        self.last = message
 
     def end_busy(self) -> None:
         busy, self.busy = self.busy, None
@@ -142,38 +148,27 @@ class _Exchange:
 
     def wind_down(self, waited_s: float, *, is_overdue: bool) -> None:
         """Take the step that is due after the shard has been stopping for `waited_s`."""
-        if self._last is not None and self._last["type"] in {"websocket.accept", "websocket.send"}:
+        if self.is_open_websocket:
             self.closing = self.closing or asyncio.create_task(self._close_websocket())
             is_overdue |= waited_s >= _CLOSE_GRACE_S
-        elif self._is_streaming() and not self._header(b"content-length"):
-            is_overdue |= self._is_event_stream() or waited_s >= STREAM_GRACE_S
+        elif self.is_streaming and not self.header(b"content-length"):
+            is_overdue |= self.is_open_event_stream or waited_s >= STREAM_GRACE_S
         if is_overdue and not self.is_cancelled:
             self.is_cancelled = True
             self.task.cancel()
 
     async def end_response(self, scope: Scope) -> None:
         """End a cancelled handler's response. The server breaks off any other partial body."""
-        if self._is_streaming() and self._is_event_stream():
+        if self.is_open_event_stream:
             await self._send({"type": "http.response.body", "body": b""})
             return
         _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
-        if self._first is None:
+        if self.first is None:
             await respond(scope, self._send, 504, "The shard stopped during the request.")
 
     async def _close_websocket(self) -> None:
         with contextlib.suppress(OSError, RuntimeError):  # the client closed it first
             await self._send({"type": "websocket.close", "code": SERVICE_RESTART})
-
-    def _is_streaming(self) -> bool:
-        last = self._last or {}
-        return last.get("type") == "http.response.start" or bool(last.get("more_body"))
-
-    def _is_event_stream(self) -> bool:
-        return self._header(b"content-type").startswith(b"text/event-stream")
-
-    def _header(self, wanted: bytes) -> bytes:
-        headers = (self._first or {}).get("headers", ())
-        return next((value for name, value in headers if name.lower() == wanted), b"")
 
 
 def _as_context_manager(

@@ -32,6 +32,34 @@ async def respond(scope: Scope, send: Send, status: int, text: str) -> None:
     await send({"type": f"{kind}.body", "body": body})
 
 
+class Progress:
+    """The first and the last message of a response that is being sent."""
+
+    first: Message | None = None
+    last: Message | None = None
+
+    @property
+    def is_open_websocket(self) -> bool:
+        """Whether a WebSocket was accepted and has not been closed by the application."""
+        return (self.last or {}).get("type") in {"websocket.accept", "websocket.send"}
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether an HTTP response has begun and is not complete."""
+        last = self.last or {}
+        return last.get("type") == "http.response.start" or bool(last.get("more_body"))
+
+    @property
+    def is_open_event_stream(self) -> bool:
+        """Whether the response is an unfinished event stream, whose client would reconnect."""
+        return self.is_streaming and self.header(b"content-type").startswith(b"text/event-stream")
+
+    def header(self, wanted: bytes) -> bytes:
+        """Return a response header by its lower-case name, or an empty value."""
+        headers = (self.first or {}).get("headers", ())
+        return next((value for name, value in headers if name.lower() == wanted), b"")
+
+
 def prepend(message: Message, receive: Receive) -> Receive:
     """Return a `receive` that first returns a message which was already read."""
     unread = [message]

@@ -21,6 +21,7 @@ from shard_coordinator.asgi.link import Channel, Kind
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import Scope
 from shard_coordinator.asgi.peers import PeerClient, PeerServer
+from shard_coordinator.asgi.signals import observing
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.router import Router
@@ -64,6 +65,7 @@ class Worker:
         self.switchboard: Switchboard | None = None  # set while it is a member
         self._connected_at = lease_now_s()
         self._is_starting = True
+        self._is_exiting = False
         self._should_stop: Final = asyncio.Event()
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -87,7 +89,7 @@ class Worker:
             self.executor is not None
             and self.executor.lease_state is not LeaseState.LOST
             and self.router.is_ready
-            and not self._should_stop.is_set()
+            and not self._is_exiting
         )
 
     async def started(self) -> None:
@@ -110,16 +112,22 @@ class Worker:
 
     async def stop(self) -> None:
         """Hand off the shards and leave."""
+        self._note_exit()
         if self.switchboard is None and not self._should_stop.is_set():
             self._task.cancel()
         self._should_stop.set()
         await asyncio.wait({self._task})
+
+    def _note_exit(self) -> None:
+        self._is_exiting = True
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
         try:
             async with contextlib.AsyncExitStack() as stack:
                 stack.callback(self._number.close)
+                for number in (signal.SIGTERM, signal.SIGINT):
+                    stack.enter_context(observing(number, self._note_exit))
                 stack.push_async_callback(self.peers.close)
                 await stack.enter_async_context(self.router)
                 stack.push_async_callback(server.close)
@@ -180,6 +188,9 @@ class Worker:
                     if executor.lease_state is LeaseState.CONNECTED:
                         self._connected_at = lease_now_s()
                     self._shards.observe_threads()
+                    if self._is_exiting:  # the server is waiting for its responses to end
+                        self._shards.end_event_streams()
+                        self.peers.end_event_streams()
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(_TICK_S):
                             await self._should_stop.wait()

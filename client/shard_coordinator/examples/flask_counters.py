@@ -34,7 +34,8 @@ class Counters:
     """One worker's counters, and its connection to the other workers."""
 
     def __init__(self, name: str, stack: contextlib.ExitStack) -> None:
-        address = f"{stack.enter_context(tempfile.TemporaryDirectory())}/socket"
+        folder = tempfile.TemporaryDirectory()
+        address = f"{folder.name}/socket"
         router = stack.enter_context(blocking.Router(namespace="counters"))
         self.executor = blocking.Executor(namespace="counters", name=name, address=address)
         self.executor.shard(self._run)
@@ -45,8 +46,13 @@ class Counters:
         private = Flask("private")
         private.post("/<key>")(self._answer)
         server = make_server(f"unix://{address}", 0, private, threaded=True)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        thread = threading.Thread(target=server.serve_forever, daemon=True)
+        thread.start()
+        # On exit, in reverse: hand off, refuse new connections, and answer those already made.
+        server.daemon_threads = False  # type: ignore[attr-defined]
+        stack.callback(thread.join)
         stack.callback(server.shutdown)
+        stack.callback(folder.cleanup)
         stack.enter_context(self.executor)
 
     def count(self, key: str) -> str:

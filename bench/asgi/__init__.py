@@ -1,0 +1,1 @@
+"""Measures the ASGI middleware under real uvicorn servers."""

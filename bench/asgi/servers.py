@@ -1,0 +1,107 @@
+"""Runs web servers and the development node as processes, for the benchmark and for tests."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+from bench.processes import Processes, free_ports
+from shard_coordinator import Operator
+
+WAIT_S: Final = 60.0
+_ROOT: Final = Path(__file__).parents[2]
+
+
+class Servers:
+    """Python programs that run in `folder`, where each logs to NAME.log."""
+
+    def __init__(self, folder: Path, processes: Processes) -> None:
+        self.folder: Final = folder
+        self.processes: Final = processes
+        self.endpoints = ""
+        self.urls: Final[dict[str, str]] = {}
+
+    async def start(self, name: str, port: int, *argv: str, **variables: str) -> None:
+        """Start `python -m ARGV`, which will listen on `port`."""
+        variables |= {
+            "SHARDCTL_ENDPOINTS": self.endpoints,
+            "TMPDIR": str(self.folder),  # holds the worker numbers
+            "XDG_STATE_HOME": str(self.folder),
+            "PYTHONPATH": str(_ROOT),
+        }
+        environment = ["/usr/bin/env", "-C", str(self.folder), *map("=".join, variables.items())]
+        foreign = [variable for variable in os.environ if variable.startswith("SHARD")]
+        command = [*environment, sys.executable, "-m", *argv]
+        await self.processes.start(name, command, without=foreign)
+        self.urls[name] = f"http://127.0.0.1:{port}"
+
+    async def start_dev(self, port: int | None = None) -> None:
+        """Start the development node on `port` and the next one, and direct later servers to it."""
+        while port is None:
+            (found,) = free_ports(1)
+            with socket.socket() as probe, contextlib.suppress(OSError):
+                probe.bind(("127.0.0.1", found + 1))
+                port = found
+        await self.start("dev", port, "coordinator.command", "dev", "--port", str(port))
+        self.endpoints = self.urls["dev"]
+        async with Operator(self.endpoints, timeout_s=WAIT_S) as operator:
+            await operator.create_namespace("ready", kind="open")  # waits for the election
+
+    async def start_uvicorn(
+        self, name: str, port: int, app: str, *options: str, workers: int = 1, **variables: str
+    ) -> None:
+        """Start uvicorn, and wait until all its workers have completed their startup."""
+        line = "Application startup complete"
+        wanted = self.log(name).count(line) + workers
+        options = (*options, "--no-access-log", f"--port={port}", f"--workers={workers}")
+        await self.start(name, port, "uvicorn", app, *options, **variables)
+        await self.wait_for_log(name, line, wanted)
+        await wait_for_port(port)
+
+    def log(self, name: str) -> str:
+        """Return what all runs of a server have written to stderr."""
+        path = self.folder / f"{name}.log"
+        return path.read_text() if path.exists() else ""
+
+    async def wait_for_log(self, name: str, text: str, count: int = 1) -> None:
+        """Wait until the log contains `text` so many times."""
+        deadline = asyncio.get_running_loop().time() + WAIT_S
+        while self.log(name).count(text) < count:
+            has_ended = self.processes.running[name].returncode is not None
+            if has_ended or asyncio.get_running_loop().time() > deadline:
+                raise RuntimeError(f"{name} did not log {text!r}:\n{self.log(name)}")
+            await asyncio.sleep(0.01)
+
+    async def stop(self, name: str) -> None:
+        """Send SIGTERM, and wait until the server has exited by itself."""
+        self.processes.send(name, signal.SIGTERM)
+        async with asyncio.timeout(WAIT_S):
+            await self.processes.running[name].wait()
+        await self.processes.kill(name)
+
+
+@contextlib.asynccontextmanager
+async def run_servers(folder: Path) -> AsyncIterator[Servers]:
+    """Yield a `Servers`. On exit, kill its processes and their workers."""
+    async with Processes(folder) as processes:
+        try:
+            yield Servers(folder, processes)
+        finally:
+            for pid in processes.pids:  # each leads its own process group
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
+
+
+async def wait_for_port(port: int) -> None:
+    """Wait until a loopback port accepts connections."""
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            with socket.socket() as probe:
+                if probe.connect_ex(("127.0.0.1", port)) == 0:
+                    return
+            await asyncio.sleep(0.01)

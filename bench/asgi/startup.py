@@ -1,0 +1,62 @@
+"""Times the first request and `--reload` against the development node."""
+
+import asyncio
+import time
+from typing import Final
+
+import aiohttp
+
+from bench.asgi.servers import WAIT_S, Servers
+from bench.processes import free_ports
+from bench.rows import Row, lower_is_better
+
+TARGET_S: Final = 2.0
+RELOADS: Final = 3
+
+
+async def measure(servers: Servers, http: aiohttp.ClientSession) -> list[Row]:
+    """Return the times with their targets, and those of the bare application."""
+    bare = await _run(servers, http, "reload-bare")
+    ours = await _run(servers, http, "reload", NAMESPACE="reload")
+    rows = []
+    for name, value, bare_value in zip(("first_request", "reload_stall"), ours, bare, strict=True):
+        rows.append(lower_is_better(name, value, "s", "target", TARGET_S))
+        rows.append(Row(f"{name}_bare", bare_value, "s"))
+    return rows
+
+
+async def _run(
+    servers: Servers, http: aiohttp.ClientSession, name: str, **variables: str
+) -> tuple[float, float]:
+    """Return the time from the command to the first response, and a reload's longest stall."""
+    (port,) = free_ports(1)
+    source = servers.folder / "edited.py"
+    source.write_text("from bench.asgi.app import app\n")
+
+    async def serving_worker() -> object:
+        async with asyncio.timeout(WAIT_S):
+            while True:
+                try:
+                    async with http.get(f"{servers.urls[name]}/tenants/acme") as response:
+                        return (await response.json())["worker"]
+                except aiohttp.ClientConnectionError:  # uvicorn is starting, or closed a connection
+                    await asyncio.sleep(0.01)
+
+    began_at = time.monotonic()
+    await servers.start(
+        name, port, "uvicorn", "edited:app", "--reload", f"--port={port}", **variables
+    )
+    worker = await serving_worker()
+    first_s, stall_s = time.monotonic() - began_at, 0.0
+    for _ in range(RELOADS):
+        await asyncio.sleep(1.0)  # uvicorn misses an edit that follows its start too closely
+        source.write_text(f"{source.read_text()}# edited\n")
+        previous, answered_at = worker, time.monotonic()
+        async with asyncio.timeout(WAIT_S):
+            while worker == previous:
+                await asyncio.sleep(0.01)
+                worker = await serving_worker()
+                now = time.monotonic()
+                stall_s, answered_at = max(stall_s, now - answered_at), now
+    await servers.stop(name)
+    return first_s, stall_s

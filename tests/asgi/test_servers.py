@@ -1,0 +1,271 @@
+"""The documented examples under real uvicorn and gunicorn processes."""
+
+import asyncio
+import collections
+import contextlib
+import functools
+import itertools
+import re
+import signal
+
+import aiohttp
+import pytest
+
+from bench.asgi.servers import run_servers, wait_for_port
+from bench.cluster import Nodes
+from shard_coordinator import Operator
+from tests.docs.pages import ROOT
+from tests.ports import free_port, free_ports
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+
+KEYS = [f"key-{number}" for number in range(12)]
+
+
+def save_examples(page, folder):
+    """Write each Python block that the page introduces with a file name."""
+    text = (ROOT / page).read_text()
+    for name, source in re.findall(r"as\s`(\w+\.py)`[^`]*```python\n(.*?)```", text, re.DOTALL):
+        (folder / name).write_text(source)
+
+
+@pytest.fixture
+async def servers(tmp_path):
+    async with run_servers(tmp_path) as servers:
+        yield servers
+        for name in servers.urls:
+            print(f"--- {name}\n{servers.log(name)}")  # noqa: T201 - shown if the test fails
+
+
+@pytest.fixture
+async def operator(servers):
+    """Starts the development node."""
+    ports = free_ports(4)
+    await servers.start_dev(next(port for port in ports if port + 1 in ports))
+    async with Operator(servers.endpoints, timeout_s=60) as operator:
+        yield operator
+
+
+@pytest.fixture
+async def http():
+    # A new connection for each request, so that every worker of a port gets some.
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
+        yield session
+
+
+class Traffic:
+    """Two clients for each key, which never retry. `targets` is a load balancer's rotation."""
+
+    def __init__(self, http, targets):
+        self.targets = targets
+        self.responses = collections.defaultdict(list)
+        self.failures = []
+        self._http = http
+        self._in_flight = collections.Counter()
+        self._is_running = True
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        async with asyncio.TaskGroup() as clients:
+            for key in KEYS * 2:
+                clients.create_task(self._send(key))
+            yield
+            self._is_running = False
+
+    async def _send(self, key):
+        for turn in itertools.count():
+            if not self._is_running:
+                return
+            url = self.targets[turn % len(self.targets)]
+            self._in_flight[url] += 1
+            try:
+                async with self._http.post(f"{url}/count/{key}", raise_for_status=True) as response:
+                    self.responses[key].append(await response.json())
+            except aiohttp.ClientError as error:
+                self.failures.append(repr(error))
+            self._in_flight[url] -= 1
+            await asyncio.sleep(0.1)
+
+    async def remove(self, url):
+        self.targets.remove(url)
+        await until(lambda: not self._in_flight[url], 60)
+
+    async def served(self):
+        """Wait until every key has been served again."""
+        wanted = {key: len(self.responses[key]) + 3 for key in KEYS}
+        await until(lambda: all(len(self.responses[key]) >= wanted[key] for key in KEYS), 60)
+        assert self.failures == []
+
+    def owners(self):
+        return {responses[-1]["worker"] for responses in self.responses.values()}
+
+
+def test_the_readme_example_adds_at_most_ten_lines(tmp_path):
+    save_examples("README.md", tmp_path)
+    lines = (tmp_path / "app.py").read_text().splitlines()
+    assert len([line for line in lines if "# +" in line]) <= 10
+    assert not [line for line in lines if "# +" not in line and "shard" in line.lower()]
+
+
+async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, http, monkeypatch):
+    save_examples("README.md", servers.folder)
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+    nodes = Nodes(servers.folder, servers.processes)
+    ports = {"a": free_port(), "b": free_port()}
+    traffic = Traffic(http, [])
+
+    async def start(name):
+        await servers.start_uvicorn(name, ports[name], "app:app", workers=2)
+        traffic.targets.append(servers.urls[name])
+
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(nodes.close)
+        operator = await stack.enter_async_context(Operator(nodes.urls))
+        await nodes.start_all()
+        servers.endpoints = ",".join(nodes.urls)
+        await operator.create_namespace("counts", kind="open")
+        await start("a")
+        async with traffic.running():
+            await traffic.served()
+
+            await start("b")
+            await until(lambda: len(traffic.owners()) == 4, 60)
+
+            drained = (await operator.executors("counts"))[0].executor
+            await operator.drain_executor("counts", drained, reason="test")
+            await until(lambda: len(traffic.owners()) == 3, 60)
+            await traffic.served()
+            await operator.undrain_executor("counts", drained)
+
+            before = traffic.owners()
+            for name in ports:
+                await traffic.remove(servers.urls[name])
+                await servers.stop(name)
+                await start(name)
+                await traffic.served()
+            assert not before & traffic.owners()
+
+            await nodes.kill(await nodes.leader())
+            async with http.post(f"{servers.urls['a']}/count/new") as response:
+                assert response.status == 200
+            await asyncio.sleep(11)  # a lease that was not renewed would have ended
+            await traffic.served()
+        assert len(await operator.executors("counts")) == 4  # the replacements reused the names
+        await asyncio.gather(*map(servers.stop, ports))
+
+    assert traffic.failures == []
+    for key, responses in traffic.responses.items():
+        # A second owner would repeat a count, and a request that ran twice would skip one.
+        counts = sorted(response["count"] for response in responses)
+        assert counts == list(range(1, len(counts) + 1))
+        assert (servers.folder / f"{key}.count").read_text() == str(len(counts))
+    assert "Traceback" not in servers.log("a") + servers.log("b")
+
+
+@pytest.mark.usefixtures("operator")
+async def test_django(servers, http):
+    save_examples("docs/web.md", servers.folder)
+    (servers.folder / "settings.py").write_text(
+        'SECRET_KEY = "test"\nROOT_URLCONF = "urls"\nALLOWED_HOSTS = ["127.0.0.1"]\n'
+    )
+    responses = []
+    for name in "ab":  # "b" has to forward
+        app = "asgi:application"
+        await servers.start_uvicorn(name, free_port(), app, DJANGO_SETTINGS_MODULE="settings")
+        for method in ("GET", "POST"):
+            async with http.request(method, f"{servers.urls[name]}/count/x", data="b") as response:
+                responses.append(await response.json())
+    owner = servers.processes.running["a"].pid
+    assert responses == [{"count": count, "worker": owner} for count in (1, 2, 3, 4)]
+    await servers.stop("a")
+    async with http.get(f"{servers.urls['b']}/count/x") as response:
+        assert await response.json() == {"count": 1, "worker": servers.processes.running["b"].pid}
+    assert "Traceback" not in servers.log("a") + servers.log("b")
+
+
+async def test_flask_under_gunicorn(servers, operator, http):
+    port = free_port()
+    settings = "python:shard_coordinator.examples.flask_counters"
+    argv = ["gunicorn", "-c", settings, "--workers=2", f"--bind=127.0.0.1:{port}"]
+    await servers.start("web", port, *argv, HOME=str(servers.folder))
+    await wait_for_port(port)
+
+    async def count(key):
+        async with http.post(f"{servers.urls['web']}/counters/{key}") as response:
+            assert response.status == 200
+            number, owner = (await response.text()).split()
+            return int(number), owner
+
+    async def executors():
+        return {view.executor for view in await operator.executors("counters")}
+
+    async def have_joined():
+        return len(await executors()) == 2
+
+    await count("first")
+    await until(have_joined, 60)
+    names = await executors()
+    for name in names:
+        await operator.declare_shards("counters", [name])
+        await operator.pin_shard("counters", name, name, reason="test")
+        await until(functools.partial(has_moved, operator, name))
+        results = await asyncio.gather(*(count(name) for _ in range(40)))
+        assert sorted(results) == [(number, name) for number in range(1, 41)]
+        await operator.unpin_shard("counters", name)
+
+    servers.processes.send("web", signal.SIGTTOU)  # one worker exits
+    await until(lambda: "Worker exiting" in servers.log("web"), 60)
+    while await have_joined():
+        await asyncio.gather(*map(count, names))
+    assert {owner for _, owner in await asyncio.gather(*map(count, names))} == await executors()
+    await servers.stop("web")
+    assert await executors() == set()
+    assert "Traceback" not in servers.log("web")
+
+
+async def has_moved(operator, name):
+    shard = await operator.shard("counters", name)
+    return shard.executor == name and shard.next is None
+
+
+STREAMS = """
+import asyncio
+from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi.service import build_app
+
+app = build_app("w", [], asyncio.Event())
+app.add_middleware(ShardMiddleware, namespace="streams", key="/k/{key}")
+"""
+
+
+@pytest.mark.usefixtures("operator")
+async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
+    (servers.folder / "streams.py").write_text(STREAMS)
+    streams, sockets = {}, {}
+    for name in ("owner", "other"):
+        await servers.start_uvicorn(name, free_port(), "streams:app")
+        streams[name] = await http.get(f"{servers.urls[name]}/k/x/stream")
+        sockets[name] = await http.ws_connect(f"{servers.urls[name]}/k/x/ws")
+    for name in ("other", "owner"):
+        assert not streams[name].content.is_eof()
+        _, closed = await asyncio.gather(servers.stop(name), sockets[name].receive())
+        assert (closed.data, await streams[name].read()) == (1012, b"data: w\n\n")
+        assert "Traceback" not in servers.log(name)
+
+
+async def test_an_evicted_worker_is_replaced(servers, operator, http):
+    save_examples("README.md", servers.folder)
+    await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
+
+    async def count():
+        async with http.post(f"{servers.urls['a']}/count/x") as response:
+            return await response.json()
+
+    before = await count()
+    name = (await operator.shard("counts", "x")).executor
+    await operator.evict_executor("counts", name, reason="test")
+    await servers.wait_for_log("a", "Application startup complete", 3)
+    after = await count()
+    assert (after["count"], after["worker"] == before["worker"]) == (2, False)
+    assert not (await operator.executor("counts", name)).evicted
