@@ -16,6 +16,7 @@ import pytest
 from bench.cluster import Nodes
 from bench.processes import Processes
 from shard_coordinator import Operator
+from tests.ports import free_port, free_ports
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
@@ -65,12 +66,48 @@ async def test_the_tour_does_what_it_says(cluster):
 
 @pytest.mark.long
 @pytest.mark.timeout(120)
-async def test_the_readme_example_runs_and_is_drained(cluster, tmp_path):
-    example = README.split("## Example")[1].replace("http://127.0.0.1:7070", cluster.urls[0])
+async def test_the_readme_example_counts_in_one_worker_and_saves(tmp_path):
+    source, script = re.search(
+        r"```python\n(.*?)```\s+```bash\n(.*?)```", README, re.DOTALL
+    ).groups()
+    (tmp_path / "app.py").write_text(source)
+    ports, web = free_ports(4), str(free_port())
+    dev = next(port for port in ports if port + 1 in ports)
+    script = script.replace(" dev &", f" dev --port {dev} &").replace(":8000", f":{web}")
+    variables = dict.fromkeys(["TMPDIR", "XDG_STATE_HOME"], str(tmp_path)) | {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "SHARDCTL_ENDPOINTS": f"127.0.0.1:{dev}",
+        "UVICORN_PORT": web,
+    }
+    shell = await asyncio.create_subprocess_exec(
+        *("/bin/bash", "-euc", f"trap 'kill $(jobs -p)' ERR\n{script}wait"),
+        cwd=tmp_path,
+        env=os.environ | variables,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+    )
+    try:
+        async with asyncio.timeout(100):
+            output = (await shell.communicate())[0].decode()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    assert shell.returncode == 0, output
+    first, second = map(json.loads, re.findall(r'{"name".*?}', output))
+    assert (first["count"], second) == (1, first | {"count": 2})
+    assert (tmp_path / "acme.count").read_text() == "2"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(120)
+async def test_the_executors_run_and_one_is_drained(cluster, tmp_path):
+    example = QUICKSTART.split("## Run executors")[1].split("\n## ")[0]
+    example = example.replace("http://127.0.0.1:7070", cluster.urls[0])
     for name, source in re.findall(r"as `(\w+\.py)`:\s+```python\n(.*?)```", example, re.DOTALL):
         (tmp_path / name).write_text(source)
     pages = (example, QUICKSTART.split("<!-- drain:")[1])
-    # The shell waits between the pages: a shard drained before its start is never stopped.
+    # The shell waits between the sections: a shard drained before its start is never stopped.
     script = "read\n".join(re.search(r"```bash\n(.*?)```", page, re.DOTALL)[1] for page in pages)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     shell = await asyncio.create_subprocess_exec(
