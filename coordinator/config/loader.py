@@ -96,7 +96,21 @@ def build(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
         element = get_args(kind)[1]
         built = {key: build(element, item, f"{path}.{key}", errors) for key, item in value.items()}
         return {key: item for key, item in built.items() if item is not INVALID}
+    if (table := _listed_table(kind)) is not None:
+        if not isinstance(value, list):
+            errors.add(path, f"must be a list of tables; start each one with [[{path}]]")
+            return INVALID
+        tables = [build(table, item, f"{path}[{n}]", errors) for n, item in enumerate(value)]
+        value = [item for item in tables if item is not INVALID]
     return _convert(kind, value, path, errors)
+
+
+def _listed_table(kind: Any) -> type[Struct] | None:
+    """Return the Struct type if `kind` is a tuple of them, even an optional or annotated one."""
+    if get_origin(kind) is tuple:
+        element = get_args(kind)[0]
+        return element if isinstance(element, type) and issubclass(element, Struct) else None
+    return next(filter(None, map(_listed_table, get_args(kind))), None)
 
 
 def _convert(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
@@ -122,9 +136,11 @@ def _convert(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
 def _readings(kind: Any, value: object, path: str, text: str | None) -> Iterator[object]:
     """Yield what a value may mean. `text` is its original spelling, if that is known."""
     if kind is str:
-        if path.endswith(".name") and (text or type(value) is int):
+        if (path.endswith(".name") or ".labels." in path) and (text or type(value) is int):
             yield text or str(value)
         return
+    if path.endswith((".keys", ".zones")) and isinstance(value, list):
+        yield [str(item) if type(item) is int else item for item in value]
     if isinstance(value, str):
         if type(number := _parse_value(value)) in (int, float):
             yield number

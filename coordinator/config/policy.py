@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 from msgspec.structs import asdict
 
 from coordinator.core.model.policy import BalancerPolicy, BudgetScope, HandoffPolicy, Policy
-from coordinator.core.model.pools import POOLS_MAX, Pool, WhenEmpty, pool_errors
+from coordinator.core.model.pools import NAME_PATTERN, POOLS_MAX, Pool, WhenEmpty, pool_errors
 
 _Section = TypeVar("_Section", Policy, BalancerPolicy, HandoffPolicy)
 
@@ -55,7 +55,8 @@ class HandoffFields(_partial(HandoffPolicy)):  # type: ignore[misc]
 class PoolFields(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A group of shards and the executors that are reserved for them."""
 
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$(?!\n)")]  #: Pool name.
+    name: Annotated[str, Meta(max_length=63, extra_json_schema={"pattern": f"^{NAME_PATTERN}$"})]
+    """Pool name."""
     keys: tuple[str, ...] = ()  #: Shards selected by their whole key.
     prefixes: tuple[str, ...] = ()  #: Shards selected by the start of their key.
     zones: tuple[str, ...] = ()  #: Executors must be in one of these zones, if any are given.

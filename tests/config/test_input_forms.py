@@ -121,3 +121,34 @@ def test_a_variable_with_single_underscores_is_matched_to_its_setting(path):
     right = f"SHARD_COORDINATOR__{path}"
     wrong = right.replace("__", "_")
     assert misspelled_variables([wrong, right, "SHARD_COORDINATOR_PORT"]) == {wrong: right}
+
+
+POOL = '[[namespaces.a.policy.pools]]\nname = "eu"\n'
+
+
+def test_pools_accept_the_spellings_of_other_settings():
+    loose = 'keys = [7, "a"]\nprefixes = "eu/"\nlabels = { tier = 1 }\nwhen_empty = "Anywhere"'
+    exact = 'keys = ["7", "a"]\nprefixes = ["eu/"]\nlabels.tier = "1"\nwhen_empty = "anywhere"'
+    first, second = (parse_settings(NODE + POLICY + POOL + text, {}) for text in (loose, exact))
+    assert first == second
+    assert first.namespaces["a"].policy.pools[0].keys == ("7", "a")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (
+            POOL + 'prefix = "a"\nzones = ["z"]',
+            "pools[0].prefix: unknown key; did you mean prefixes",
+        ),
+        (POOL + 'when_empty = "never"', "pools[0].when_empty: must be 'wait' or 'anywhere'"),
+        (POOL + 'keys = ["a"]\nlabels = { gpu = true }', "pools[0].labels.gpu: expected str"),
+        (POOL + 'prefixes = ["eu/*"]\nzones = ["z"]', "remove the *"),
+        ("[[namespaces.a.policy.pools]]", "pools[0].name: is missing"),
+        ("[namespaces.a.policy.pools.eu]", "start each one with [[namespaces.a.policy.pools]]"),
+    ],
+)
+def test_errors_in_pools_name_the_field(text, message):
+    with pytest.raises(SettingsError) as raised:
+        parse_settings(NODE + POLICY + text, {})
+    assert message in str(raised.value)

@@ -1,5 +1,6 @@
 """Pools, which divide a namespace's shards and executors into disjoint groups."""
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -11,6 +12,8 @@ from coordinator.core.model.shard import key_error
 
 DEFAULT_POOL: Final = "default"
 """The pool of the shards and executors that no other pool selects."""
+
+NAME_PATTERN: Final = "[a-z0-9][a-z0-9._-]*"
 
 POOLS_MAX: Final = 64
 
@@ -94,10 +97,16 @@ def _own_errors(pool: Pool) -> Iterator[str]:
         if pool != Pool(name=DEFAULT_POOL, when_empty=pool.when_empty):
             yield "holds whatever no other pool selects; set only its when_empty"
         return
+    if not re.fullmatch(NAME_PATTERN, pool.name):
+        yield "has an invalid name; use a-z and 0-9, and after the first character also ._-"
     if not (pool.keys or pool.prefixes):
         yield "selects no shards; give it keys or prefixes"
     if not (pool.zones or pool.labels):
         yield "selects no executors; give it zones or labels"
+    if "" in (*pool.zones, *pool.labels):
+        yield "has an empty zone or label name"
+    if starred := [prefix for prefix in pool.prefixes if prefix.endswith("*")]:
+        yield f"has the prefix {starred[0][:64]!r}, but a prefix is no pattern; remove the *"
     for key in (*pool.keys, *pool.prefixes):
         if error := key_error(key):
             yield f"has the key or prefix {key[:64]!r}, which {error}"

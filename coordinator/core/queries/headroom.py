@@ -40,10 +40,16 @@ class Headroom:
     """The highest acceptable mean; None if capacities are not declared in the unit of loads."""
     lacks_room: bool = False
     """Whether the shards exceed what the remaining executors' ceilings allow in total."""
+    pool: str = ""
+    """The pool that these figures describe; empty if they describe the whole fleet."""
 
     @property
     def overload(self) -> str:
         """Why the drain would overload the fleet; empty if it would not."""
+        reason = self._reason()
+        return f"in pool {self.pool!r}, {reason}" if reason and self.pool else reason
+
+    def _reason(self) -> str:
         if not self.shards:
             return ""
         if not self.executors:
@@ -64,14 +70,20 @@ def headroom_without(
 ) -> Headroom:
     """Compute the headroom after draining the executors in `gone`.
 
-    If the drain would overload a pool, the result describes that pool.
+    With pools, the remaining executors are those of the drained pool that fares worst.
     """
     fleet = build_fleet(namespace, soft, now)
+    whole = _headroom(namespace, soft, fleet, gone)
+    parts = []
     for name, pool in by_pool(fleet.executors).items() if namespace.info.policy.pools else ():
         part = _headroom(namespace, soft, replace(fleet, executors=tuple(pool)), gone)
-        if part.overload and (part.executors or name not in namespace.pools.anywhere):
-            return part
-    return _headroom(namespace, soft, fleet, gone)
+        if part.shards:
+            leaves_pool = not part.executors and name in namespace.pools.anywhere
+            parts.append(whole if leaves_pool else replace(part, pool=name))
+    worst = max(parts, key=lambda part: (bool(part.overload), part.mean_after), default=whole)
+    if worst.overload:
+        return worst
+    return replace(worst, shards=whole.shards, load=whole.load, pinned=whole.pinned)
 
 
 def _lacks_room(fleet: Fleet, sources: list[str], targets: list[str]) -> bool:

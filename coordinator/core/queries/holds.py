@@ -214,8 +214,9 @@ def _limits(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> Iterato
         yield NamespaceHold(HoldKind.NO_ROOM, obstacle.value, message)
     outside = sum(pool.outside for pool in pools if not pool.may_run_outside)
     over = sum(pool.over_ceiling for pool in pools)
+    counts = {"shard(s) run outside their pool": outside, "executor(s) exceed a ceiling": over}
     if outside or over:
-        message = f"{outside} shard(s) run outside their pool; {over} executor(s) exceed a ceiling."
+        message = "; ".join(f"{count} {what}" for what, count in counts.items() if count) + "."
         yield NamespaceHold(HoldKind.MISPLACED, "misplaced", message)
 
 

@@ -97,6 +97,18 @@ def _memory(namespace: NamespaceState, room: Room, executors: list[PlanExecutor]
     return sum(room.usage(name).memory for name in names) - sum(map(room.limits.memory_of, leaving))
 
 
+def _is_stuck_over(
+    namespace: NamespaceState, room: Room, executor: str, most_free: float, when_empty: float
+) -> bool:
+    """Whether the executor stays above its memory ceiling unless an empty one takes a shard."""
+    usage = room.usage(executor)
+    if usage.memory <= usage.max_memory:
+        return False
+    sizes = map(room.limits.memory_of, namespace.owned(executor))
+    stuck = [size for size in sizes if size > most_free]
+    return sum(stuck) > usage.max_memory and min(stuck) <= when_empty
+
+
 def _needed(
     namespace: NamespaceState,
     soft: SoftState,
@@ -118,7 +130,10 @@ def _needed(
     # Free memory can add up to enough while no single executor has enough.
     free = [room.usage(executor.name).largest_fit for executor in executors if executor.is_open]
     most = max(free, default=typical.max_memory)
-    if any(g.count_above(most) > g.count_above(typical.max_memory) for g in unassigned):
+    if any(g.count_above(most) > g.count_above(typical.max_memory) for g in unassigned) or any(
+        _is_stuck_over(namespace, room, executor.name, most, typical.max_memory)
+        for executor in executors
+    ):
         needs.append(len(free) + 1)
     if mark is not None:
         load = fsum(fleet.loads[executor.name] for executor in executors) + (

@@ -1,10 +1,12 @@
-"""Rules that record shard memory, and that keep a policy consistent with existing pins."""
+"""Rules that record shard memory, and that keep pins consistent with the policy."""
 
 from collections import Counter
+from collections.abc import Iterable
 
-from coordinator.core.commands import Applied, Outcome, RecordMemory
+from coordinator.core.commands import Applied, ImportedShard, Outcome, RecordMemory
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import PoolMap
+from coordinator.core.state.limits import current_room, describe_obstacle
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 
@@ -18,6 +20,22 @@ def record_memory(txn: Transaction, command: RecordMemory) -> Outcome:
     return Applied(count=len(txn.memory))
 
 
+def imported_pin_conflict(namespace: NamespaceState, rows: Iterable[ImportedShard]) -> str:
+    """Describe a new pin that a registered executor's pool or ceilings forbid. Empty if none."""
+    room = current_room(namespace)
+    if room is None:
+        return ""
+    for row in rows:
+        shard = namespace.shards.get(row.key)
+        if row.pin not in namespace.executors or (shard and row.pin == shard.pin):
+            continue
+        if shard and row.pin in (shard.executor, shard.target):
+            room.remove(row.key, row.pin)
+        if not room.admit(row.key, row.pin):
+            return f"cannot pin {row.key!r}: {describe_obstacle(room, row.key, row.pin)}"
+    return ""
+
+
 def pin_conflict(namespace: NamespaceState, policy: Policy) -> str:
     """Describe a pin that the policy's new pools or shard ceiling forbid. Empty if none."""
     old, ceiling = namespace.info.policy, policy.max_shards_per_executor
@@ -29,7 +47,8 @@ def pin_conflict(namespace: NamespaceState, policy: Policy) -> str:
         if record is None:
             continue
         pool = pools.of_executor(record.profile.zone, record.profile.labels)
-        if pool != pools.of_key(key):
+        # A pin may be outside its pool already, if its executor's labels changed since.
+        if pool != pools.of_key(key) and namespace.pool_of(record) == namespace.pools.of_key(key):
             return (
                 f"shard {key!r} would be in pool {pools.of_key(key)!r}, but is pinned to"
                 f" {record.id!r} in pool {pool!r}; unpin it first"

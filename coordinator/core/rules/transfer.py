@@ -27,6 +27,7 @@ from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
 from coordinator.core.rules import admin, shards
+from coordinator.core.rules.limits import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
 _Action = TypeVar("_Action", Drain, Cordon)
@@ -34,6 +35,8 @@ _Action = TypeVar("_Action", Drain, Cordon)
 
 def import_shards(txn: Transaction, command: ImportShards) -> Outcome:
     """Import a batch of shards. `count` is the number created."""
+    if conflict := imported_pin_conflict(txn.base, command.shards):
+        return Refused(Reason.CONFLICT, conflict)
     info = txn.base.info
     outcome = _merge_shards(txn, command.shards, command.by, info.policy.max_shards)
     txn.info = replace(info, import_wait_until_ms=command.wait_until_ms)

@@ -213,6 +213,29 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
     assert [status.needed for status in statuses(world)] == [2, 2]
 
 
+@pytest.mark.parametrize(("sizes", "needed"), [((60, 60, 60), 3), ((110, 1, 1), 2)])
+def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
+    world = started("e1 e2", 3, max_memory_per_executor=100)
+    world.memory = dict(zip(world.owners, sizes, strict=True))
+    (status,) = statuses(world.run(10))
+    assert (status.over_ceiling, status.needed) == (1, needed)
+    assert holds(world)["misplaced"] == "1 executor(s) exceed a ceiling."
+
+
+def test_a_drain_is_judged_by_its_own_pool():
+    marked = b.balancer(high_mark=3.0).balancer
+    world = World(0, 8, policy=quick(Policy(pools=(EU,), balancer=marked)), kind=NamespaceKind.OPEN)
+    world.load = lambda key: 9.0 if key in EU.keys else 0.1
+    for name in ("eu1", "us1", "us2"):
+        world.add(name).zone = name[:2]
+    world.run(10)
+    refusals = [headroom_without(world.space, world.soft, {n}, world.now) for n in ("us1", "eu1")]
+    assert [refusal.overload for refusal in refusals] == [
+        "",
+        "in pool 'eu', no other executor can take its 4 shards",
+    ]
+
+
 def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     world = started("e1 e2", 0, max_shards_per_executor=3)
     for incarnation in ("a", "b"):

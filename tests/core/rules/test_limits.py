@@ -37,7 +37,12 @@ def test_a_shard_in_a_handoff_counts_at_both_ends():
     assert b.start(state, "2", "e1") == 1
 
 
-@pytest.mark.parametrize("action", [b.move, b.pin])
+def import_pin(key, executor):
+    rows = (c.ImportedShard(key=key, pin=executor),)
+    return c.ImportShards(namespace=b.NS, shards=rows, wait_until_ms=0, by="", at_ms=0)
+
+
+@pytest.mark.parametrize("action", [b.move, b.pin, import_pin])
 @pytest.mark.parametrize(
     ("policy", "error"),
     [
@@ -62,6 +67,22 @@ def test_a_policy_that_contradicts_a_pin_is_refused():
     one = Policy(max_shards_per_executor=1)
     assert "pinned to 'e1'" in refused(state, b.set_policy(one)).detail
     applied(state, b.set_policy(TWO))
+
+
+def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
+    state = b.fleet(2, 4, policy=TWO)
+    for executor in ("e1", "e1", "late"):
+        applied(state, import_pin("0", executor))
+        assert space(state).shards["0"].pin == executor
+
+
+def test_a_pin_that_is_outside_its_pool_already_does_not_block_other_rules():
+    state = b.fleet(1, 2)
+    applied(state, b.set_policy(EU))
+    applied(state, import_pin("0", "late"))
+    applied(state, b.join("late"))
+    other = Pool(name="other", keys=("x",), zones=("x",))
+    applied(state, b.set_policy(Policy(pools=(*EU.pools, other))))
 
 
 @pytest.mark.parametrize("warmup", [False, True])
