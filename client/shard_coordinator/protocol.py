@@ -62,7 +62,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
 
     incarnation: str
     sequence: int
-    shards: dict[str, HeldShard]  # always complete: a missing shard is not held
+    shards: dict[str, HeldShard] | UnsetType = UNSET  # every held shard; omitted if unchanged
     status: Literal["active", "leaving"] = "active"
     back_within_s: float | UnsetType = UNSET  # when leaving: how long to reserve the shards
     joining: bool = False
@@ -123,6 +123,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     not_renewed: list[str] = []  # shards excluded from the renewal: their release is overdue
     accepts_starting: bool = False  # older nodes reject `Heartbeat.starting`
     idle_shard_ttl_s: float | None = None
+    report_interval_s: float = 0.0  # how long heartbeats may omit unchanged `shards`
 
 
 class Assignment(Struct, frozen=True):

@@ -57,6 +57,7 @@ class HeartbeatResult(NamedTuple):
     on_lease_loss: LeaseLoss
     not_renewed: tuple[str, ...]
     idle_shard_ttl_s: float | None
+    report_interval_s: float
 
 
 class ConfirmedTerm(NamedTuple):
@@ -134,7 +135,7 @@ class LeaderService:
         if not soft.record_heartbeat(state, heartbeat):
             return None
         self._count("ok")
-        return _heartbeat_result(state, heartbeat, confirmed.term)
+        return _heartbeat_result(state, soft, heartbeat, confirmed.term)
 
     async def heartbeat(
         self, namespace: str, heartbeat: Heartbeat, confirmed: ConfirmedTerm
@@ -197,7 +198,7 @@ class LeaderService:
                 case None:
                     is_recorded = soft.record_heartbeat(state, heartbeat)
                     return (
-                        _heartbeat_result(state, heartbeat, term)
+                        _heartbeat_result(state, soft, heartbeat, term)
                         if is_recorded
                         else _retry_later(heartbeat)
                     )
@@ -488,7 +489,9 @@ def _retry_later(heartbeat: Heartbeat) -> Refused:
     )
 
 
-def _heartbeat_result(state: NamespaceState, heartbeat: Heartbeat, term: int) -> HeartbeatResult:
+def _heartbeat_result(
+    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
+) -> HeartbeatResult:
     policy = state.info.policy
     return HeartbeatResult(
         lease_ttl_s=policy.lease_ttl_s,
@@ -499,4 +502,5 @@ def _heartbeat_result(state: NamespaceState, heartbeat: Heartbeat, term: int) ->
         on_lease_loss=policy.on_lease_loss,
         not_renewed=(*state.overdue_of(heartbeat.executor), *rejected_claims(state, heartbeat)),
         idle_shard_ttl_s=policy.idle_shard_ttl_s,
+        report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
     )

@@ -89,7 +89,7 @@ def build_components(
         mint=mint,
         lock=lock,
         monitor=ProcessMonitor(clock, sources.backlog),
-        sampled_loads=loads.take,
+        sampler=loads,
         recorded_loads=None if recorder is None else lambda: recorder.take(profile.namespace),
         on_rejoin=acks.clear,
     )

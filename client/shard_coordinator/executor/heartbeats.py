@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.retry import full_jitter_s
@@ -14,8 +15,10 @@ from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.name_lock import NameLock
 from shard_coordinator.executor.process_monitor import ProcessMonitor
 from shard_coordinator.executor.profile import ExecutorProfile
+from shard_coordinator.executor.report_schedule import Report, ReportSchedule
 from shard_coordinator.executor.runner import ShardRunner
-from shard_coordinator.protocol import Cursor, Heartbeat
+from shard_coordinator.executor.sampling import LoadSampler
+from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
 
 _log: Final = logging.getLogger("client.heartbeats")
 
@@ -45,7 +48,7 @@ class HeartbeatSender:
         mint: Callable[[], str],
         lock: NameLock | None,
         monitor: ProcessMonitor,
-        sampled_loads: Callable[[], Mapping[str, float] | None],
+        sampler: LoadSampler,
         recorded_loads: Callable[[], Mapping[str, float]] | None,
         on_rejoin: Callable[[], object],
     ) -> None:
@@ -63,7 +66,8 @@ class HeartbeatSender:
         self._new_id: Final = mint
         self._lock: Final = lock
         self._monitor: Final = monitor
-        self._sampled_loads: Final = sampled_loads
+        self._sampler: Final = sampler
+        self._reports: Final = ReportSchedule()
         self._recorded_loads: Final = recorded_loads
         self._on_rejoin: Final = on_rejoin
         self._lease_ttl_s = _LEASE_TTL_S
@@ -135,12 +139,22 @@ class HeartbeatSender:
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
+        report = Report.of(heartbeat)
+        has_report = self._reports.is_due(report, sent_at, self.interval_s)
+        if not has_report:
+            heartbeat = replace(heartbeat, shards=UNSET, memory={})
+        self._reports.set_interval(0.0)  # after any failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
         was_leaving = self._is_leaving
         seen = self._runner.reconciler.cursor
         try:
             response = await self._connection.once(call, timeout_s=timeout_s)
             renewal = decoded_answer(call, response)
+        except (errors.IncarnationClosed, errors.Recovering):
+            if has_report:
+                raise
+            await self._send()  # a cluster that lost state accepts only an executor that reports
+            return
         except errors.Invalid:
             if not (heartbeat.starting or heartbeat.memory):
                 raise
@@ -149,18 +163,7 @@ class HeartbeatSender:
             self._sends_starting = False
             await self._send()
             return
-        try:
-            cursor = Cursor.parse(renewal.cursor)
-        except ValueError as error:
-            raise errors.BadAnswer(str(error), status=response.status) from error
-        if seen and seen.cluster_id == cursor.cluster_id and cursor.revision < seen.revision:
-            # The lease would cover assignments that this leader does not know.
-            raise errors.Recovering("the leader's state is older than this executor's assignments")
-        if not 0.0 < renewal.lease_ttl_s <= _LEASE_TTL_MAX_S:
-            raise errors.BadAnswer(
-                f"invalid lease duration in the heartbeat response: {renewal.lease_ttl_s} s",
-                status=response.status,
-            )
+        cursor = _checked_cursor(renewal, response.status, seen)
         self._lease_ttl_s, self._cluster_id = renewal.lease_ttl_s, cursor.cluster_id
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         self.status = renewal.status
@@ -171,7 +174,13 @@ class HeartbeatSender:
         if self._lock is not None:
             self._lock.write(self.incarnation)
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
-        self._runner.acknowledge_report()
+        self._reports.set_interval(renewal.report_interval_s)
+        if has_report:
+            self._reports.record_sent(report, sent_at)
+            self._runner.acknowledge_report()
+            self._sampler.acknowledge()
+        elif not renewal.report_interval_s:
+            self.send_now()  # the leader is new, or expects other shards
         self._monitor.acknowledge()
         self._runner.renew(
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
@@ -184,7 +193,7 @@ class HeartbeatSender:
         profile = self._profile
         if self._recorded_loads is not None:
             self._runner.add_loads(self._recorded_loads())
-        loads = self._sampled_loads()
+        loads = self._sampler.take()
         return Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
@@ -275,3 +284,20 @@ class HeartbeatSender:
         )
         requested_s = min(error.retry_after_s or 0.0, self.interval_s / 2)
         return max(wait_s, self._rng.uniform(requested_s / 2, requested_s))
+
+
+def _checked_cursor(renewal: HeartbeatAnswer, status: int, seen: Cursor | None) -> Cursor:
+    """Return the renewal's cursor, or raise if the executor must not accept the lease."""
+    try:
+        cursor = Cursor.parse(renewal.cursor)
+    except ValueError as error:
+        raise errors.BadAnswer(str(error), status=status) from error
+    if seen and seen.cluster_id == cursor.cluster_id and cursor.revision < seen.revision:
+        # The lease would cover assignments that this leader does not know.
+        raise errors.Recovering("the leader's state is older than this executor's assignments")
+    if not 0.0 < renewal.lease_ttl_s <= _LEASE_TTL_MAX_S:
+        raise errors.BadAnswer(
+            f"invalid lease duration in the heartbeat response: {renewal.lease_ttl_s} s",
+            status=status,
+        )
+    return cursor

@@ -15,18 +15,27 @@ _log: Final = logging.getLogger("client.sampler")
 
 
 class LoadSampler:
-    """Keeps the latest result of the `loads` callback for the next heartbeat."""
+    """Averages the `loads` callback's results, one per heartbeat, until a report delivers them."""
 
     def __init__(self, loads: LoadsCallback | None) -> None:
         self._loads: Final = loads
         self._newest: Mapping[str, float] = {}
+        self._sums: dict[str, tuple[float, int]] = {}  # total and count since the last report
 
     def take(self) -> Mapping[str, float] | None:
-        """Return and clear the latest sample. Returns None if there is no `loads` callback."""
+        """Return the means of the shards in a new sample. None if there is no `loads` callback."""
         if self._loads is None:
             return None
         newest, self._newest = self._newest, {}
-        return newest
+        before, self._sums = self._sums, {}
+        for key, load in newest.items():
+            total, count = before.get(key, (0.0, 0))
+            self._sums[key] = (total + load, count + 1)
+        return {key: total / count for key, (total, count) in self._sums.items()}
+
+    def acknowledge(self) -> None:
+        """Start new means, because a report was delivered."""
+        self._sums = {}
 
     async def run(
         self, interval_s: Callable[[], float], observe_lease: Callable[[], object]

@@ -135,6 +135,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         on_lease_loss=result.on_lease_loss,
         not_renewed=result.not_renewed,
         idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
+        report_interval_s=result.report_interval_s,
     )
 
 

@@ -85,6 +85,9 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     accepts_starting: bool = True  #: Heartbeats may include `starting`. Older nodes omit this.
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
+    report_interval_s: float = 0.0
+    """While the shards are unchanged, heartbeats may omit `shards` for this many seconds after the
+    last one that had it. With 0, the leader needs the list now. Older nodes omit this."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):

@@ -1,6 +1,7 @@
 """Records the contents of accepted heartbeats."""
 
 from collections.abc import Mapping
+from typing import Final
 
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
@@ -9,6 +10,12 @@ from coordinator.core.tracking.heartbeat import Heartbeat, ReportedShard
 from coordinator.core.tracking.loads.totals import ExecutorTotals
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.strays import StrayTracker
+
+REPORT_INTERVALS: Final = 5
+"""An executor at rest lists its shards and loads once in this many heartbeat intervals."""
+
+REPORTS_PER_HORIZON: Final = 20
+"""The fewest reports per smoothing horizon, so that a short horizon still averages fresh loads."""
 
 
 class ExecutorReports:
@@ -23,6 +30,8 @@ class ExecutorReports:
         """Incarnations that announced a shutdown. Their end never counts as a crash."""
         self.declared_capacity: set[str] = set()
         """Executors whose heartbeats include a capacity."""
+        self.listing: set[str] = set()
+        """Executors that have listed their shards. They omit the list only if it is unchanged."""
         self.keys: dict[str, tuple[str, ...]] = {}
         """The owned keys in each executor's last report, usually shared with the load table. They
         are tuples because, per million shards, dicts would take 28 MB more, and sets or lists would
@@ -47,6 +56,7 @@ class ExecutorReports:
                 self.keys.setdefault(heartbeat.executor, ())
             self._strays.repeat_report(heartbeat.executor, heartbeat.received_at)
         elif not is_repeated:
+            self.listing.add(heartbeat.executor)
             self._record_shards(namespace, heartbeat)
 
     def forget_incarnation(self, executor: str, incarnation: str) -> None:
@@ -57,10 +67,29 @@ class ExecutorReports:
     def reset(self, executor: str) -> None:
         """Forget what the executor's previous incarnation reported."""
         self.declared_capacity.discard(executor)
+        self.listing.discard(executor)
         self._loads.restart(executor)
         self.keys.pop(executor, None)
         self.steady.pop(executor, None)
         self._strays.forget(executor)
+
+    def interval_s(self, namespace: NamespaceState, executor: str) -> float:
+        """How long the executor may omit an unchanged shard list; 0 if the leader needs it now.
+
+        That is the case unless the last list matches the executor's current assignments. So claims,
+        strays, starts and a new leader never wait for a periodic report.
+        """
+        info = namespace.info
+        if (
+            info.window is not None
+            or self.steady.get(executor) != namespace.assignments_revision(executor)
+            or len(self.keys[executor]) != len(namespace.owned(executor))
+        ):
+            return 0.0
+        return min(
+            REPORT_INTERVALS * info.policy.heartbeat_interval_s,
+            info.policy.balancer.smoothing_horizon_s / REPORTS_PER_HORIZON,
+        )
 
     def lacks_shard_list(self, heartbeat: Heartbeat) -> bool:
         """Whether this leader has yet to learn which shards the executor runs.

@@ -232,7 +232,8 @@ class SoftState:
     def _record_starts(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         if heartbeat.executor not in self.reports.keys:
             self.starts.adopt(namespace, heartbeat)
-        self.starts.confirm(heartbeat)
+        if heartbeat.shards is not None or heartbeat.executor not in self.reports.listing:
+            self.starts.confirm(heartbeat)
         if heartbeat.shards and (self.failures or heartbeat.executor in self.backoff):
             owned = namespace.owned(heartbeat.executor)
             running = {

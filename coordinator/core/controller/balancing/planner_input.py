@@ -23,10 +23,11 @@ from coordinator.core.planner import (
 from coordinator.core.state.limits import frozen_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.totals import held_keys, moving_out
+from coordinator.core.tracking.reports import REPORT_INTERVALS
 from coordinator.core.tracking.roster import to_plan_executor
 from coordinator.core.tracking.soft_state import SoftState
 
-STALE_AFTER_INTERVALS: Final = 5
+STALE_AFTER_INTERVALS: Final = REPORT_INTERVALS + 2
 """A load not reported for this many heartbeat intervals is stale."""
 
 _SHARD_WORK: Final = 2

@@ -157,9 +157,10 @@ class LoadTracker:
         The report covers the time since the previous one, or one heartbeat interval if it is the
         first. It is ignored if the clock has not advanced.
         """
-        fresh = self._window(executor, now)
-        if fresh is None:
+        window_s = self._close_window(executor, now)
+        if window_s is None:
             return
+        fresh = weight_of(window_s, self._horizon_s)
         kept = 0.0 if executor in self._remeasured else 1.0 - fresh
         reported: list[float] = []
         means = self._means
@@ -183,7 +184,7 @@ class LoadTracker:
             totals.append(total * kept + fresh * load)
             weights.append(weight * kept + fresh)
         if keys:  # an empty report changes nothing
-            self._note_report(executor, sum(reported), max(reported))
+            self._note_report(executor, sum(reported), max(reported), window_s)
         if 0 < len(keys) == len(owned) <= BLOCK_MAX:
             self._blocks[executor] = means.put_block(tuple(owned), totals, weights, now)
             return
@@ -213,20 +214,22 @@ class LoadTracker:
                 return False
         except TypeError:
             return False
-        fresh = self._window(executor, now)
-        if fresh is None:
+        window_s = self._close_window(executor, now)
+        if window_s is None:
             return not gained
+        fresh = weight_of(window_s, self._horizon_s)
         if gained:
             self._means.extend_block(block, gained)
         block.update(values, 0.0 if executor in self._remeasured else 1.0 - fresh, fresh, now)
-        self._note_report(executor, total, max(values))
+        self._note_report(executor, total, max(values), window_s)
         return True
 
-    def _note_report(self, executor: str, total: float, top: float) -> None:
+    def _note_report(self, executor: str, total: float, top: float, window_s: float) -> None:
         self._note_changed(executor)
         self._remeasured.discard(executor)
         was_total, was_top = self._recent.get(executor) or (total, top)
-        fresh = self._interval_s / (self._interval_s + RECENT_S)
+        intervals = max(1.0, window_s / self._interval_s)  # a report may cover several heartbeats
+        fresh = 1.0 - (RECENT_S / (self._interval_s + RECENT_S)) ** intervals
         self._recent[executor] = RecentLoad(
             was_total + fresh * (total - was_total), was_top + fresh * (top - was_top)
         )
@@ -282,14 +285,14 @@ class LoadTracker:
         block = self._blocks.get(executor)
         return None if block is None or not block.is_complete else ExecutorLoads(block)
 
-    def _window(self, executor: str, now: float) -> float | None:
-        """Close the executor's reporting window and return its weight; None if too short."""
+    def _close_window(self, executor: str, now: float) -> float | None:
+        """Close the executor's reporting window and return its length; None if too short."""
         window_s = now - self._reported_at.get(executor, now - self._interval_s)
         if window_s < WINDOW_MIN_S:
             return None
         self._reported_at[executor] = now
         self._report_count += 1
-        return weight_of(window_s, self._horizon_s)
+        return window_s
 
     def restart(self, executor: str) -> None:
         """Reset the executor's state, so that its next report counts as the first."""

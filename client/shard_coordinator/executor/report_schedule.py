@@ -1,0 +1,84 @@
+"""Decides which heartbeats list the shards and their loads. The others only renew the lease."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Self
+
+from msgspec import UNSET
+
+from shard_coordinator.protocol import UNDECLARED_CAPACITY, Heartbeat
+
+# A total load that differs from the last report by this fraction is reported at once.
+LOAD_CHANGE_RATIO: Final = 0.1
+# From this fraction of its capacity, an executor always reports: a small rise would saturate it.
+NEARLY_FULL_RATIO: Final = 0.85
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a heartbeat says about the shards."""
+
+    epochs: Mapping[str, int]
+    memory: Mapping[str, int]
+    measured: int
+    load: float
+    needs_attention: bool
+    """Whether the leader must follow the executor closely even if nothing changes."""
+
+    @classmethod
+    def of(cls, heartbeat: Heartbeat) -> Self:
+        """Summarize a heartbeat that lists its shards."""
+        shards = heartbeat.shards or {}
+        loads = [held.load for held in shards.values() if held.load is not UNSET]
+        capacity = math.inf if heartbeat.capacity is UNDECLARED_CAPACITY else heartbeat.capacity
+        return cls(
+            epochs={key: held.epoch for key, held in shards.items()},
+            memory=heartbeat.memory,
+            measured=len(loads),
+            load=sum(loads),
+            needs_attention=bool(heartbeat.starting or heartbeat.last_held)
+            or heartbeat.status != "active"
+            or sum(loads) >= NEARLY_FULL_RATIO * capacity,
+        )
+
+    def repeats(self, last: Self) -> bool:
+        """Whether the leader would learn nothing urgent from this report after `last`."""
+        return (
+            not (self.needs_attention or last.needs_attention)
+            and (self.epochs, self.memory, self.measured)
+            == (last.epochs, last.memory, last.measured)
+            and abs(self.load - last.load) <= LOAD_CHANGE_RATIO * last.load
+        )
+
+
+class ReportSchedule:
+    """Remembers the last acknowledged report, and how long the leader accepts it as current."""
+
+    def __init__(self) -> None:
+        self._last: Report | None = None
+        self._sent_at = -math.inf
+        self._changed_at = -math.inf
+        self._interval_s = 0.0
+
+    def is_due(self, report: Report, now: float, heartbeat_interval_s: float) -> bool:
+        """Whether the heartbeat sent at `now` must include the report.
+
+        After a change, reports continue for one interval, so that the leader's averages follow it.
+        """
+        return (
+            self._last is None
+            or now + heartbeat_interval_s > self._sent_at + self._interval_s
+            or now < self._changed_at + self._interval_s
+            or not report.repeats(self._last)
+        )
+
+    def record_sent(self, report: Report, sent_at: float) -> None:
+        """Record an acknowledged report."""
+        if self._last is None or not report.repeats(self._last):
+            self._changed_at = sent_at
+        self._last, self._sent_at = report, sent_at
+
+    def set_interval(self, interval_s: float) -> None:
+        """Set the longest time between reports. With 0, the next heartbeat includes one."""
+        self._interval_s = interval_s

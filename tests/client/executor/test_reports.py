@@ -1,0 +1,127 @@
+"""Heartbeats omit unchanged shards, and list them at once when the leader needs them."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from shard_coordinator.testing import LocalCluster
+
+
+class Service:
+    """An executor's shards, and a transport that records its heartbeats."""
+
+    def __init__(self, cluster):
+        self.cluster, self.inner = cluster, cluster.transport()
+        self.close = self.inner.close
+        self.shards, self.stops, self.sent, self.is_old_node = {}, 0, [], False
+
+    async def start(self, shard):
+        self.shards[shard.key] = shard
+        shard.set_load(0.1)
+
+    async def stop(self, _shard):
+        self.stops += 1
+
+    async def request(self, method, url, **options):
+        if not url.endswith("/heartbeat"):
+            return await self.inner.request(method, url, **options)
+        self.sent.append((self.cluster.now(), json.loads(options["body"])))
+        response = await self.inner.request(method, url, **options)
+        if not self.is_old_node:
+            return response
+        body = json.loads(response.body)
+        del body["report_interval_s"]
+        return replace(response, body=json.dumps(body).encode())
+
+    async def after_report(self):
+        """Return just after a periodic report, when the next one is furthest away."""
+        self.sent.clear()
+        await self.cluster.until(lambda: any(self.listed))
+        await asyncio.sleep(0.1)
+        self.sent.clear()
+
+    @property
+    def listed(self):
+        return ["shards" in body for _, body in self.sent]
+
+    @property
+    def totals(self):
+        reports = (body["shards"] for _, body in self.sent if "shards" in body)
+        return [sum(held.get("load", 0.0) for held in report.values()) for report in reports]
+
+
+@asynccontextmanager
+async def at_rest(**options):
+    async with LocalCluster(shard_count=4) as cluster:
+        service = Service(cluster)
+        async with cluster.executor(
+            "a", on_start=service.start, on_stop=service.stop, transport=service, **options
+        ):
+            await asyncio.sleep(40)
+            await service.after_report()
+            yield service
+
+
+async def test_one_heartbeat_in_five_lists_the_shards_and_all_carry_signals():
+    async with at_rest(backlog=lambda: 3.0) as service:
+        await service.cluster.until(lambda: len(service.sent) == 10)
+        assert service.listed == [False, False, False, False, True] * 2
+        assert service.totals == pytest.approx([0.4, 0.4])
+        assert {body["process"]["backlog"] for _, body in service.sent} == {3.0}
+
+
+async def test_a_small_change_is_averaged_into_the_periodic_report():
+    level = {"0": 1.0}
+    async with at_rest(loads=lambda: level) as service:
+        level["0"] = 1.05
+        await asyncio.sleep(4.5)
+        level["0"] = 1.0
+        await service.cluster.until(lambda: service.totals)
+        assert len(service.sent) == 5
+        assert 1.005 < service.totals[0] < 1.045
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda shard: shard.set_load(0.2), lambda shard: shard.set_memory(5)],
+    ids=["load", "memory"],
+)
+async def test_a_change_is_reported_in_the_next_heartbeats(change):
+    async with at_rest() as service:
+        change(service.shards["0"])
+        await service.cluster.until(lambda: len(service.sent) == 5)
+        assert all(service.listed)
+
+
+async def test_a_nearly_full_executor_always_reports():
+    async with at_rest(capacity=0.45) as service:
+        await asyncio.sleep(30)
+        assert set(service.listed) == {True}
+
+
+@pytest.mark.parametrize("event", ["election", "state loss", "older leader"])
+async def test_a_leader_without_the_list_gets_it_without_waiting_for_a_heartbeat(event):
+    async with at_rest() as service:
+        if event == "election":
+            await service.cluster.elect(0.1)
+        elif event == "state loss":
+            await service.cluster.forget()
+        else:
+            service.is_old_node = True
+        await asyncio.sleep(30)
+        assert service.listed[:2] == [False, True]
+        assert service.sent[1][0] - service.sent[0][0] < 0.1
+        assert all(service.listed[1:]) == service.is_old_node
+        assert service.stops == 0
+        assert service.cluster.owners() == dict.fromkeys("0123", "a")
+
+
+async def test_a_failed_heartbeat_is_followed_by_a_report():
+    async with at_rest() as service:
+        service.cluster.drop_heartbeats("a")
+        await service.cluster.until(lambda: len(service.sent) == 2)
+        service.cluster.heal("a")
+        assert service.listed == [False, True]

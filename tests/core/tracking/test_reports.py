@@ -1,0 +1,60 @@
+"""When the leader lets an executor omit its shard list, and what an omitted list means."""
+
+import pytest
+
+from coordinator.core.tracking.loads.tracker import LoadTracker
+from tests.core.builders import applied, balancer, fleet, held, release, set_policy, space, start
+from tests.core.controller_world import Held
+from tests.core.tracking.test_soft_state import NOW, beat, begun, forced
+
+
+def interval_after(state, soft, executor="e1", keys=None):
+    """Record a heartbeat that lists these keys, and return the report interval."""
+    shards = None if keys is None else dict.fromkeys(keys, Held(1, 0.1))
+    sequence = sum(soft.reports.sequences.values()) + 1
+    heartbeat = beat(executor, sequence, shards=shards, received_at=NOW + sequence)
+    assert soft.record_heartbeat(space(state), heartbeat)
+    return soft.reports.interval_s(space(state), executor)
+
+
+@pytest.mark.parametrize(
+    ("keys", "interval_s"), [("01", 10.0), (None, 0.0), ("0", 0.0), ("012", 0.0), ("02", 0.0)]
+)
+def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
+    state = fleet(1, 2)
+    soft = begun(state)
+    assert interval_after(state, soft, keys=keys) == interval_s
+    assert interval_after(state, soft) == interval_s
+
+
+def test_a_claim_window_needs_every_list():
+    state = forced(fleet(1, 2))
+    assert interval_after(state, begun(state), keys="01") == 0.0
+
+
+def test_a_short_horizon_needs_more_reports():
+    state = fleet(1, 2)
+    applied(state, set_policy(balancer(smoothing_horizon_s=60.0)))
+    assert interval_after(state, begun(state), keys="01") == 3.0
+
+
+def test_an_omitted_list_does_not_complete_a_start():
+    state = fleet(2, 2)
+    soft = begun(state)
+    assert interval_after(state, soft, "e2", held(state, "e2")) == 10.0
+    start(state, "0", "e2")
+    release(state, "0")
+    assert interval_after(state, soft, "e2") == 0.0
+    assert [*soft.starts.keys()] == ["0"]
+    assert interval_after(state, soft, "e2", "10") == 10.0
+    assert not soft.starts.keys()
+
+
+def test_one_report_for_five_intervals_counts_like_five_reports():
+    often, seldom = LoadTracker(3600.0, 2.0), LoadTracker(3600.0, 2.0)
+    for tracker, times in ((often, (2, 4, 6, 8, 10)), (seldom, (10,))):
+        tracker.record_loads("e1", {"0": 1.0}, ["0"], 0.0)
+        for now in times:
+            tracker.record_loads("e1", {"0": 3.0}, ["0"], now)
+    assert seldom.recent("e1") == pytest.approx(often.recent("e1"))
+    assert seldom.smoothed("0") == pytest.approx(often.smoothed("0"))
