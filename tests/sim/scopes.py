@@ -1,4 +1,4 @@
-"""The simulation scopes: consensus alone, the whole system, or that with pools and ceilings.
+"""The simulation scopes: consensus alone, the whole system, and two variants of the system.
 
 Gives the command line, the runner and the shrinker one interface to all.
 """
@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus
 from tests.sim.faults import Event
-from tests.sim.system import limits, rules, system
+from tests.sim.system import ending, limits, rules, system
 
 
 class Outcome(Protocol):
@@ -76,4 +76,5 @@ SYSTEM: Final = Scope(
     rules=tuple(rules.RULES),
 )
 LIMITS: Final = replace(SYSTEM, name="limits", run_seed=limits.run_seed)
-SCOPES: Final[Mapping[str, Scope]] = {scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS)}
+ENDING: Final = replace(SYSTEM, name="ending", run_seed=ending.run_seed)
+SCOPES: Final[Mapping[str, Scope]] = {one.name: one for one in (CONSENSUS, SYSTEM, LIMITS, ENDING)}

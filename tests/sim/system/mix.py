@@ -66,6 +66,11 @@ class Mix:
         }
 
     @property
+    def kind_settings(self) -> str:
+        """The lines of the namespace's settings that say which shards it has."""
+        return f'kind = "fixed"\nshard_count = {self.shards}'
+
+    @property
     def bound_s(self) -> float:
         """The time allowed from the last fault until every shard runs again.
 
@@ -108,8 +113,7 @@ def namespace_table(mix: Mix) -> str:
     """Return the namespace's entry for the node settings."""
     return f"""
 [namespaces.{NAMESPACE}]
-kind = "fixed"
-shard_count = {mix.shards}
+{mix.kind_settings}
 policy = {_inline(mix.policy)}
 """
 

@@ -125,6 +125,8 @@ class ExecutorProgram(Program):
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
         self.memory: dict[str, int] = {}
+        self.work: Callable[[Shard], Coroutine[Any, Any, None]] | None = None
+        """Runs as a task of its own once a shard has started."""
         self._loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
 
@@ -203,6 +205,8 @@ class ExecutorProgram(Program):
         if shard.key in self.memory:
             shard.set_memory(self.memory[shard.key])
         witness.started(life)
+        if self.work is not None:
+            process.start(self.work(shard), "work")
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
         witness = self.around.witness
