@@ -196,9 +196,15 @@ class Shard:
         fixed namespace keeps running. The call has no effect once the shard is stopping.
         """
         state = self._state
-        if state.is_granted and state.on_finish is not None and self.activity.finished_at is None:
+        if state.is_granted and not self.is_finished:
             self.activity.finished_at = self._clock()
-            state.on_finish(self)
+            if state.on_finish is not None:
+                state.on_finish(self)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether `finish` was called, and the coordinator has not refused it."""
+        return self.activity.finished_at is not None
 
     def add_load(self, amount: float = 1.0) -> None:
         """Count load, which is reported as a rate per second. Include requests that you reject.

@@ -29,7 +29,7 @@ def block(name, **given):
 
 def test_every_block_is_one_of_those_that_are_run():
     assert PAGE.count("```") == 2 * (len(PYTHON) + len(SHELL))
-    assert set(PYTHON) == {"executor", "router", "switchboard", "test", "fallback"}
+    assert set(PYTHON) == {"executor", "router", "switchboard", "ending", "test", "fallback"}
     assert set(SHELL) == {"create", "first-day", "look", "switch-on"}
 
 
@@ -118,6 +118,22 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
         await moving
         await page["submit"](router, "acme", 3)
         assert calls[-1] == "b:80"
+
+
+async def test_a_room_ends_with_its_last_message():
+    delivered = []
+
+    async def deliver(room, message):
+        delivered.append((room, message))
+
+    handle = block("ending", deliver=deliver)["handle"]
+    async with LocalCluster() as cluster, executor(cluster, "a") as a:
+        await cluster.place({"lobby": "a"})
+        await handle(a, "lobby", "close")
+        with pytest.raises(Misdirected):
+            await handle(a, "lobby", "hello")
+        await cluster.until(lambda: not cluster.owners())
+    assert delivered == [("lobby", "close")]
 
 
 async def test_the_switchboard_answers_or_sends_on():

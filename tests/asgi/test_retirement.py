@@ -1,0 +1,33 @@
+"""Requests through the middleware while their shards time out."""
+
+import asyncio
+
+import pytest
+
+from tests.client.conftest import NAMESPACE
+from tests.waiting import until
+
+pytestmark = pytest.mark.long
+
+
+async def test_requests_wait_for_room_and_for_rebirths(pair):
+    await pair.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5, "max_shards": 4})
+
+    async def visit(number):
+        for via in "ab":
+            assert (await pair.json(via, f"/k/r{number}"))["shard"] == f"r{number}"
+            await asyncio.sleep(0.5 + number * 0.03)
+
+    await asyncio.gather(*map(visit, range(10)))
+    await until(lambda: pair.events.count("start") == pair.events.count("stop"))
+    assert pair.events.count("start") > 11
+    async with pair.http.get(f"{pair.endpoints[0]}/metrics") as response:
+        assert f'ended_total{{namespace="{NAMESPACE}",reason="idle"}}' in await response.text()
+
+
+async def test_an_open_websocket_keeps_its_shard(pair):
+    async with pair.http.ws_connect(pair.url("b", "/k/x/ws")):
+        await pair.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5})
+        await asyncio.sleep(2)
+        assert "stop" not in pair.events
+    await until(lambda: "stop" in pair.events)
