@@ -47,9 +47,6 @@ _REFRESH_TIMEOUT_S: Final = 2.0
 # The shortest time between writes of the table file. The file is only for outages, and the first
 # response brings it up to date.
 SAVE_EVERY_S: Final = 5.0
-# Responses between removals of unused executors, which change far less often than shards.
-_PRUNE_EVERY: Final = 1_000
-_EXECUTORS_KEPT: Final = 10_000  # the most that a namespace can have
 
 
 class Router:
@@ -108,7 +105,6 @@ class Router:
         self._saving: asyncio.Task[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self._refreshed_at: float | None = None
-        self._responses = 0
 
     async def __aenter__(self) -> Self:
         if self._file is not None:
@@ -287,9 +283,9 @@ class Router:
 
     async def _poll(self, wait_s: float) -> None:
         cursor = self._table.cursor
-        after = None if cursor is None else str(cursor)
+        after = None if cursor is None or self._table.needs_snapshot else str(cursor)
         call = calls.routing(self._namespace, after=after, wait_s=wait_s)
-        if cursor is None:
+        if after is None:
             timeout_s = min(_SNAPSHOT_STEP_S * (self._failures + 1), _SNAPSHOT_TIMEOUT_S)
         elif wait_s:
             timeout_s = wait_s + self._slack_s
@@ -320,9 +316,6 @@ class Router:
             return False
         self._applied.set()
         self._applied.clear()  # current waiters still wake up
-        self._responses += 1
-        if self._responses % _PRUNE_EVERY == 0:
-            self._table.prune(_EXECUTORS_KEPT)
         if self._table.cursor != before:
             self._needs_saving.set()
             if self._on_change is not None:

@@ -11,6 +11,8 @@ from shard_coordinator.hashing import hashed
 from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 
 _UNKNOWN: Final = RoutedExecutor()
+# Departed executors that any table may hold, in addition to an allowance that grows with its size.
+DEPARTED_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,7 @@ class RoutingTable:
         self._moving: dict[str, str] = {}
         self._parked: set[str] = set()
         self._cache: dict[str, Owner] = {}
+        self._snapshot_executors = 0
         # Held while applying an update or filling the cache, so that no outdated owner is cached.
         self._lock: Final = threading.Lock()
 
@@ -72,6 +75,15 @@ class RoutingTable:
         """Return the executors by name. Updates do not report departures, so some may have left."""
         return self._executors
 
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether so many executors were added that a snapshot should remove those that left.
+
+        A large table waits longer, because its snapshot costs more.
+        """
+        allowed = 2 * self._snapshot_executors + len(self._owners) // 4 + DEPARTED_MAX
+        return len(self._executors) > allowed
+
     def apply(self, answer: RoutingAnswer) -> bool:
         """Apply a snapshot or delta. Return False if it is outdated or does not fit this table."""
         cursor = Cursor.parse(answer.cursor)
@@ -90,6 +102,7 @@ class RoutingTable:
 
     def _replace(self, answer: RoutingAnswer) -> None:
         self._executors = dict(answer.executors)
+        self._snapshot_executors = len(answer.executors)
         self._owners = dict(answer.owners)
         self._moving = dict(answer.moving)
         self._parked = set(answer.parked)

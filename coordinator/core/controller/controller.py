@@ -138,6 +138,8 @@ class Controller:
         soft.rollout.record_versions(namespace, now)
         record_start_results(namespace, soft, now)
         soft.limits.update(namespace)
+        if soft.stats.ended_total and len(soft.loads) > 2 * len(namespace.shards):
+            soft.forget_retired(namespace)  # constant new keys can delay the pass that does this
         urgent = (
             plan_mass_failure(namespace, soft, now, at_ms)
             or plan_failover(namespace, soft, now, at_ms)

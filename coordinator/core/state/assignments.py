@@ -1,6 +1,6 @@
 """Builds an executor's assignment list and keeps its recent changes."""
 
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import takewhile
@@ -14,7 +14,7 @@ Assignment = tuple[str, int, AssignmentState]
 """Shard key, epoch, and what the executor must do."""
 
 LOGGED_KEYS_MAX: Final = 262_144
-"""Changed keys kept per namespace, in about 2 MB."""
+"""Changed keys kept per namespace, in up to 4 MB."""
 _ENTRY_KEYS: Final = 20
 """The memory of a log entry without keys, counted in keys."""
 
@@ -74,8 +74,8 @@ class AssignmentLog:
         self._entries: dict[str, deque[tuple[int, tuple[str, ...]]]] = {}
         self._floors: dict[str, int] = {}
         """By registered executor, the oldest revision from which a delta is available."""
-        self._order: deque[str] = deque()
-        """The executor of each entry, oldest first."""
+        self._order: OrderedDict[tuple[str, int], None] = OrderedDict()
+        """The executor and revision of each entry, oldest first."""
         self._size = 0
 
     def restart(self, executor: str, revision: int) -> None:
@@ -83,8 +83,11 @@ class AssignmentLog:
         self._floors[executor] = revision
 
     def forget(self, executor: str) -> None:
-        """Stop offering deltas for a removed executor."""
+        """Drop the changes of a removed executor."""
         self._floors.pop(executor, None)
+        for revision, keys in self._entries.pop(executor, ()):
+            del self._order[executor, revision]
+            self._size -= _ENTRY_KEYS + len(keys)
 
     def add(self, revision: int, changed: Mapping[str, list[str]]) -> None:
         """Record a revision's changes, dropping the oldest beyond the limit."""
@@ -92,10 +95,10 @@ class AssignmentLog:
             if executor not in self._entries:
                 self._entries[executor] = deque()
             self._entries[executor].append((revision, tuple(keys)))
-            self._order.append(executor)
+            self._order[executor, revision] = None
             self._size += _ENTRY_KEYS + len(keys)
         while self._size > LOGGED_KEYS_MAX:
-            executor = self._order.popleft()
+            (executor, _), _ = self._order.popitem(last=False)
             at, dropped = self._entries[executor].popleft()
             self._size -= _ENTRY_KEYS + len(dropped)
             if not self._entries[executor]:

@@ -45,3 +45,14 @@ def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):
     assert log.since("e2", first) is None
     applied(state, close("e1"))
     assert log.since("e1", space(state).revision) is None
+
+
+def test_the_changes_of_a_removed_executor_do_not_displace_those_of_others(monkeypatch):
+    monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", 100)
+    log = assignments.AssignmentLog()
+    log.restart("stays", 0)
+    log.add(1, {"stays": ["a"]})
+    for revision in range(2, 50):
+        log.add(revision, {f"e{revision}": ["b"]})
+        log.forget(f"e{revision}")
+    assert log.since("stays", 0) == [("a",)]
