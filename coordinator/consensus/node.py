@@ -15,7 +15,6 @@ from coordinator.consensus.base.interface import (
     ConsensusError,
     NotLeader,
     OutcomeUnknown,
-    Overloaded,
     PeerStatus,
     SlicedMachine,
     StateMachine,
@@ -256,12 +255,10 @@ class ConsensusNode:
             return
         if error == adapter.SUCCESS:
             future.set_result(result)
-        elif error in (adapter.NOT_LEADER, adapter.MISSING_LEADER, adapter.DISCARDED):
+        elif error in (adapter.NOT_LEADER, adapter.DISCARDED):
             # DISCARDED also means that the entry was not applied: another entry was committed at
             # the same index.
             future.set_exception(NotLeader(self._raft.leader))
-        elif error == adapter.QUEUE_FULL:
-            future.set_exception(Overloaded("too many proposals in one step"))
         else:
             future.set_exception(OutcomeUnknown(f"the proposal ended with PySyncObj error {error}"))
 

@@ -85,8 +85,8 @@ class Harness:
             stamp=term,
         )
 
-    def lead(self):
-        """Wins the next election with the votes of n2, and commits its first entry."""
+    def win_election(self):
+        """Win the next election with the votes of n2."""
         for _ in range(100):
             self.now += 0.03
             self.step()
@@ -99,6 +99,10 @@ class Harness:
             if self.engine.is_leader:
                 break
         assert self.engine.is_leader
+
+    def lead(self):
+        """Win the next election, and commit the term's first entry."""
+        self.win_election()
         self.acknowledge("n2")
         self.step()
         assert self.raft.is_ready_leader

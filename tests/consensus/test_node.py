@@ -316,9 +316,7 @@ async def test_proposals_go_on_where_they_were_after_a_transfer_failed():
     ("reason", "outcome"),
     [
         (adapter.NOT_LEADER, NotLeader),
-        (adapter.MISSING_LEADER, NotLeader),
         (adapter.DISCARDED, NotLeader),
-        (adapter.QUEUE_FULL, Overloaded),
         (adapter.UNKNOWN_OUTCOME, OutcomeUnknown),
         (5, OutcomeUnknown),  # "leader changed": two in five of these had been applied
     ],

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.consensus import ConsensusError, NotLeader, Overloaded
-from coordinator.consensus.base.adapter import DISCARDED, MISSING_LEADER, NOT_LEADER, SUCCESS
+from coordinator.consensus.base.adapter import DISCARDED, NOT_LEADER, SUCCESS
 from coordinator.consensus.base.codec import decode_message
 from coordinator.consensus.patches.membership import REMOVED
 from coordinator.consensus.raft.member import RaftMember
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 TICK_S: Final = 0.03
 RECOVERY: Final = numbered(0)
-DEFINITE: Final = (NOT_LEADER, MISSING_LEADER, DISCARDED)
+DEFINITE: Final = (NOT_LEADER, DISCARDED)
 
 Told = Callable[[str, Any], None]
 """Response callback: ("done", result), ("refused", leader) or ("unknown", None)."""

@@ -32,7 +32,7 @@ DIRECTED = {
     "pre-vote": "sim/test_flapping.py::"
     "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
     "once": "consensus/patches/test_limits.py::"
-    "test_without_once_a_queued_proposal_is_forwarded_and_may_never_be_answered",
+    "test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch",
     "bounded": "consensus/patches/test_limits.py::"
     "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
     "total-apply": "consensus/patches/test_limits.py::"
@@ -92,5 +92,4 @@ def test_cited_test_exists_and_disables_the_patch(patch):
     first = min([found.lineno, *(decorator.lineno for decorator in found.decorator_list)])
     text = "\n".join(source.splitlines()[first - 1 : found.end_lineno])
     (made,) = [made for made in PATCHES if made.name == patch]
-    helpers = [word for word in ("deposed_with_a_queue", "with_poison") if word in text]
-    assert patch in text or made.__name__ in text or helpers, text
+    assert patch in text or made.__name__ in text, text

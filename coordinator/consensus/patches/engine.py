@@ -1,21 +1,25 @@
-"""A PySyncObj subclass that exposes its private state and overrides six private methods.
+"""A PySyncObj subclass that exposes its private state and overrides five private methods.
 
-Contract tests check every private name used here against the installed version.
+Proposals bypass PySyncObj's command queue, and are appended and applied here in batches. Contract
+tests check every private name used here against the installed version.
 """
 
-import queue
 import random
-from collections import deque
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import Any, Final
 
 from pysyncobj import SyncObj, SyncObjConf
 
 from coordinator.consensus.base.adapter import (
+    DISCARDED,
     FOLLOWER,
     LEADER,
     NO_OP_ENTRY,
+    NOT_LEADER,
     REGULAR,
+    SUCCESS,
+    UNKNOWN_OUTCOME,
     CallbackTransport,
     Member,
     ResultCallback,
@@ -29,6 +33,7 @@ APPLY_BUDGET_S: Final = 0.01
 APPLY_BATCH_ENTRIES: Final = 64
 APPLY_BATCH_BYTES: Final = 16 << 10
 """Entries and bytes applied between two clock reads: one or two milliseconds of work."""
+_REGULAR_PREFIX: Final = bytes([REGULAR])
 
 
 class _NoPoller:
@@ -36,26 +41,6 @@ class _NoPoller:
 
     def poll(self, timeout: float) -> None:
         pass
-
-
-class ProposalQueue:
-    """Replaces PySyncObj's command queue. It needs no lock because only one thread uses it."""
-
-    def __init__(self, size_max: int) -> None:
-        self._waiting: deque[Any] = deque()
-        self._size_max = size_max
-
-    def put_nowait(self, proposal: Any) -> None:
-        """Add a proposal. Raises `queue.Full` at the limit."""
-        if len(self._waiting) >= self._size_max:
-            raise queue.Full
-        self._waiting.append(proposal)
-
-    def get_nowait(self) -> Any:
-        """Remove and return the oldest proposal. Raises `queue.Empty`."""
-        if not self._waiting:
-            raise queue.Empty
-        return self._waiting.popleft()
 
 
 class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
@@ -80,6 +65,11 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self.sent = (0, 0)
         self.append_entries_max: int | None = None
         """Most entries per message (set by `limits.ResourceLimits`)."""
+        self._commands: list[bytes] = []
+        self._callbacks: list[ResultCallback] = []
+        """The proposals that are not appended yet."""
+        self._waiting: dict[int, dict[int, ResultCallback]] = {}
+        """The callbacks of appended proposals, by term and index."""
         self._is_paused = False
         self.call_soon: Callable[[Callable[[], None]], object] | None = None
         """Schedules a callback for the next event loop iteration. None without an event loop."""
@@ -92,7 +82,6 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             transport=transport,
         )
         self._SyncObj__serializer = snapshots
-        self._SyncObj__commandsQueue = ProposalQueue(conf.commandsQueueSize)
         self._restore(log, snapshots.index)
         self._poller = _NoPoller()
 
@@ -112,32 +101,40 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         conf = self._getConf()
         return float(self._rng.uniform(conf.raftMinTimeout, conf.raftMaxTimeout))
 
-    def _SyncObj__doApplyCommand(self, command: bytes) -> object:
-        # A regular entry is a zero byte followed by the payload. PySyncObj advances the applied
-        # index after this call, hence the + 1.
-        if command[0] != REGULAR:
-            _, payload = decode_entry(command)
-            return self._apply(self.applied_index + 1, payload) if payload else None
-        return self._apply(self.applied_index + 1, command[1:])
-
     def _SyncObj__applyLogEntries(self) -> bool:
         # Apply committed entries for at most APPLY_BUDGET_S. The next step continues.
-        if self._is_paused:
-            return False
-        committed = self.commit_index
-        end_s = read_clock() + APPLY_BUDGET_S
-        before = -1
-        while before < self.applied_index < committed:
-            before = self.applied_index
-            self._SyncObj__raftCommitIndex = self._batch_end(committed)
-            try:
-                super()._SyncObj__applyLogEntries()
-            finally:
-                self._SyncObj__raftCommitIndex = committed
-            if read_clock() >= end_s:
-                self._pause()
-                break
+        if self.is_behind and not self._is_paused:
+            end_s = read_clock() + APPLY_BUDGET_S
+            while self._apply_batch():
+                if read_clock() >= end_s:
+                    self._pause()
+                    break
+            self._waiting = {term: waiting for term, waiting in self._waiting.items() if waiting}
         return False  # RaftMember decides when to replicate
+
+    def _apply_batch(self) -> bool:
+        """Apply the entries between two clock reads. Return False if there were none."""
+        first = self.applied_index + 1
+        count = min(self.commit_index + 1 - first, APPLY_BATCH_ENTRIES)
+        entries = self._SyncObj__getEntries(first, count) if count > 0 else ()
+        apply, waiting, size = self._apply, [*self._waiting.items()], 0
+        for command, index, term in entries:
+            if command[0] == REGULAR:
+                result = apply(index, command[1:])
+            else:
+                _, payload = decode_entry(command)
+                result = apply(index, payload) if payload else None
+            self._SyncObj__raftLastApplied = index
+            for proposed_term, callbacks in waiting:
+                callback = callbacks.pop(index, None)
+                if callback is not None and proposed_term == term:
+                    callback(result, SUCCESS)
+                elif callback is not None:
+                    callback(None, DISCARDED)
+            size += len(command)
+            if size > APPLY_BATCH_BYTES:
+                break
+        return bool(entries)
 
     def _pause(self) -> None:
         # One loop iteration can run many steps, so pause until the next iteration.
@@ -147,20 +144,6 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     def _resume(self) -> None:
         self._is_paused = False
-
-    def _batch_end(self, committed: int) -> int:
-        """Return the last index to apply before the next clock read."""
-        applied = self.applied_index
-        if committed - applied <= 1:
-            return committed
-        position = applied + 1 - self.first_index
-        size, count = 0, 0
-        for entry in self.log[position : position + APPLY_BATCH_ENTRIES]:
-            if applied + count >= committed or size > APPLY_BATCH_BYTES:
-                break
-            size += len(entry[0])
-            count += 1
-        return min(committed, applied + max(count, 1))
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         # PySyncObj calls this only when the election deadline has passed, before it campaigns.
@@ -175,10 +158,44 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     ) -> list[Any]:
         # Without a count, PySyncObj copies the rest of the log for each message. The only other
         # caller without a count needs just the first two entries.
-        entries: list[Any] = super()._SyncObj__getEntries(
-            fromIDx, count or self.append_entries_max, maxSizeBytes
-        )
+        count = count or self.append_entries_max
+        entries: list[Any] = super()._SyncObj__getEntries(fromIDx, count)
+        # PySyncObj's own size check is a Python loop, so it runs only if the limit is reached.
+        if maxSizeBytes is not None and sum(map(len, map(itemgetter(0), entries))) >= maxSizeBytes:
+            entries = super()._SyncObj__getEntries(fromIDx, count, maxSizeBytes)
         return entries
+
+    # Proposals.
+
+    def propose(self, payload: bytes, callback: ResultCallback) -> None:
+        """Queue a proposal for `append_proposals`."""
+        self._commands.append(_REGULAR_PREFIX + payload)
+        self._callbacks.append(callback)
+
+    def append_proposals(self) -> None:
+        """Append the queued proposals, or fail them if this node no longer leads."""
+        if not self._commands:
+            return
+        commands, self._commands = self._commands, []
+        callbacks, self._callbacks = self._callbacks, []
+        if self.is_leader:
+            self.append(commands, callbacks)
+        else:
+            for callback in callbacks:
+                callback(None, NOT_LEADER)
+
+    def append(self, commands: list[bytes], callbacks: list[ResultCallback]) -> None:
+        """Append entries to a leader's log. Each callback receives its entry's result."""
+        first, term = self.last_index + 1, self.term
+        self.log.extend([(command, index, term) for index, command in enumerate(commands, first)])
+        self._waiting.setdefault(term, {}).update(enumerate(callbacks, first))
+
+    def fail_skipped(self) -> None:
+        """Report an unknown outcome for the proposals that an installed snapshot covers."""
+        applied = self.applied_index
+        for callbacks in self._waiting.values():
+            for index in [index for index in callbacks if index <= applied]:
+                callbacks.pop(index)(None, UNKNOWN_OUTCOME)
 
     # Accessors for PySyncObj's private state.
 
@@ -330,13 +347,3 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             for member in self.response_times:
                 # Capped at the election timeout, after which another node may be leading.
                 self.response_times[member] += min(stall_s, conf.raftMinTimeout)
-
-    def pending_callbacks(self) -> dict[int, list[tuple[int, ResultCallback]]]:
-        """Return (term, callback) of each pending proposal, by log index."""
-        waiting: dict[int, list[tuple[int, ResultCallback]]] = self._SyncObj__commandsWaitingCommit
-        return waiting
-
-    def take_forwarded(self, request_id: int) -> ResultCallback | None:
-        """Remove and return the callback of a command that PySyncObj is trying to forward."""
-        callback: ResultCallback | None = self._SyncObj__commandsWaitingReply.pop(request_id, None)
-        return callback

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coordinator.consensus.base.adapter import NOT_LEADER, UNKNOWN_OUTCOME, logger
+from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Message
 from coordinator.consensus.base.interface import (
     ENTRY_BYTES_MAX,
@@ -73,7 +73,7 @@ class CatchApplyErrors(RaftPatch):
 
 
 class ResourceLimits(RaftPatch):
-    """Limits entries, batches, queues and the log. Proposals never wait for a leader."""
+    """Limits entries, batches, queues and the log."""
 
     name = "bounded"
 
@@ -89,8 +89,6 @@ class ResourceLimits(RaftPatch):
     def prepare(self, options: MemberOptions) -> None:
         """Set the limits."""
         options.settings["appendEntriesBatchSizeBytes"] = BATCH_BYTES
-        options.settings["commandsQueueSize"] = IN_FLIGHT_MAX
-        options.settings["commandsWaitLeader"] = False
         options.entry_bytes_max = ENTRY_BYTES_MAX
         options.in_flight_max = IN_FLIGHT_MAX
         options.log_bytes_max = LOG_BYTES_MAX
@@ -131,10 +129,10 @@ class ResourceLimits(RaftPatch):
 
 
 class NoForwarding(RaftPatch):
-    """Ensures that a proposal is never forwarded and always gets a result.
+    """Ensures that only this node's own proposals are appended, and that each gets a result.
 
-    PySyncObj forwards queued commands after losing leadership, and never calls the callbacks of
-    entries that an installed snapshot covers.
+    PySyncObj accepts commands from peers, and never calls the callbacks of entries that an
+    installed snapshot covers.
     """
 
     name = "once"
@@ -143,27 +141,13 @@ class NoForwarding(RaftPatch):
         """Drop forwarded commands and their responses."""
         return {"apply_command": _drop, "apply_command_response": _drop}
 
-    def outgoing(self) -> Mapping[str, MessageFilter]:
-        """Fail a command with NOT_LEADER instead of forwarding it."""
-        return {"apply_command": self._reject_forwarding}
-
     def delivered(self) -> Mapping[str, MessageObserver]:
         """Report an unknown outcome for pending proposals that a snapshot covered."""
         return {"append_entries": self._fail_covered}
 
-    def _reject_forwarding(self, _peer: str, message: Message) -> None:
-        callback = self.raft.engine.take_forwarded(message.get("request_id", 0))
-        if callback is not None:
-            callback(None, NOT_LEADER)
-
     def _fail_covered(self, _peer: str, message: Message) -> None:
-        if "prevLogIdx" in message:
-            return
-        waiting = self.raft.engine.pending_callbacks()
-        applied = self.raft.engine.applied_index
-        for index in sorted(index for index in waiting if index <= applied):
-            for _, callback in waiting.pop(index):
-                callback(None, UNKNOWN_OUTCOME)
+        if "prevLogIdx" not in message:
+            self.raft.engine.fail_skipped()
 
 
 def _drop(_peer: str, _message: Message) -> None:

@@ -234,10 +234,8 @@ class MembershipChanges(RaftPatch):
             raise ChangeRefused("the members changed in the meantime; retry")
         if self.raft.name not in planned.voters:
             raise ChangeRefused("the leader cannot remove itself; transfer leadership first")
-        entry = (planned.to_entry(payload), engine.last_index + 1, engine.term)
-        engine.log.add(*entry)
-        engine.pending_callbacks().setdefault(entry[1], []).append((engine.term, callback))
-        self._track([entry])
+        engine.append([planned.to_entry(payload)], [callback])
+        self._track(engine.log[-1:])
         self._goal_ends_s = 0.0
         self.raft.has_unsent_entries = True
 

@@ -2,7 +2,8 @@
 
 PySyncObj cannot change its voters safely and has no learners. It is therefore given every peer as a
 read-only node, which it replicates to but never counts, and one voting node, `MAJORITY`. That node
-votes, acknowledges and responds exactly when enough real voters have.
+votes and responds exactly when enough real voters have. It never acknowledges entries: the commit
+index is advanced here, in one operation instead of PySyncObj's loop over each entry.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -110,10 +111,14 @@ class Quorum:
     # Replication. A leader is always a voter.
 
     def report_progress(self) -> None:
-        """Tell a leader how much of its log a majority has, and when one last responded."""
+        """Commit what a majority has, and tell a leader when a majority last responded."""
         engine = self._engine
         if engine.is_leader:
-            engine.match_index[MAJORITY] = self._reached(engine.match_index, engine.last_index)
+            last = engine.last_index
+            reached = min(self._reached(engine.match_index, last), last)
+            # An entry of an earlier term is committed only together with one of this term.
+            if reached > engine.commit_index and engine.entry_term(reached) == engine.term:
+                engine.advance_commit(reached)
             engine.response_times[MAJORITY] = self.responded_at_s
 
     @property

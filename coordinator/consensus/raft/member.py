@@ -235,7 +235,7 @@ class RaftMember:
             raise Overloaded(f"{in_flight} proposals are waiting")
         if self.log_bytes_max is not None and self.engine.log.size_bytes > self.log_bytes_max:
             raise Overloaded(f"the Raft log is full ({self.engine.log.size_bytes} bytes)")
-        self.engine._applyCommand(payload, callback, adapter.REGULAR)
+        self.engine.propose(payload, callback)
 
     def confirm(self, callback: ProbeCallback, by_s: float = 0.0) -> None:
         """Join the next leadership probe, which may be delayed until `by_s`."""
@@ -340,6 +340,7 @@ class RaftMember:
             engine.forceLogCompaction()
         self.quorum.report_progress()
         engine.doTick(0.0)
+        engine.append_proposals()
         self.quorum.report_votes()
         has_unsent_entries, self.has_unsent_entries = self.has_unsent_entries, False
         if engine.is_leader and (

@@ -5,6 +5,7 @@ Entries also stay in memory, where PySyncObj reads them.
 
 from typing import Final
 
+from coordinator.consensus.base.adapter import Entry
 from coordinator.consensus.storage.disk import Batch, Chunk, Disk, RecoveredState
 from coordinator.consensus.storage.memory_log import MemoryLog
 
@@ -42,6 +43,12 @@ class Journal(MemoryLog):
         """Append an entry."""
         super().add(command, idx, term)
         self._batch.entries.append((command, idx, term))
+        self.has_unsynced_changes = True
+
+    def extend(self, entries: list[Entry]) -> None:
+        """Append several entries."""
+        super().extend(entries)
+        self._batch.entries += entries
         self.has_unsynced_changes = True
 
     def clear(self) -> None:

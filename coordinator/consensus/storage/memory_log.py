@@ -36,6 +36,11 @@ class MemoryLog:
         self._entries.append((command, idx, term))
         self.size_bytes += len(command)
 
+    def extend(self, entries: list[Entry]) -> None:
+        """Append several entries."""
+        self._entries += entries
+        self.size_bytes += sum([len(entry[0]) for entry in entries])
+
     def clear(self) -> None:
         """Delete all entries."""
         self._entries = []

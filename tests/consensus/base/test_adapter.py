@@ -1,7 +1,6 @@
 """Every private PySyncObj name that we use exists with the expected type or signature."""
 
 import inspect
-import queue
 import re
 from importlib.metadata import version
 from pathlib import Path
@@ -30,7 +29,6 @@ USED = sorted({n for path in PACKAGE.rglob("*.py") for n in PRIVATE.findall(path
 METHODS = {
     "applyLogEntries": 0,
     "connectedToAnyone": 0,
-    "doApplyCommand": 1,
     "generateRaftTimeout": 0,
     "getEntries": 3,
     "sendAppendEntries": 0,
@@ -38,9 +36,6 @@ METHODS = {
     "setState": 1,
 }
 SHAPES = {
-    "commandsQueue": engine.ProposalQueue,
-    "commandsWaitingCommit": dict,
-    "commandsWaitingReply": dict,
     "connectedNodes": set,
     "lastResponseTime": dict,
     "noopIDx": (int, type(None)),
@@ -94,7 +89,6 @@ def test_the_private_attribute_exists_with_its_shape_and_the_library_uses_it(nam
 OVERRIDDEN = (
     "applyLogEntries",
     "connectedToAnyone",
-    "doApplyCommand",
     "generateRaftTimeout",
     "getEntries",
     "sendAppendEntries",
@@ -133,18 +127,6 @@ def test_the_log_implements_the_journal_interface():
     assert public(Journal) <= public(MemoryLog)
 
 
-def test_the_proposal_queue_implements_the_queue_interface():
-    asked = set(re.findall(r"__commandsQueue\.(\w+)", inspect.getsource(SyncObj)))
-    assert asked == {"put_nowait", "get_nowait"}
-    waiting = engine.ProposalQueue(1)
-    waiting.put_nowait("a")
-    with pytest.raises(queue.Full):
-        waiting.put_nowait("b")
-    assert waiting.get_nowait() == "a"
-    with pytest.raises(queue.Empty):
-        waiting.get_nowait()
-
-
 def test_the_snapshot_store_implements_the_serializer_interface():
     assert public(Serializer) <= public(SnapshotStore)
 
@@ -172,13 +154,11 @@ def test_members_are_equal_by_name_and_hash_alike_in_every_process():
 def test_fail_reasons_have_the_expected_values():
     reasons = (
         adapter.SUCCESS,
-        adapter.QUEUE_FULL,
-        adapter.MISSING_LEADER,
         adapter.DISCARDED,
         adapter.NOT_LEADER,
         adapter.UNKNOWN_OUTCOME,
     )
-    assert reasons == (0, 1, 2, 3, 4, 7)
+    assert reasons == (0, 3, 4, 7)
 
 
 def test_a_repeated_log_line_of_the_library_is_let_through_once():

@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.consensus import ENTRY_BYTES_MAX, ApplyFailed, Overloaded, TooLarge, UnknownEntry
-from coordinator.consensus.base.adapter import NOT_LEADER, SUCCESS, UNKNOWN_OUTCOME, Member
+from coordinator.consensus.base.adapter import DISCARDED, NOT_LEADER, SUCCESS, UNKNOWN_OUTCOME, Member
 from coordinator.consensus.patches.limits import APPEND_ENTRIES_MAX, APPENDS_PER_STEP_MAX
 from tests.consensus.cluster import Register
 from tests.consensus.harness import Harness, entry
@@ -194,26 +194,45 @@ def test_a_paused_peer_that_disconnects_stays_disconnected():
 # once
 
 
-def deposed_with_a_queue(*without):
-    """A proposal is queued here when another leader appears."""
-    harness = Harness(*without)
+def test_a_proposal_that_was_queued_when_the_leadership_went_is_refused_not_forwarded():
+    harness = Harness()
     term = harness.lead()
     harness.propose()
     harness.follow(term=term + 1, leader="n3", prev=(2, term), entries=[entry(3, term + 1)])
     harness.step()
-    return harness
-
-
-def test_a_proposal_that_was_queued_when_the_leadership_went_is_refused_not_forwarded():
-    harness = deposed_with_a_queue()
     assert harness.answers == [(None, NOT_LEADER)]
     assert harness.sent("n3", "apply_command") == []
 
 
-def test_without_once_a_queued_proposal_is_forwarded_and_may_never_be_answered():
-    harness = deposed_with_a_queue("once")
-    assert harness.answers == []
-    assert len(harness.sent("n3", "apply_command")) == 1
+def test_proposals_of_two_terms_at_one_index_each_get_their_own_result():
+    harness = Harness()
+    term = harness.lead()
+    for payload in (b"a", b"b", b"c"):  # indexes 3 to 5
+        harness.propose(payload)
+    harness.step()
+    harness.follow(term=term + 1, leader="n3", prev=(2, term), entries=[entry(3, term + 1)])
+    harness.lead()  # its no-op has index 4
+    harness.propose(b"d")
+    harness.step()
+    harness.acknowledge("n2")
+    harness.step()
+    assert harness.machine.values == ["x", "d"]
+    assert harness.answers == [*[(None, DISCARDED)] * 3, (2, SUCCESS)]
+
+
+def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
+    harness = Harness()
+    term = harness.lead()
+    harness.propose()
+    harness.step()
+    harness.engine.enter_term(term + 1, None)
+    harness.win_election()
+    harness.acknowledge("n2", 3)
+    harness.step()
+    assert (harness.engine.commit_index, harness.answers) == (2, [])
+    harness.acknowledge("n2", 4)
+    harness.step()
+    assert (harness.engine.commit_index, harness.answers) == (4, [(1, SUCCESS)])
 
 
 @pytest.mark.parametrize(("without", "appended"), [((), False), (("once",), True)])
