@@ -20,8 +20,8 @@ SEEN = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
     "step-down": (35, 81, 85),
-    "snapshot-cap": (21, 89),
-    "reset-order": (101, 122, 136, 147, 153, 163),
+    "snapshot-cap": (27, 77, 85),
+    "reset-order": (0, 77, 101, 122, 136, 147),
     "prefix-match": (1, 2, 3),
 }
 """Patch -> seeds known to fail without it. Code changes alter what a seed does, so only one of them

@@ -33,6 +33,10 @@ APPLY_BUDGET_S: Final = 0.01
 APPLY_BATCH_ENTRIES: Final = 64
 APPLY_BATCH_BYTES: Final = 16 << 10
 """Entries and bytes applied between two clock reads: one or two milliseconds of work."""
+GROUP_WAIT_S: Final = 0.01
+GROUP_ENTRIES: Final = 256
+"""Proposals wait for the previous group to commit, so that more share a sync. They stop waiting
+once that group is this old, or they are this many."""
 _REGULAR_PREFIX: Final = bytes([REGULAR])
 
 
@@ -68,6 +72,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self._commands: list[bytes] = []
         self._callbacks: list[ResultCallback] = []
         """The proposals that are not appended yet."""
+        self._group_due_s = 0.0
         self._waiting: dict[int, dict[int, ResultCallback]] = {}
         """The callbacks of appended proposals, by term and index."""
         self._is_paused = False
@@ -172,10 +177,16 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self._commands.append(_REGULAR_PREFIX + payload)
         self._callbacks.append(callback)
 
+    @property
+    def has_proposals(self) -> bool:
+        """Whether proposals are waiting to be appended."""
+        return bool(self._commands)
+
     def append_proposals(self) -> None:
-        """Append the queued proposals, or fail them if this node no longer leads."""
-        if not self._commands:
+        """Append the queued proposals as a group, or fail them if this node no longer leads."""
+        if not self._commands or self._is_group_waiting():
             return
+        self._group_due_s = read_clock() + GROUP_WAIT_S
         commands, self._commands = self._commands, []
         callbacks, self._callbacks = self._callbacks, []
         if self.is_leader:
@@ -183,6 +194,14 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         else:
             for callback in callbacks:
                 callback(None, NOT_LEADER)
+
+    def _is_group_waiting(self) -> bool:
+        return (
+            self.is_leader
+            and self.commit_index < self.last_index
+            and len(self._commands) < GROUP_ENTRIES
+            and read_clock() < self._group_due_s
+        )
 
     def append(self, commands: list[bytes], callbacks: list[ResultCallback]) -> None:
         """Append entries to a leader's log. Each callback receives its entry's result."""

@@ -245,7 +245,7 @@ class RaftMember:
         """Ask `peer` to start an election now. Return False unless it has the whole log."""
         engine = self.engine
         member = self.members[peer]
-        if peer not in self.quorum.voters:
+        if peer not in self.quorum.voters or engine.has_proposals:
             return False
         if not engine.is_leader or engine.match_index.get(member, 0) != engine.last_index:
             return False

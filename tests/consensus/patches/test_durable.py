@@ -108,6 +108,7 @@ def test_only_a_leaders_appends_are_sent_before_the_sync():
     harness.step()
     assert early == [(held, ["n2", "n3"])]  # before the local sync
     assert len(disk.entries) == held + 1  # now synced
+    harness.acknowledge("n2")
     harness.propose(b"y")
     harness.raft.send("n2", {"type": "probe_ack", "id": 1, "term": harness.engine.term})
     harness.step()

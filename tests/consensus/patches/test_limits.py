@@ -3,7 +3,14 @@
 import pytest
 
 from coordinator.consensus import ENTRY_BYTES_MAX, ApplyFailed, Overloaded, TooLarge, UnknownEntry
-from coordinator.consensus.base.adapter import DISCARDED, NOT_LEADER, SUCCESS, UNKNOWN_OUTCOME, Member
+from coordinator.consensus.base.adapter import (
+    DISCARDED,
+    NOT_LEADER,
+    SUCCESS,
+    UNKNOWN_OUTCOME,
+    Member,
+)
+from coordinator.consensus.patches.engine import GROUP_WAIT_S
 from coordinator.consensus.patches.limits import APPEND_ENTRIES_MAX, APPENDS_PER_STEP_MAX
 from tests.consensus.cluster import Register
 from tests.consensus.harness import Harness, entry
@@ -137,6 +144,7 @@ def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(with
     harness.propose()
     harness.step()
     assert len(harness.sent("n2", "append_entries")) == 1
+    harness.acknowledge("n2")
     harness.propose()
     harness.step()
     assert bool(harness.sent("n3", "append_entries")) is sent
@@ -156,6 +164,7 @@ def far_behind(*without, entries):
         harness.propose()
     harness.step()
     harness.sent()
+    harness.now += GROUP_WAIT_S
     harness.raft.link_opened("n3")
     harness.acknowledge("n3", first, reset=True, success=False)
     harness.propose()

@@ -106,13 +106,14 @@ def test_slices_wait_for_their_turn():
 def test_a_snapshot_holds_what_was_there_when_it_was_begun():
     harness = leader(12)
     store = harness.raft.snapshots
-    begun_at = harness.engine.applied_index - 1
+    begun_at = harness.engine.applied_index
+    values = [value.encode() for value in harness.machine.values]
     while store.is_creating:
         commit(harness, "later")
         harness.now += SLICE_EVERY_S
     reader = SnapshotReader()
     reader.feed(bytes(store._encoded))
-    assert [*reader.parts()] == [f"value {number}".encode() for number in range(12)]
+    assert [*reader.parts()] == values
     assert reader.covered()[1][1] == store.index == begun_at
     assert harness.machine.values[-1] == "later"
 
