@@ -8,9 +8,9 @@ from typing import Final
 from coordinator.logs.context import REQUEST_ID, TRACE_ID, ContextFilter, no_context
 from coordinator.logs.fields import Value
 from coordinator.logs.formatters import JsonFormatter, TextFormatter
-from coordinator.logs.rate_limit import LogRateLimiter
+from coordinator.logs.rate_limit import LimitedLogger, LogRateLimiter
 
-__all__ = ["RATE_LIMITER", "REQUEST_ID", "TRACE_ID", "set_up_logs"]
+__all__ = ["RATE_LIMITER", "REQUEST_ID", "TRACE_ID", "LimitedLogger", "set_up_logs"]
 
 RATE_LIMITER: Final = LogRateLimiter()
 """The log rate limiter. There is one per process, so that its counts survive a reload."""

@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 WINDOW_S: Final = 10.0
 LINES_MAX: Final = 100
@@ -44,19 +44,29 @@ class LogRateLimiter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the record is within its limit."""
         now = self._monotonic()
-        key = (record.name, record.levelno, str(record.msg)[:200])
+        key = _key(record.name, record.levelno, record.msg)
         window = self._windows.get(key)
         if window is None or window.ends_at <= now:
             left_out = 0 if window is None else window.left_out
             window = self._start_window(key, now)
             if left_out:
                 _append_dropped_count(record, left_out)
-        if window.written >= LINES_MAX:
-            window.left_out += 1
-            self.lines["left_out"] += 1
+        if self._drops(window):
             return False
         window.written += 1
         self.lines[record.levelname.lower()] += 1
+        return True
+
+    def drops_early(self, logger: str, level: int, template: object) -> bool:
+        """Whether an event is over its limit. If so, it is counted and must not be logged."""
+        window = self._windows.get(_key(logger, level, template))
+        return window is not None and window.ends_at > self._monotonic() and self._drops(window)
+
+    def _drops(self, window: _Window) -> bool:
+        if window.written < LINES_MAX:
+            return False
+        window.left_out += 1
+        self.lines["left_out"] += 1
         return True
 
     def _start_window(self, key: tuple[str, int, str], now: float) -> _Window:
@@ -65,6 +75,24 @@ class LogRateLimiter(logging.Filter):
             del self._windows[next(iter(self._windows))]
         window = self._windows[key] = _Window(now + WINDOW_S)
         return window
+
+
+class LimitedLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger for frequent events, which builds no record that the limiter would drop."""
+
+    def __init__(self, name: str, limiter: LogRateLimiter) -> None:
+        super().__init__(logging.getLogger(name))
+        self._limiter = limiter
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Log the event unless it is over its limit."""
+        logger = self.logger
+        if logger.isEnabledFor(level) and not self._limiter.drops_early(logger.name, level, msg):
+            logger.log(level, msg, *args, **kwargs)
+
+
+def _key(logger: str, level: int, template: object) -> tuple[str, int, str]:
+    return logger, level, str(template)[:200]
 
 
 def _append_dropped_count(record: logging.LogRecord, left_out: int) -> None:

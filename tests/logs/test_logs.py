@@ -14,7 +14,14 @@ from coordinator.logs import REQUEST_ID, TRACE_ID
 from coordinator.logs.context import ContextFilter
 from coordinator.logs.fields import VALUE_CHARACTERS_MAX, clean, parse_record
 from coordinator.logs.formatters import JsonFormatter, TextFormatter
-from coordinator.logs.rate_limit import COUNTED, LINES_MAX, TEMPLATES_MAX, WINDOW_S, LogRateLimiter
+from coordinator.logs.rate_limit import (
+    COUNTED,
+    LINES_MAX,
+    TEMPLATES_MAX,
+    WINDOW_S,
+    LimitedLogger,
+    LogRateLimiter,
+)
 from tests.api.nodes import running, settings_of
 from tests.waiting import until
 
@@ -199,6 +206,24 @@ def test_what_was_left_out_of_a_sentence_is_reported_too(sentence: str) -> None:
     one = record(sentence, name="aiohttp.server")
     assert limiter.filter(one)
     assert one.getMessage() == f"{sentence} left_out=1"
+
+
+def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = FakeClock()
+    limiter = LogRateLimiter(clock)
+    log = LimitedLogger("coordinator.limited", limiter)
+    built: list[logging.LogRecord] = []
+    monkeypatch.setattr(log.logger, "filters", [lambda one: not built.append(one), limiter])
+    caplog.set_level(logging.INFO, log.logger.name)
+    for number in range(LINES_MAX + 50):
+        log.info("order by=%s", number)
+    assert len(built) == LINES_MAX
+    assert limiter.lines == Counter(info=LINES_MAX, left_out=50)
+    clock.now = WINDOW_S
+    log.info("order by=%s", "boss")
+    assert built[-1].getMessage() == "order by=boss left_out=50"
 
 
 def test_arguments_by_name_are_left_as_they_are() -> None:

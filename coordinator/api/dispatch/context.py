@@ -239,6 +239,7 @@ class RequestContext(BaseContext, Generic[Body]):
 
     request: web.Request
     body: Body
+    _key: str | None = field(default=None, init=False)
 
     @property
     def host(self) -> str:
@@ -248,6 +249,11 @@ class RequestContext(BaseContext, Generic[Body]):
     @property
     def key(self) -> str:
         """The shard key in the path or the query, strictly decoded and checked."""
+        if self._key is None:
+            self._key = self._decode_key()
+        return self._key
+
+    def _decode_key(self) -> str:
         if self._has_key_in_query():
             query = parse_qsl(self.request.rel_url.raw_query_string, errors="surrogateescape")
             return shard_key(dict(query).get("shard", ""), "shard")
@@ -290,7 +296,8 @@ class RequestContext(BaseContext, Generic[Body]):
         return self.app.cursor_of(namespace)
 
 
+@lru_cache(maxsize=1024)
 def timestamp(at_ms: int) -> str:
-    """Format Unix milliseconds as RFC 3339 in UTC."""
+    """Format Unix milliseconds as RFC 3339 in UTC. Cached: one command stamps many shards."""
     at = datetime.fromtimestamp(at_ms / 1000, UTC)
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")

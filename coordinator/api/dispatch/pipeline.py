@@ -4,7 +4,6 @@ Every request goes this way unless `api.server.fast_path` answers it first.
 """
 
 import asyncio
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -33,7 +32,7 @@ from coordinator.consensus import (
     TooLarge,
 )
 
-log = logging.getLogger("coordinator.api")
+log = logs.LimitedLogger("coordinator.api", logs.RATE_LIMITER)
 
 REQUEST_ID: Final = web.RequestKey("request_id", str)
 EXTRA_TIMEOUT_S: Final = web.RequestKey("extra_timeout_s", float)
