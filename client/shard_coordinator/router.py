@@ -6,6 +6,7 @@ import logging
 import os
 import random
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from types import TracebackType
 from typing import Final, Self, Unpack
 
@@ -215,6 +216,9 @@ class Router:
     async def _request_owner(self, key: str, deadline: float) -> OwnerAnswer:
         """Wait for an owner or for room. The retry budget is for failures, and many calls wait."""
         call = calls.owner(self._namespace, key)
+        known = self._table.owner(key)
+        if not self.is_stale and (known is None or known.epoch == 0):  # 0: a fallback owner
+            call = replace(call, needs_leader=True)  # a follower would only forward it
         while True:
             try:
                 return await self._connection.send(call, timeout_s=deadline - self._clock())

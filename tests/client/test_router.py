@@ -304,3 +304,18 @@ async def test_a_flood_of_answers_is_slowed():
     async with serving(newer) as node, Router([node.url], namespace="jobs"):
         await asyncio.sleep(0.6)
         assert len(node.seen) < 60
+
+
+async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
+    owner = {"namespace": "jobs", "key": "k", "executor": "e1", "epoch": 1, "cursor": "c1:1"}
+    found = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
+    async with (
+        serving(found) as leader,
+        serving(table(1, 1, X_Leader=leader.url), idle, found) as follower,
+        Router([follower.url], namespace="jobs") as routes,
+    ):
+        await until(lambda: len(follower.seen) == 2)
+        await routes.lookup("a")
+        await routes.lookup("new")
+    assert [r.path.split("/")[-2] for r in follower.seen if r.path.endswith("/owner")] == ["a"]
+    assert [r.path.split("/")[-2] for r in leader.seen if r.path.endswith("/owner")] == ["new"]
