@@ -113,12 +113,18 @@ TABLES: Final = {
         },
     ),
     "recovery": _grid(
-        "1,000,000 shards on 1,000 executors",
-        {"Coordinator": "scale-recovery:{}", "Release 0.1.0": "scale-recovery:{}:peer"},
+        "",
+        {"Coordinator": "{}", "Release 0.1.0": "{}:peer"},
         {
-            "100 lost: lease expiry until all new owners know": "loss_of_a_tenth_told_after_expiry",
-            "First placement, from the first join": "place_took",
-            "Peak memory of a node": "memory_max",
+            "1,000,000 shards, 100 of 1,000 executors lost: expiry until all new owners know": (
+                "scale-recovery:loss_of_a_tenth_told_after_expiry"
+            ),
+            "1,000,000 shards: first placement, from the first join": "scale-recovery:place_took",
+            "1,000,000 shards: peak memory of a node": "scale-recovery:memory_max",
+            "First lookups of new keys until the shard runs, 64 callers": (
+                "lookups:first_lookups_per_s"
+            ),
+            "The same with one caller, p50": "lookups:first_lookup_alone_p50",
         },
     ),
     "stalls": _grid(

@@ -1,0 +1,1 @@
+"""Benchmark of the first lookups of new keys in an open namespace."""
