@@ -1,16 +1,18 @@
 """Compares routine coordinator work with equivalents built on etcd and Redis.
 
-`python -m bench.peers [--json] [--seconds N] [--rounds N] [--only beats|routers|moves]`. Three
+`python -m bench.peers [--json] [--seconds N] [--rounds N] [--only PART]`. Three
 coordinator nodes, three nodes of Debian's etcd and one Redis are measured in turn on one machine:
 
 - beats: 64 executors each report 100 loads in a closed loop. With etcd this is a lease renewal and
   a put, over its JSON gateway (using our driver) and over gRPC. With Redis it is an expiring key
   and a hash of loads. The metric is heartbeats per CPU second of all servers, excluding drivers.
+- rest: the same beside Redis, with loads in one heartbeat of five, as the kit sends them at rest.
 - routers: 1,000 routers receive one change per second (etcd: one watch each; Redis: polling).
 - moves: a shard moves between two executors (etcd: two transactions and two watches).
 
 A peer that is not installed is skipped with a message. Exits with 0 only if our heartbeat rate is
-at least three times that of etcd's gateway. Each part documents the guarantees of each system.
+at least three times that of etcd's gateway, and at rest at least that of Redis. Each part documents
+the guarantees of each system.
 """
 
 import argparse
@@ -29,7 +31,8 @@ from bench.rows import Bar, Row, machine, missed, progress, publish
 BARS: Final = (Bar(f"{beats.OURS}_etcd_http", 3.0),)
 """The target compares HTTP with HTTP, using one driver. gRPC has none, since our API is HTTP
 only."""
-PARTS: Final = ("beats", "routers", "moves")
+REST_BARS: Final = (Bar(f"{beats.AT_REST}_redis", 1.0),)
+PARTS: Final = ("beats", "rest", "routers", "moves")
 
 
 async def run(folder: Path, parts: tuple[str, ...], seconds: float, rounds: int) -> list[Row]:
@@ -37,7 +40,10 @@ async def run(folder: Path, parts: tuple[str, ...], seconds: float, rounds: int)
     told = names()
     rows: list[Row] = []
     if "beats" in parts:
-        rows += beats.rows_of(await beats.run(folder, seconds, rounds), told)
+        rows += beats.rows_of(await beats.run(folder, seconds, rounds, beats.SYSTEMS), told)
+    if "rest" in parts:
+        found = await beats.run(folder / "rest", seconds, rounds, beats.SYSTEMS_AT_REST)
+        rows += beats.rows_of(found, told, beats.AT_REST)
     if "routers" in parts:
         rows += watching.rows_of(await watching.run(folder, rounds), told)
     if "moves" in parts:
@@ -65,11 +71,13 @@ def main() -> int:
         rows = asyncio.run(run(Path(folder), parts, seconds, rounds))
     is_judged = "beats" in parts and "etcd_http" not in skipped
     faults = missed(rows, BARS if is_judged else [])
+    faults += missed(rows, REST_BARS if "rest" in parts and "redis" not in skipped else [])
     summary: dict[str, object] = {
         "ok": not faults,
         "executors": target.USUAL.executors,
         "loads_per_heartbeat": target.USUAL.loads,
         "routers": watching.ROUTERS,
+        "peers": names(),
         "skipped": skipped,
         **machine(),
         "missed": faults,

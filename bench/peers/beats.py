@@ -4,6 +4,9 @@ The guarantees differ. Our response means that a majority confirmed the leader a
 arrived and that the loads are in the leader's memory (they are replicated once a minute). etcd's
 means that a majority synced the loads to disk. Redis's means that they are in the memory of one
 process.
+
+The comparison with Redis is repeated at the cadence of a fleet at rest, in which only one heartbeat
+in five has loads.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ import random
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final, Literal
@@ -28,8 +32,10 @@ from bench.peers.driver import TTL_S, Keep, Kept, report
 from bench.peers.installed import lacks, start_redis
 from bench.processes import Processes
 from bench.rows import Row, higher_is_better, progress
+from coordinator.core.tracking.reports import REPORT_INTERVALS
 
 OURS: Final = "heartbeats_per_core_s"
+AT_REST: Final = "at_rest_per_core_s"
 SLACK_S: Final = 30.0
 
 Measure = Callable[[float], Awaitable[tuple[int, float]]]
@@ -37,14 +43,22 @@ Measure = Callable[[float], Awaitable[tuple[int, float]]]
 
 
 @asynccontextmanager
-async def ours(folder: Path) -> AsyncIterator[Measure]:
+async def ours(folder: Path, loads_every: int = 1) -> AsyncIterator[Measure]:
     """Start three in-memory nodes. Requests go to the leader."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
         try:
             await nodes.start_all()
             held = await target.furnish(nodes)
-            beats = target.heartbeats(target.USUAL, held, random.Random(1))
+            reports = target.heartbeats(target.USUAL, held, random.Random(1))
+            renewals = target.heartbeats(target.USUAL, held, random.Random(1), has_loads=False)
+            beats = [
+                [
+                    (renewals if (number + turn) % loads_every else reports)[number][0]
+                    for turn in range(loads_every)
+                ]
+                for number in range(len(held))
+            ]
             leader = nodes.api[await nodes.leader()]
         finally:
             await nodes.close()
@@ -96,22 +110,26 @@ async def of_etcd_by_http(folder: Path) -> AsyncIterator[Measure]:
 
 
 @asynccontextmanager
-async def of_redis(folder: Path) -> AsyncIterator[Measure]:
+async def of_redis(folder: Path, loads_every: int = 1) -> AsyncIterator[Measure]:
     """Start one Redis without persistence."""
     async with Processes(folder) as processes:
         port = await start_redis(folder, processes)
-        yield _kept(folder, processes, "redis", f"redis://127.0.0.1:{port}")
+        yield _kept(folder, processes, "redis", f"redis://127.0.0.1:{port}", loads_every)
 
 
 def _kept(
-    folder: Path, processes: Processes, system: Literal["etcd", "redis"], url: str
+    folder: Path,
+    processes: Processes,
+    system: Literal["etcd", "redis"],
+    url: str,
+    loads_every: int = 1,
 ) -> Measure:
     pids = processes.pids
 
     async def measure(seconds: float) -> tuple[int, float]:
         fleet = target.USUAL
         path = folder / "keep.json"
-        keep = Keep(system, url, fleet.executors, fleet.loads, seconds)
+        keep = Keep(system, url, fleet.executors, fleet.loads, seconds, loads_every)
         path.write_bytes(msgspec.json.encode(keep))
         before_s = cpu_s(pids)
         argv = [sys.executable, "-m", "bench.peers.driver", str(path)]
@@ -135,17 +153,23 @@ SYSTEMS: Final[dict[str, System]] = {
     "etcd_grpc": of_etcd,
     "redis": of_redis,
 }
+SYSTEMS_AT_REST: Final[dict[str, System]] = {
+    "ours": partial(ours, loads_every=REPORT_INTERVALS),
+    "redis": partial(of_redis, loads_every=REPORT_INTERVALS),
+}
 
 
-async def run(folder: Path, seconds: float, rounds: int) -> dict[str, list[float]]:
+async def run(
+    folder: Path, seconds: float, rounds: int, systems: dict[str, System]
+) -> dict[str, list[float]]:
     """Measure heartbeats per CPU second, alternating between the systems."""
     found: dict[str, list[float]] = {}
     for number in range(rounds):
-        for name, system in SYSTEMS.items():
+        for name, system in systems.items():
             if name in lacks():
                 continue
             at = folder / f"{name}-{number}"
-            at.mkdir()
+            at.mkdir(parents=True)
             async with system(at) as measure:
                 beats, spent_s = await measure(seconds)
             found.setdefault(name, []).append(beats / spent_s)
@@ -156,15 +180,15 @@ async def run(folder: Path, seconds: float, rounds: int) -> dict[str, list[float
     return found
 
 
-def rows_of(found: dict[str, list[float]], names: dict[str, str]) -> list[Row]:
+def rows_of(found: dict[str, list[float]], names: dict[str, str], name: str = OURS) -> list[Row]:
     """Compare with each peer, using median rates and the median per-round ratio."""
     mine = found["ours"]
     rows = []
     for peer, theirs in found.items():
         if peer == "ours":
             continue
-        label, value = f"{OURS}_{peer}", median(mine)
+        label, value = f"{name}_{peer}", median(mine)
         row = higher_is_better(label, value, "per core s", names[peer], median(theirs))
         ratio = median(a / b for a, b in zip(mine, theirs, strict=True))
         rows.append(Row(row.name, row.value, row.unit, row.peer, row.peer_value, ratio))
-    return rows or [Row(OURS, median(mine), "per core s")]
+    return rows or [Row(name, median(mine), "per core s")]

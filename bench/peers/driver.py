@@ -27,6 +27,8 @@ class Keep(msgspec.Struct, frozen=True):
     executors: int
     loads: int
     seconds: float
+    loads_every: int = 1
+    """For Redis: one in this many heartbeats has loads. The others only renew the lease."""
 
 
 class Kept(msgspec.Struct, frozen=True):
@@ -100,12 +102,12 @@ def _etcd_beat(put: Any, stream: Any, number: int, loads: int) -> Beat:
 
 
 async def redis(keep: Keep) -> list[Beat]:
-    """Set an expiring key and a hash of loads in one round trip."""
+    """Set an expiring key and, when loads are due, their hash in the same round trip."""
     parts = urlsplit(keep.url)
     found = []
     for number in range(keep.executors):
         reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
-        found.append(_redis_beat(reader, writer, number, keep.loads))
+        found.append(_redis_beat(reader, writer, number, keep))
     return found
 
 
@@ -116,19 +118,19 @@ def command(*words: str) -> bytes:
 
 
 def _redis_beat(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, loads: int
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, keep: Keep
 ) -> Beat:
-    beats = 0
+    beats = number  # executors do not all report at once
 
     async def beat() -> None:
         nonlocal beats
         beats += 1
-        flat = [word for pair in report(loads, beats).items() for word in map(str, pair)]
-        writer.write(
-            command("SET", f"alive:{number}", str(beats), "EX", str(TTL_S))
-            + command("HSET", f"loads:{number}", *flat)
-        )
-        for _ in range(2):
+        commands = [command("SET", f"alive:{number}", str(beats), "EX", str(TTL_S))]
+        if beats % keep.loads_every == 0:
+            flat = [word for pair in report(keep.loads, beats).items() for word in map(str, pair)]
+            commands.append(command("HSET", f"loads:{number}", *flat))
+        writer.write(b"".join(commands))
+        for _ in commands:
             answer = await reader.readline()
             if not answer.startswith((b"+", b":")):
                 raise RuntimeError(f"redis: {answer!r}")
