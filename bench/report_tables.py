@@ -27,6 +27,7 @@ TABLES: Final = {
             "Heartbeats per CPU second, vs etcd (HTTP)": "heartbeats_per_core_s_etcd_http",
             "The same, vs etcd (gRPC)": "heartbeats_per_core_s_etcd_grpc",
             "The same, vs Redis": "heartbeats_per_core_s_redis",
+            "The same with loads in one heartbeat of five, vs Redis": "at_rest_per_core_s_redis",
             "Time to notify 1,000 routers, vs etcd watches": "routers_know_etcd_http",
             "The same, vs polling Redis every second": "routers_know_redis",
             "Time to move a shard, vs etcd": "move_etcd_http",
@@ -88,11 +89,16 @@ TABLES: Final = {
         },
     ),
     "idle": _grid(
-        "Steady-state CPU",
-        {"Leader": "{}:leader", "Follower": "{}:follower"},
+        "100 shards per executor",
+        {"Coordinator": "{}", "Release 0.1.0": "{}:peer"},
         {
-            "Long polls spread over all nodes": "idle",
-            "All long polls on the leader": "idle-leader",
+            "1,000 executors at rest: leader": "idle:leader",
+            "The same: follower": "idle:follower",
+            "The same with all long polls on the leader: leader": "idle-leader:leader",
+            "Executors admitted, of 12,000": "capacity:held",
+            "Leader at that size": "capacity:leader",
+            "Leases lost when that leader is killed": "capacity:lost_after_election",
+            "Most executors without a lost lease, if all are admitted": "capacity-all:held",
         },
     ),
     "scale": _grid(

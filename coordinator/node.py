@@ -125,6 +125,7 @@ class Node:
         self.consensus.on_fatal = self._fail
         try:
             await self._listener.start(*self.settings.api_address, self._credentials.tls.server)
+            self.leader.admission.connections_max = self._listener.capacity
             self.consensus.services.update(self._listener.peer_services())
             await self.consensus.start()
             self._credentials_task = asyncio.create_task(self._credentials.watch())

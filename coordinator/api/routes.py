@@ -73,6 +73,7 @@ _DATA_PLANE: Final = (
             "namespace_not_found",
             "incarnation_closed",
             "stale_sequence",
+            "cluster_full",
             "quota_exceeded",
             "recovering",
             "outcome_unknown",

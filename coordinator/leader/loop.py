@@ -28,9 +28,11 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
+from coordinator.core.tracking.admission import Admission
 from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
+from coordinator.runtime.busy_time import busy_s
 from coordinator.runtime.clock import Clock
 from coordinator.store import added_fields
 from coordinator.store.codec import COMMAND_TAGS
@@ -39,7 +41,7 @@ from coordinator.store.store import ReplicatedStore
 log = logging.getLogger("coordinator.leader")
 
 TICK_S = 0.1
-"""Interval of the tick that detects event loop stalls."""
+"""Interval of the tick that detects event loop stalls and samples how busy the leader is."""
 
 STALL_S = 0.4
 """A tick this late counts as a stall. Shorter than any practical heartbeat interval."""
@@ -60,6 +62,11 @@ that never finishes then cannot starve other tasks."""
 PAUSE_MIN_S = 0.01
 """The shortest time between the starts of busy steps. Longer steps need no pause, because other
 tasks run while they commit."""
+
+LATE_HEARTBEAT_S = 0.4
+"""If a heartbeat waited this long, the next step waits as long, up to `LATE_PAUSE_MAX_S`. Bulk work
+would otherwise delay renewals until executors time out and lose their leases."""
+LATE_PAUSE_MAX_S = 1.0
 
 
 class LeaderLoop:
@@ -85,6 +92,9 @@ class LeaderLoop:
         self._state_changed = asyncio.Event()
         self._ticked_at = clock.monotonic()
         self.term = 0
+        self.admission = Admission()
+        self.heartbeat_wait_s = 0.0
+        """How long the latest heartbeat waited between its arrival and its handling."""
         # A `Standby` maintains these.
         self.timers = ClusterTimers()
         self.restart = RestartGuard(has_journal=False)
@@ -106,6 +116,7 @@ class LeaderLoop:
         if is_leader:
             self._store.stats.leaderships += 1
             self.before_term()
+            self.admission.begin_term()
             now = self._clock.monotonic()
             self._controller = Controller(
                 self._store.state, now, self.timers, self.restart.hold_ends
@@ -223,6 +234,7 @@ class LeaderLoop:
             while True:
                 await self._complete_policies(configured)
                 await self._recover_from_old_journals()
+                await self._yield_to_heartbeats()
                 await self._recover_from_stall(controller)
                 # Clear first, so that a change during this step triggers the next one.
                 self._state_changed.clear()
@@ -240,6 +252,11 @@ class LeaderLoop:
         finally:
             ticker.cancel()
 
+    async def _yield_to_heartbeats(self) -> None:
+        wait_s, self.heartbeat_wait_s = self.heartbeat_wait_s, 0.0
+        if wait_s >= LATE_HEARTBEAT_S:
+            await asyncio.sleep(min(wait_s, LATE_PAUSE_MAX_S))
+
     async def _sleep(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
@@ -247,6 +264,8 @@ class LeaderLoop:
 
     async def _tick(self) -> None:
         while True:
+            if self.admission.is_sample_due(now := self._clock.monotonic()):
+                self.admission.record_sample(self._store.state, busy_s(), now)
             await asyncio.sleep(TICK_S)
             if self._clock.monotonic() - self._ticked_at < TICK_S + STALL_S:
                 self._ticked_at = self._clock.monotonic()

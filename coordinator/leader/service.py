@@ -123,13 +123,14 @@ class LeaderService:
 
         Otherwise record nothing and return None; the caller then uses `heartbeat`.
         """
-        controller = confirmed.controller
+        controller, now = confirmed.controller, self._clock.monotonic()
+        self._loop.heartbeat_wait_s = now - heartbeat.received_at
         state = self._store.state.namespaces.get(namespace)
         if state is None or not self._loop.is_current(controller):
             return None
         if not self._fits_journal(state, heartbeat):
             return None
-        soft = controller.soft_state(state, self._clock.monotonic())
+        soft = controller.soft_state(state, now)
         if soft.validate_heartbeat(state, heartbeat) is not None:
             return None
         if not soft.record_heartbeat(state, heartbeat):
@@ -176,6 +177,7 @@ class LeaderService:
             self._loop.wake()
 
     def _count(self, outcome: str) -> None:
+        self._loop.admission.heartbeats += 1
         self.heartbeats_total[outcome] = self.heartbeats_total.get(outcome, 0) + 1
 
     async def _acknowledge(
@@ -232,13 +234,21 @@ class LeaderService:
 
     async def _join(self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Outcome:
         """Register an incarnation, and stop renewing the one that it supersedes."""
+        admission, namespace = self._loop.admission, state.info.name
+        if refusal := admission.refusal(self._store.state, state, heartbeat):
+            log.warning(
+                "join_refused namespace=%s executor=%s why=%s",
+                namespace,
+                heartbeat.executor,
+                refusal.detail,
+            )
+            return refusal
         command = join_command(state, soft, heartbeat, self._clock.wall_ms())
-        outcome = await self._commit_closing(state, soft, heartbeat.executor, command)
+        with admission.committing(namespace):
+            outcome = await self._commit_closing(state, soft, heartbeat.executor, command)
         if isinstance(outcome, Applied):
             soft.reports.reset(heartbeat.executor)
-            log.info(
-                "executor_joined namespace=%s executor=%s", state.info.name, heartbeat.executor
-            )
+            log.info("executor_joined namespace=%s executor=%s", namespace, heartbeat.executor)
             _warn_of_shared_address(state, heartbeat)
         return outcome
 

@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.retry import full_jitter_s
+from shard_coordinator._support.retry import full_jitter_s, spread_s
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.name_lock import NameLock
 from shard_coordinator.executor.process_monitor import ProcessMonitor
@@ -32,6 +32,9 @@ _LEASE_TTL_MAX_S: Final = 86_400.0
 _TIMEOUT_RATIO: Final = 0.25
 _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
+_CLUSTER_FULL: Final = "cluster_full"
+# The longest backoff after that refusal. It allows several attempts within the join timeout.
+_FULL_RETRY_MAX_S: Final = 15.0
 
 
 class HeartbeatSender:
@@ -260,6 +263,15 @@ class HeartbeatSender:
                 isinstance(error, errors.NotFound) and self._is_other_cluster()
             ):
                 self._runner.end_lease()
+        if error.reason == _CLUSTER_FULL:
+            _log.warning(
+                "join_refused namespace=%s executor=%s attempt=%d error=%s",
+                self._profile.namespace,
+                self._profile.name,
+                failures + 1,
+                error,
+            )
+            return
         level = logging.WARNING if failures == 0 else logging.DEBUG
         _log.log(
             level,
@@ -278,7 +290,10 @@ class HeartbeatSender:
         return self._connection.cluster_id not in {"", self._cluster_id}
 
     def _retry_s(self, error: errors.ShardCoordinatorError, failures: int) -> float:
-        """Return the retry delay, at most one heartbeat interval because the lease is running."""
+        """Return the retry delay: at most one heartbeat interval while a lease may be running."""
+        if error.reason == _CLUSTER_FULL:
+            backoff_s = full_jitter_s(failures, self._rng, base_s=2.0, cap_s=_FULL_RETRY_MAX_S)
+            return max(backoff_s, spread_s(error.retry_after_s or 0.0, self._rng))
         wait_s = full_jitter_s(
             failures, self._rng, base_s=self.interval_s / 8, cap_s=self.interval_s
         )

@@ -154,6 +154,13 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
         " its state. Retry on any node.",
         1.0,
     ),
+    "cluster_full": ProblemKind(
+        503,
+        "The cluster admits no new executor",
+        "The leader could not renew more leases reliably. Executors that have joined before are not"
+        " affected. Retry with a growing delay; `detail` says how to make room.",
+        2.0,
+    ),
     "route_not_found": ProblemKind(
         404, "No such path", "See /openapi.json for all paths. Write `/` in a key as %2F."
     ),

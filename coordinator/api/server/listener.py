@@ -70,6 +70,8 @@ class Listener:
         )
         self._acceptor = acceptor_type(self._on_accept)
         self._tls: ssl.SSLContext | None = None
+        self.capacity = 0
+        """The connection limit, known from `start` on."""
         self._slots: set[ConnectionSlot] = set()
         self._by_network: Counter[str] = Counter()
         self._throttle: AddressThrottle[ConnectionSlot] = AddressThrottle(limits.suspects_per_s)
@@ -84,7 +86,7 @@ class Listener:
 
     async def start(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         """Start serving, or raise `OSError` if the address cannot be bound."""
-        self._capacity = max_connections(self._limits.connections)
+        self.capacity = max_connections(self._limits.connections)
         self._tls = tls
         await self._runner.setup()
         server = self._server
@@ -150,7 +152,7 @@ class Listener:
 
         Real clients send a request at once, so idle connections cannot lock them out.
         """
-        if self.count < self._capacity:
+        if self.count < self.capacity:
             return True
         oldest = next(iter(self._lingering or self._silent), None)
         if oldest is None:

@@ -25,6 +25,7 @@ class Reason(StrEnum):
     QUOTA_EXCEEDED = "quota_exceeded"
     IDEMPOTENCY_KEY_REUSED = "idempotency_key_reused"
     RECOVERING = "recovering"
+    CLUSTER_FULL = "cluster_full"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,1 @@
+"""Benchmark of the largest fleet whose leases one cluster holds."""

@@ -1,0 +1,144 @@
+"""Grows a fleet until the cluster refuses joins or loses a lease.
+
+`python -m bench.capacity [--json] [--executors N] [--step N] [--admit-all]`. Three nodes use
+default settings. Each step adds a namespace with the default policy, 1,000 simulated executors and
+100 shards for each. If joins are refused, the leader is then killed, and the leases must hold under
+its successor too. `--admit-all` turns the refusals off. Exits with 0 only if no lease was lost, or
+with `--admit-all`. Takes under four minutes.
+"""
+
+import argparse
+import asyncio
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from bench.api import target
+from bench.capacity.executors import Counts, Group
+from bench.cluster import Nodes
+from bench.cpu import cpu_s
+from bench.processes import Processes
+from bench.rows import Row, machine, progress, publish
+
+EXECUTORS: Final = 12_000
+STEP: Final = 1_000
+SHARDS_EACH: Final = 100
+STEP_S: Final = 12.0
+"""Enough to join, wait out the initial hold and place the shards."""
+HOLD_S: Final = 20.0
+"""How long the final size is watched: two leases."""
+REPLY_S: Final = 30.0
+
+
+class Growth:
+    """A cluster and its growing fleet."""
+
+    def __init__(self, folder: Path, processes: Processes, nodes: Nodes) -> None:
+        self._folder = folder
+        self._processes = processes
+        self._nodes = nodes
+        self._drivers: list[asyncio.subprocess.Process] = []
+
+    async def add(self, executors: int) -> None:
+        """Start the executors of the next namespace."""
+        number = len(self._drivers)
+        group = Group(self._nodes.urls, f"127.0.0.{2 + number}", f"fleet-{number}", executors)
+        file = self._folder / f"{group.namespace}.json"
+        file.write_bytes(msgspec.json.encode(group))
+        argv = [sys.executable, "-m", "bench.capacity.executors", str(file)]
+        self._drivers.append(await self._processes.start(group.namespace, argv, has_output=True))
+
+    async def watch(self, seconds: float) -> tuple[Counts, float]:
+        """Wait, then return the fleet's state and the busiest node's percent of a core."""
+        pids = [self._processes.running[name].pid for name in self._nodes.running]
+        before = [cpu_s([pid]) for pid in pids]
+        await asyncio.sleep(seconds)
+        used_s = max(cpu_s([pid]) - was for pid, was in zip(pids, before, strict=True))
+        groups = await asyncio.gather(*map(_count, self._drivers))
+        total = Counts(*map(sum, zip(*map(msgspec.structs.astuple, groups), strict=True)))
+        progress(f"{total}, leader at {used_s / seconds:.0%} of a core")
+        return total, 100.0 * used_s / seconds
+
+
+async def _count(driver: asyncio.subprocess.Process) -> Counts:
+    assert driver.stdin is not None
+    assert driver.stdout is not None
+    driver.stdin.write(b"\n")
+    async with asyncio.timeout(REPLY_S):
+        line = await driver.stdout.readline()
+    if not line:
+        raise RuntimeError("a process with executors has ended")
+    return msgspec.json.decode(line, type=Counts)
+
+
+async def grow(growth: Growth, nodes: Nodes, steps: int, step: int) -> dict[str, float]:
+    """Return the largest size without a lost lease, and what happened beyond it."""
+    held, leader_cpu, counts = 0, 0.0, Counts()
+    for number in range(steps + 1):
+        is_last = number == steps or counts.refused >= step
+        if not is_last:
+            await growth.add(step)
+        counts, cpu = await growth.watch(HOLD_S if is_last else STEP_S)
+        if counts.lost:
+            break
+        held, leader_cpu = counts.joined, cpu
+        if is_last:
+            break
+    found = {"held": held, "leader": leader_cpu, "refused": counts.refused, "lost": counts.lost}
+    if not counts.lost:
+        await nodes.kill(await nodes.leader())
+        found["lost_after_election"] = (await growth.watch(HOLD_S))[0].lost
+    return found
+
+
+async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> dict[str, float]:
+    """Start a cluster, create its namespaces and grow the fleet."""
+    async with Processes(folder) as processes:
+        nodes = Nodes(folder, processes)
+        if admits_all:
+            nodes.program = ("-m", "bench.capacity.node")
+        try:
+            await nodes.start_all()
+            for number in range(steps):
+                space = {"kind": "fixed", "shard_count": step * SHARDS_EACH}
+                await target.done(nodes, "PUT", f"/v1/namespaces/fleet-{number}", space)
+            return await grow(Growth(folder, processes, nodes), nodes, steps, step)
+        finally:
+            await nodes.close()
+
+
+def main() -> int:
+    """Run the benchmark, print the results and check that the leases held."""
+    parser = argparse.ArgumentParser(prog="bench.capacity", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+    parser.add_argument("--executors", type=int, default=EXECUTORS, help=f"default {EXECUTORS:,}")
+    parser.add_argument("--step", type=int, default=STEP, help=f"default {STEP:,}")
+    parser.add_argument("--admit-all", action="store_true", help="never refuse a join")
+    args = parser.parse_args()
+    if not 1 <= args.step <= args.executors <= 200 * args.step:
+        parser.error("--executors must be 1 to 200 times --step, which must be positive")
+    began = time.monotonic()
+    steps = args.executors // args.step
+    with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
+        found = asyncio.run(run(Path(folder), steps, args.step, admits_all=args.admit_all))
+    rows = [Row(name, v, "% of a core" if name == "leader" else "") for name, v in found.items()]
+    lost = found.get("lost_after_election", found["lost"])
+    faults = [f"{lost} executors lost their leases"] if lost and not args.admit_all else []
+    summary: dict[str, object] = {
+        "ok": not faults,
+        "executors_max": steps * args.step,
+        "shards_per_executor": SHARDS_EACH,
+        **machine(),
+        "missed": faults,
+        "seconds": round(time.monotonic() - began, 1),
+    }
+    publish(rows, summary, as_json=args.json)
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,73 @@
+"""A leader that is short of time refuses new executors, and renews leases before other work."""
+
+import asyncio
+import time
+
+import pytest
+
+from coordinator.core.controller.controller import Controller
+from coordinator.core.tracking import admission
+from coordinator.leader import loop
+from coordinator.runtime.busy_time import busy_s
+from shard_coordinator import errors
+from shard_coordinator.testing import LocalCluster
+from shard_coordinator.testing.node import SingleNodeConsensus
+
+
+async def nothing(_shard):
+    pass
+
+
+CALLBACKS = {"on_start": nothing, "on_stop": nothing}
+
+
+async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeypatch, caplog):
+    monkeypatch.setattr(admission, "SMALL_FLEET", 1)
+    monkeypatch.setattr(loop, "busy_s", lambda: asyncio.get_running_loop().time())
+
+    async def join(cluster, name, timeout_s):
+        async with cluster.executor(name, join_timeout_s=timeout_s, **CALLBACKS):
+            return cluster.now()
+
+    async with LocalCluster(shard_count=2) as cluster:
+        async with cluster.executor("a", **CALLBACKS) as first:
+            await asyncio.sleep(10)
+            running = first.running()
+            with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
+                await join(cluster, "b", 120)
+            warnings = [one for one in caplog.records if one.name == "client.heartbeats"]
+            assert 8 <= len(warnings) <= 30
+            assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()
+            assert len(running) == 2
+            assert first.running() == running
+            second = asyncio.create_task(join(cluster, "b", 120))
+            await asyncio.sleep(30)
+            left_at = cluster.now()
+        assert await second > left_at
+
+
+@pytest.mark.parametrize(("wait_s", "is_paused"), [(0.1, False), (0.9, True)])
+async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paused):
+    steps, step, confirm = [], Controller.step, SingleNodeConsensus.confirm_leadership
+
+    def record_step(self, state, now, at_ms):
+        steps.append(now)
+        return step(self, state, now, at_ms)
+
+    async def confirm_slowly(self):
+        await asyncio.sleep(wait_s)
+        return await confirm(self)
+
+    async with LocalCluster() as cluster, cluster.executor("a", **CALLBACKS):
+        monkeypatch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
+        monkeypatch.setattr(Controller, "step", record_step)
+        await asyncio.sleep(20)
+        longest_s = max(map(float.__sub__, steps[1:], steps))
+        assert longest_s == pytest.approx(1.0 + is_paused * wait_s, abs=0.05)
+
+
+def test_busy_time_includes_cpu_time():
+    before_s, until = busy_s(), time.thread_time() + 0.02
+    while time.thread_time() < until:
+        pass
+    assert busy_s() - before_s >= 0.02
