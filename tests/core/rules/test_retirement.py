@@ -5,10 +5,12 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands as c
+from coordinator.core.controller.controller import Controller
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim, NamespaceKind
+from coordinator.core.tracking.stats import LeaderStats
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
 from tests.core import builders as b
 
@@ -209,3 +211,23 @@ def test_older_nodes_are_sent_none_of_this():
     ):
         with pytest.raises(NotReadableYetError):
             FORMATS.encode(command, 1)
+
+
+def test_a_retirement_does_not_count_as_an_aborted_handoff():
+    state, stats = rooms("a"), LeaderStats()
+    b.applied(state, end(state, "a"))
+    stats.update_handoffs(b.space(state), [("a", b.epoch(state, "a"))], 0.0)
+    release(state, "a")
+    stats.update_handoffs(b.space(state), [], 1.0)
+    assert stats.handoff_ends == {}
+
+
+def test_the_loads_of_ended_shards_are_dropped_without_waiting_for_a_balancing_pass():
+    state = rooms("a")
+    controller = Controller(state, 0.0)
+    soft = controller.soft_state(b.space(state), 0.0)
+    soft.stats.ended_total["idle"] = 10
+    soft.loads.record_loads("e1", dict.fromkeys("abcdefghijk", 1.0), tuple("abcdefghijk"), 0.0)
+    assert len(soft.loads) == 11
+    controller.step(state, 0.1, b.AT_MS)
+    assert soft.loads.known() == ("a",)

@@ -1,0 +1,81 @@
+"""Finishing and idle timeouts between this version and the release."""
+
+import asyncio
+import json
+import sys
+
+import pytest
+
+from bench.cluster import Nodes
+from bench.release import module_arguments
+from shard_coordinator import Executor, Operator, Router, Switchboard
+from tests.client.conftest import NAMESPACE, Cluster
+from tests.compat.test_rolling_upgrade import processes, release  # noqa: F401 - fixtures
+from tests.fencing_store import FencingStore
+from tests.waiting import until
+
+# ruff: noqa: F811 - the fixtures
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+SETTINGS = """
+[namespaces.jobs]
+kind = "open"
+policy = { lease_ttl_s = 5, heartbeat_interval_s = 0.5, initial_hold_s = 0 }
+"""
+
+
+async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
+    tmp_path, processes, release, caplog
+):
+    async def nothing(_):
+        pass
+
+    async def finish(shard):
+        shard.finish()
+        return shard.epoch
+
+    program = module_arguments(release, "tests.system.compacting")
+    nodes = Nodes(tmp_path, processes, has_journal=False, extra=SETTINGS, program=program)
+    options = {"name": "a", "on_start": nothing, "on_stop": nothing, "leave_timeout_s": 0.5}
+    try:
+        await nodes.start_all()
+        async with (
+            Executor(nodes.urls, namespace="jobs", **options) as executor,
+            Router(nodes.urls, namespace="jobs") as router,
+        ):
+            call = Switchboard(executor, router).call
+            epochs = {await call("job", finish, nothing, timeout_s=60) for _ in range(3)}
+    finally:
+        await nodes.close()
+    assert len(epochs) == 1
+    assert "shard_not_finished" in caplog.text
+
+
+async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, processes, release):
+    cluster = Cluster(1)
+    await cluster.start()
+    task = {
+        "name": "old",
+        "urls": cluster.endpoints,
+        "namespace": NAMESPACE,
+        "store": str(tmp_path / "store.sqlite"),
+        "told": str(tmp_path / "events"),
+        "lock_dir": str(tmp_path),
+        "pause_s": 0.1,
+    }
+    worker = [sys.executable, *module_arguments(release, "tests.system.worker"), json.dumps(task)]
+    try:
+        with FencingStore(tmp_path / "store.sqlite") as store:
+            async with (
+                Operator(cluster.endpoints) as operator,
+                Router(cluster.endpoints, namespace=NAMESPACE) as router,
+            ):
+                policy = {"idle_shard_ttl_s": 0.5, "lease_ttl_s": 10}
+                await operator.change_policy(NAMESPACE, policy)
+                await processes.start("old", worker)
+                owner = await router.lookup("room", timeout_s=60)
+                await until(store.accepted, 60)
+                await asyncio.sleep(2)
+                assert (await operator.shard(NAMESPACE, "room")).epoch == owner.epoch
+    finally:
+        await cluster.stop()
