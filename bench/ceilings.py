@@ -2,11 +2,11 @@
 
 Each executor may hold 1.25 times the mean memory. Shards are placed before their loads are known,
 and then balanced at level `tight`, with each moving shard counted at both ends. The solver may
-choose any placement under the same ceiling. Needs OR-tools (`pip install '.[bench]'`).
+choose any placement under the same ceiling. It starts from the planner's result and has little
+time, so the check uses its proven lower bound. Needs OR-tools (`pip install '.[bench]'`).
 """
 
 import argparse
-import csv
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -27,6 +27,8 @@ from coordinator.core.planner import (
     place,
     plan_pass,
 )
+from shard_coordinator.errors import BadFile
+from shard_coordinator.transfer.sheet import read_sheet
 
 DATA: Final = Path(__file__).parent / "data"
 CASES: Final = (
@@ -49,13 +51,15 @@ class Case:
     ceiling: int
 
     @classmethod
-    def read(cls, name: str, executors: int) -> "Case":
-        """Read a file of `DATA`."""
-        with (DATA / f"{name}.csv").open(encoding="utf-8", newline="") as file:
-            rows = list(csv.DictReader(file))
-        memory = {row["key"]: round(float(row["memory"])) for row in rows}
+    def read(cls, name: str, executors: int, folder: Path = DATA) -> "Case":
+        """Read a file with the columns `key,load,memory`."""
+        sheet = read_sheet(folder / f"{name}.csv", required=("load", "memory"))
+        rows = {sheet.text(row, "key"): row for row in sheet.rows}
+        if not rows:
+            raise BadFile(f"{sheet.name} lists no shards")
+        memory = {key: round(sheet.number(row, "memory")) for key, row in rows.items()}
         return cls(
-            {row["key"]: float(row["load"]) for row in rows},
+            {key: sheet.number(row, "load") for key, row in rows.items()},
             memory,
             tuple(f"e{number}" for number in range(executors)),
             floor(CEILING_RATIO * sum(memory.values()) / executors),
@@ -133,9 +137,10 @@ def solve(case: Case, hint: Mapping[str, str], seconds: float) -> tuple[float, f
 
 
 def main() -> int:
-    """Return 0 if the planner is within 5 % of the solver in every case."""
+    """Return 0 if the planner is within 5 % of the solver's lower bound in every case."""
     parser = argparse.ArgumentParser(prog="bench.ceilings", description=__doc__)
     parser.add_argument("--seconds", type=float, default=10.0, help="solver time per case")
+    parser.add_argument("--data", type=Path, default=DATA, help="folder with the two CSV files")
     parser.add_argument("--json", action="store_true", help="print JSON lines")
     args = parser.parse_args()
     if not is_installed():
@@ -143,12 +148,16 @@ def main() -> int:
     rows: list[Row] = []
     bars: list[Bar] = []
     for data, executors in CASES:
-        case, name = Case.read(data, executors), f"{data.partition('_')[0]}_{executors}"
+        name = f"{data.partition('_')[0]}_{executors}"
+        try:
+            case = Case.read(data, executors, args.data)
+        except (OSError, BadFile) as error:
+            parser.error(str(error))
         owners, moves = balance(case)
         best, bound = solve(case, owners, args.seconds)
         rows += [
-            lower_is_better(f"{name}_hottest", case.hottest(owners), "x mean", "CP-SAT", best),
-            Row(f"{name}_solver_bound", bound, "x mean"),
+            lower_is_better(f"{name}_hottest", case.hottest(owners), "x mean", "bound", bound),
+            Row(f"{name}_solver", best, "x mean"),
             Row(f"{name}_moves", moves, "moves"),
         ]
         bars.append(Bar(f"{name}_hottest", 1 / TOLERANCE))

@@ -40,6 +40,7 @@ from coordinator.core.controller.limits import plan_last_resort, plan_memory
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
+from coordinator.core.controller.repacking import plan_repacking
 from coordinator.core.controller.required_moves import (
     hold_until,
     plan_assignments,
@@ -161,6 +162,7 @@ class Controller:
             or plan_last_resort(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
+            or plan_repacking(namespace, soft, now, at_ms)
             or plan_strays(namespace, soft, now, at_ms)
             or soft.checkpoint.write(namespace, soft.loads, now, at_ms, soft.samples.recent.newest)
             or plan_balance(namespace, soft, now, at_ms)

@@ -84,7 +84,7 @@ _CAUSES: Final[Mapping[Cause, str]] = {
     Cause.OPERATOR: "an operator moved it here from {previous}",
     Cause.RESTART: "{executor} restarted and got its shards back",
     Cause.FAILED: "it was placed here because it could not be started on {previous}",
-    Cause.LIMIT: "it was moved here because a pool or ceiling did not allow it on {previous}",
+    Cause.LIMIT: "it was moved here from {previous} because of a pool or ceiling",
     Cause.CLAIM: "it was already running here when the cluster lost its state",
 }
 

@@ -132,6 +132,8 @@ class LimitTracker:
     index: PoolIndex | None = None
     next_search_at: float = -inf
     """When to look again for shards that violate a limit."""
+    next_repack_at: float = -inf
+    """When to try again to make room for a waiting shard."""
     next_drain_at: float = -inf
     """When to try again to move drained or pinned shards that found no room."""
     unrecorded: dict[str, int] = field(default_factory=dict)
