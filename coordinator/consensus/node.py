@@ -1,9 +1,9 @@
 """Run a Raft member on the asyncio event loop and connect it to its peers."""
 
 import asyncio
+import math
 import random
 import time
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -20,7 +20,6 @@ from coordinator.consensus.base.interface import (
     StateMachine,
     Status,
     check_config,
-    round_timeout,
 )
 from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import RaftPatch
@@ -119,8 +118,8 @@ class ConsensusNode:
         self._is_scheduled = False
         self._is_stopped = False
         self._results: list[tuple[asyncio.Future[Any], Any, int]] = []
-        self._in_flight = 0
-        self._deadlines: dict[float, deque[tuple[float, asyncio.Future[Any]]]] = {}
+        self._deadlines: dict[asyncio.Future[Any], float] = {}
+        """When each pending proposal times out."""
         self._confirmations = Confirmations(self._raft, monotonic, self._schedule_step)
         self._notified_applied = self._raft.engine.applied_index
         self._notified_term: int | None = None
@@ -174,8 +173,7 @@ class ConsensusNode:
         self._transfer.stop()
 
     def _fail_pending(self, reason: str) -> None:
-        waiting = [future for queue in self._deadlines.values() for _, future in queue]
-        for future in waiting:
+        for future in self._deadlines:
             if not future.done():
                 future.set_exception(OutcomeUnknown(reason))
         self._confirmations.fail_all(reason)
@@ -264,13 +262,10 @@ class ConsensusNode:
 
     def _expire(self) -> None:
         now = self._monotonic()
-        for timeout_s, queue in list(self._deadlines.items()):
-            while queue and (queue[0][1].done() or queue[0][0] <= now):
-                _, future = queue.popleft()
-                if not future.done():
+        if min(self._deadlines.values(), default=math.inf) <= now:
+            for future, deadline_s in self._deadlines.items():
+                if deadline_s <= now and not future.done():
                     future.set_exception(OutcomeUnknown("the proposal timed out"))
-            if not queue:
-                del self._deadlines[timeout_s]
         self._confirmations.expire(now)
 
     def _notify_listeners(self) -> None:
@@ -323,8 +318,13 @@ class ConsensusNode:
         if self._is_stopped or self._links is None:
             raise NotLeader(None)
         future = self._loop.create_future()
-        self._raft.propose(payload, partial(self._queue_result, future), self._in_flight)
-        return await self._result_of(future, timeout_s)
+        self._raft.propose(payload, partial(self._queue_result, future), len(self._deadlines))
+        self._deadlines[future] = self._monotonic() + timeout_s
+        self._schedule_step()
+        try:
+            return await future
+        finally:
+            del self._deadlines[future]
 
     @property
     def membership(self) -> Membership:
@@ -350,26 +350,16 @@ class ConsensusNode:
             raise NotLeader(None)
         future = self._loop.create_future()
         self._raft.changes.append(planned, payload, partial(self._queue_result, future))
-        return await self._result_of(future, timeout_s)
-
-    def enable_recovery(self, build_payload: Callable[[], bytes]) -> None:
-        """Continue after a majority has lost its memory. The payload is committed first."""
-        self._raft.recovery_payload = build_payload
-
-    async def _result_of(self, future: asyncio.Future[Any], timeout_s: float) -> object:
-        self._in_flight += 1
-        # Proposals with equal timeouts expire in order, so each timeout value gets a FIFO queue.
-        # Rounding keeps the number of queues small.
-        timeout_s = round_timeout(timeout_s)
-        queue = self._deadlines.get(timeout_s)
-        if queue is None:
-            queue = self._deadlines[timeout_s] = deque()
-        queue.append((self._monotonic() + timeout_s, future))
+        self._deadlines[future] = self._monotonic() + timeout_s
         self._schedule_step()
         try:
             return await future
         finally:
-            self._in_flight -= 1
+            del self._deadlines[future]
+
+    def enable_recovery(self, build_payload: Callable[[], bytes]) -> None:
+        """Continue after a majority has lost its memory. The payload is committed first."""
+        self._raft.recovery_payload = build_payload
 
     def _queue_result(self, future: asyncio.Future[Any], result: Any, error: int) -> None:
         # Only queue the result: this runs inside a tick, where an exception would cause the entry

@@ -240,11 +240,13 @@ async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refus
     async with cluster() as c:
         leader = await c.elected()
         await asyncio.gather(*[leader.propose(b"x") for _ in range(2000)])
-        leader._in_flight = 20_000
+        leader._raft.in_flight_max = 1
+        pending = asyncio.create_task(leader.propose(b"x"))
+        await asyncio.sleep(0)
         with pytest.raises(Overloaded):
             await leader.propose(b"x")
-        leader._in_flight = 0
-        assert await leader.propose(b"x") == 2001
+        await pending
+        assert await leader.propose(b"x") == 2002
 
 
 async def test_a_cancelled_proposal_frees_its_slot():
@@ -255,7 +257,7 @@ async def test_a_cancelled_proposal_frees_its_slot():
         cancelled.cancel()
         await asyncio.gather(cancelled, return_exceptions=True)
         assert await leader.propose(b"b") == 2
-        assert leader._in_flight == 0
+        assert not leader._deadlines
 
 
 async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
@@ -326,16 +328,6 @@ async def test_library_result_codes_map_to_errors(reason, outcome):
     future = asyncio.get_running_loop().create_future()
     node._resolve(future, None, reason)
     assert isinstance(future.exception(), outcome)
-
-
-async def test_distinct_timeouts_leak_no_queues():
-    # A single node commits one sequential proposal per tick.
-    async with cluster(1, tick_interval_s=0.001) as c:
-        leader = await c.elected()
-        for number in range(1000):
-            await leader.propose(b"x", timeout_s=1 + number / 1000)
-        assert len(leader._deadlines) <= 21
-        await until(lambda: not leader._deadlines)
 
 
 async def test_a_transfer_without_a_peer_fails_at_once():

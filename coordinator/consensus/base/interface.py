@@ -1,10 +1,8 @@
 """Public types of the consensus package: configuration, status and errors."""
 
-import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Final, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 ENTRY_BYTES_MAX = 1 << 20
 """Largest entry payload. Half a batch, so PySyncObj never splits an entry."""
@@ -15,16 +13,6 @@ IN_FLIGHT_MAX = 20_000
 COMPACTION_ENTRIES_MAX = 100_000
 """Upper limit for `compaction_min_entries`. The `snapshot-cap` patch lets the log grow four times
 as long, and that many one-byte entries still fit in one frame."""
-
-
-TIMEOUT_STEP_S: Final = 0.05
-"""Timeouts are rounded up to a multiple of this, about the resolution of the expiry timer."""
-
-
-@lru_cache(maxsize=64)
-def round_timeout(timeout_s: float) -> float:
-    """Round up to `TIMEOUT_STEP_S`. Cached, because every proposal calls it."""
-    return math.ceil(timeout_s / TIMEOUT_STEP_S) * TIMEOUT_STEP_S
 
 
 class StateMachine(Protocol):
