@@ -14,7 +14,6 @@ from coordinator.core.commands import (
     AdoptClaims,
     Applied,
     CloseIncarnation,
-    DeclareShards,
     EndShards,
     Entry,
     EvictExecutor,
@@ -35,9 +34,9 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.leader.declarations import Declarations
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
-from coordinator.store import added_fields
 from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
@@ -74,7 +73,7 @@ class LeaderService:
         self._loop = loop
         self._store = store
         self._clock = clock
-        self._declaring: dict[tuple[str, str], asyncio.Task[Outcome]] = {}
+        self._declarations = Declarations(store)
         self.heartbeats_total: dict[str, int] = {}
 
     @property
@@ -432,31 +431,14 @@ class LeaderService:
             if shard is None:
                 if not create:
                     return Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}")
-                outcome = await self._declare(namespace, key)
-                if isinstance(outcome, Refused):
-                    return outcome
+                if (refusal := await self._declarations.declare(namespace, key)) is not None:
+                    return refusal
                 continue
             if not _gets_owner_soon(state, shard):
                 return None
             left_s = deadline - self._clock.monotonic()
             if not await self._store.watches.wait((namespace, None), state.revision, left_s):
                 return None
-
-    async def _declare(self, namespace: str, key: str) -> Outcome:
-        """Declare a shard. Concurrent callers share one command."""
-        name = (namespace, key)
-        task = self._declaring.get(name)
-        if task is None:
-            command = added_fields.limited_to(
-                DeclareShards(namespace=namespace, keys=(key,), are_temporary=True),
-                self._store.consensus.format_for_all,
-            )
-            if isinstance(outcome := self._store.check(command), Refused):
-                return outcome  # lookups in a full namespace must not fill the log
-            task = asyncio.get_running_loop().create_task(self._store.execute(command))
-            self._declaring[name] = task
-            task.add_done_callback(lambda _: self._declaring.pop(name, None))
-        return await asyncio.shield(task)
 
 
 def _gets_owner_soon(state: NamespaceState, shard: Shard) -> bool:

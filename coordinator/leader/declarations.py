@@ -1,0 +1,66 @@
+"""Creates the shards that lookups ask for, with one command for keys that arrive together."""
+
+import asyncio
+from typing import Final
+
+from coordinator.core.commands import DeclareShards, Refused
+from coordinator.store import added_fields
+from coordinator.store.store import ReplicatedStore
+
+KEYS_MAX: Final = 128
+"""Keys per command, which takes under a millisecond to apply."""
+
+_Refusals = dict[str, Refused]
+
+
+class Declarations:
+    """The declarations in progress on this node."""
+
+    def __init__(self, store: ReplicatedStore) -> None:
+        self._store = store
+        self._tasks: dict[tuple[str, str], asyncio.Task[_Refusals]] = {}
+        """The task that declares each namespace and key."""
+        self._open: dict[str, tuple[list[str], asyncio.Task[_Refusals]]] = {}
+        """By namespace, the keys of a task that has not started yet."""
+
+    async def declare(self, namespace: str, key: str) -> Refused | None:
+        """Declare a shard, even if the caller is cancelled. Raises like `execute`."""
+        task = self._tasks.get((namespace, key)) or self._join(namespace, key)
+        return (await asyncio.shield(task)).get(key)
+
+    def _join(self, namespace: str, key: str) -> asyncio.Task[_Refusals]:
+        group = self._open.get(namespace)
+        if group is None or len(group[0]) >= KEYS_MAX:
+            keys: list[str] = []
+            task = asyncio.get_running_loop().create_task(self._run(namespace, keys))
+            # Retrieve the exception, since every caller may be gone.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            group = self._open[namespace] = keys, task
+        group[0].append(key)
+        self._tasks[namespace, key] = group[1]
+        return group[1]
+
+    async def _run(self, namespace: str, keys: list[str]) -> _Refusals:
+        self._open.pop(namespace, None)
+        try:
+            return await self._commit(namespace, keys)
+        finally:
+            for key in keys:
+                del self._tasks[namespace, key]
+
+    async def _commit(self, namespace: str, keys: list[str]) -> _Refusals:
+        command = added_fields.limited_to(
+            DeclareShards(namespace=namespace, keys=tuple(keys), are_temporary=True),
+            self._store.consensus.format_for_all,
+        )
+        outcome = self._store.check(command)  # lookups in a full namespace must not fill the log
+        if not isinstance(outcome, Refused):
+            outcome = await self._store.execute(command)
+        if not isinstance(outcome, Refused):
+            return {}
+        if len(keys) == 1:
+            return {keys[0]: outcome}
+        # A command is refused as a whole, but there may be room for some of its keys.
+        middle = len(keys) // 2
+        first = await self._commit(namespace, keys[:middle])
+        return first | await self._commit(namespace, keys[middle:])

@@ -1,0 +1,90 @@
+"""Keys that are looked up together share a command, but each gets its own outcome."""
+
+import asyncio
+
+import pytest
+
+from coordinator.api import APP_CONTEXT
+from coordinator.consensus import NotLeader
+from coordinator.core.commands import CreateNamespace, DeclareShards, Reason
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import NamespaceKind
+from coordinator.leader.declarations import KEYS_MAX, Declarations
+from tests.api.nodes import running, settings_of
+from tests.waiting import until
+
+SHARDS_MAX = KEYS_MAX + 10
+
+
+@pytest.fixture
+async def store():
+    async with running(*settings_of()) as (node,):
+        store = node.app[APP_CONTEXT].store
+        await until(lambda: store.state.cluster_id)
+        policy = Policy(max_shards=SHARDS_MAX)
+        await store.execute(
+            CreateNamespace(
+                namespace="jobs", kind=NamespaceKind.OPEN, shard_count=0, policy=policy, at_ms=1
+            )
+        )
+        yield store
+
+
+@pytest.fixture
+def proposed(store, monkeypatch):
+    """The number of keys in each proposed declaration."""
+    sizes, execute = [], store.execute
+
+    def record(command):
+        if isinstance(command, DeclareShards):
+            sizes.append(len(command.keys))
+        return execute(command)
+
+    monkeypatch.setattr(store, "execute", record)
+    return sizes
+
+
+def declare_all(declarations, keys):
+    return asyncio.gather(*(declarations.declare("jobs", str(key)) for key in keys))
+
+
+async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed):
+    outcomes = await declare_all(Declarations(store), [*range(KEYS_MAX + 2)] * 2)
+    assert set(outcomes) == {None}
+    assert proposed == [KEYS_MAX, 2]
+    assert len(store.state.namespaces["jobs"].shards) == KEYS_MAX + 2
+
+
+async def test_the_last_room_is_used_and_a_full_namespace_writes_nothing(store, proposed):
+    declarations, keys = Declarations(store), range(SHARDS_MAX + 7)
+    outcomes = await declare_all(declarations, keys)
+    shards = store.state.namespaces["jobs"].shards
+    assert len(shards) == SHARDS_MAX
+    assert [outcome is None for outcome in outcomes] == [str(key) in shards for key in keys]
+    proposed.clear()
+    outcomes = await declare_all(declarations, "abc")
+    assert [outcome.reason for outcome in outcomes] == [Reason.QUOTA_EXCEEDED] * 3
+    assert proposed == []
+
+
+async def test_a_cancelled_caller_does_not_affect_the_others(store):
+    declarations = Declarations(store)
+    first, second = (asyncio.create_task(declarations.declare("jobs", key)) for key in "ab")
+    await asyncio.sleep(0)
+    first.cancel()
+    assert await second is None
+    assert sorted(store.state.namespaces["jobs"].shards) == ["a", "b"]
+
+
+async def test_a_failed_declaration_can_be_repeated(store, monkeypatch):
+    declarations = Declarations(store)
+
+    async def refuse(_command):
+        raise NotLeader(None)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "execute", refuse)
+        with pytest.raises(NotLeader):
+            await declarations.declare("jobs", "a")
+    assert await declarations.declare("jobs", "a") is None
+    assert "a" in store.state.namespaces["jobs"].shards
