@@ -89,8 +89,13 @@ class Servers:
 async def run_servers(folder: Path) -> AsyncIterator[Servers]:
     """Yield a `Servers`. On exit, kill its processes and their workers."""
     async with Processes(folder) as processes:
+        servers = Servers(folder, processes)
         try:
-            yield Servers(folder, processes)
+            yield servers
+        except Exception as error:
+            for name in processes.running:
+                error.add_note(f"--- {name}\n{servers.log(name)[-2000:]}")
+            raise
         finally:
             for pid in processes.pids:  # each leads its own process group
                 with contextlib.suppress(ProcessLookupError):

@@ -6,9 +6,10 @@ they were open. If there were none, it is split among the measured shards in pro
 CPU. The shares therefore add up to the process's total.
 """
 
+import functools
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
@@ -121,6 +122,10 @@ class LoadRecorder:
         """
         _require_coroutine(work)
         return Measured(self._threads, _name_of(shard, ""), work)
+
+    def measurer(self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
+        """Return a faster `measure` for one shard. Its result must be awaited at once."""
+        return functools.partial(self._threads.steps, _name_of(shard, ""))
 
     def call(
         self, shard: Shard | Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

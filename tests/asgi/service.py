@@ -69,6 +69,8 @@ def build_app(name, events, gate):
 
     @app.get("/k/{key}/loop")
     async def on_the_loop(cpu_s: float):
+        events.append("burn")
+        asyncio.get_running_loop().call_soon(events.append, "next iteration")
         burn(cpu_s)
 
     @app.get("/k/{key}/thread")

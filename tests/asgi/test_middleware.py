@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import random
 import signal
+import time
 
 import aiohttp
 import pytest
@@ -165,6 +166,23 @@ async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(fle
     for path in ("/k/x", "/k/new", "/readyz"):
         response = await fleet.get("a", path)
         assert (response.status, response.headers["Retry-After"]) == (503, "1")
+
+
+@both_ways
+async def test_a_backlog_of_cpu_bound_requests_lets_other_tasks_run(pair, via):
+    await asyncio.gather(*(pair.json(via, "/k/x/loop?cpu_s=0.03") for _ in range(8)))
+    assert pair.events[1:] == ["burn", "next iteration"] * 8
+
+
+async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
+    await fleet.start("a")
+    monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
+    stalled = fleet.worker("a")
+    await until(lambda: stalled._ticks_without_lease == 0)
+    time.sleep(1.0)  # noqa: ASYNC251
+    while stalled._is_connected:
+        time.sleep(0.1)  # noqa: ASYNC251
+    assert not stalled.is_in_outage
 
 
 async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch, caplog):

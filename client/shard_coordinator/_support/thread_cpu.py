@@ -2,10 +2,11 @@
 
 import asyncio
 import functools
+import inspect
 import threading
 import time
+import types
 from collections.abc import Callable, Coroutine, Generator
-from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
@@ -14,13 +15,7 @@ T = TypeVar("T")
 
 ShardName = tuple[str, str]  # namespace and shard key
 
-
-@dataclass(slots=True)
-class _Span:
-    """The shard that a thread is working on, and its CPU clock when that work began."""
-
-    name: ShardName
-    since_s: float
+_Span = tuple[ShardName, float]  # the shard that a thread works on, and its CPU clock at the start
 
 
 class _Current(threading.local):
@@ -58,13 +53,41 @@ class ThreadCpu:
             self._switch(outer)
             _current.account = account
 
+    @types.coroutine
+    def steps(self, name: ShardName, inner: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+        """Await a coroutine, and charge each of its steps as `call` would."""
+        loop = asyncio.get_running_loop()
+        if type(factory := loop.get_task_factory()) is not _TaskFactory:
+            loop.set_task_factory(_TaskFactory(_create_task, factory))
+        step: Callable[[Any], Any] = inner.send
+        value: Any = None
+        while True:
+            account, _current.account = _current.account, (self, name)
+            outer = self._switch(name)
+            try:
+                awaited = step(value)
+            except StopIteration as stop:
+                return stop.value  # type: ignore[no-any-return]
+            finally:
+                self._switch(outer)
+                _current.account, value = account, None  # an error would refer back to this frame
+            try:
+                step, value = inner.send, (yield awaited)
+            except GeneratorExit:
+                inner.close()  # not measured: the garbage collector may run while the lock is held
+                raise
+            except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
+                step, value = inner.throw, error
+
     def take(self) -> dict[ShardName, float]:
         """Return and reset the CPU used. On Linux this includes functions still running."""
         with self._lock:
             if hasattr(time, "pthread_getcpuclockid"):
                 # These threads are alive: each needs the lock to remove its span.
-                for thread, span in self._spans.items():
-                    self._charge(span, time.clock_gettime(time.pthread_getcpuclockid(thread)))
+                for thread, (name, since_s) in self._spans.items():
+                    now_s = time.clock_gettime(time.pthread_getcpuclockid(thread))
+                    self._spans[thread] = name, now_s
+                    self._charge(name, now_s - since_s)
             used, self._used = self._used, {}
             return used
 
@@ -73,16 +96,18 @@ class ThreadCpu:
         with self._lock:
             now_s, span = time.thread_time(), self._spans.pop(thread, None)
             if name is not None:
-                self._spans[thread] = _Span(name, now_s)
+                self._spans[thread] = name, now_s
             if span is None:
                 return None
-            self._charge(span, now_s)
-            return span.name
+            self._charge(span[0], now_s - span[1])
+            return span[0]
 
-    def _charge(self, span: _Span, now_s: float) -> None:
-        if span.name in self._used or len(self._used) < self._names_max:
-            self._used[span.name] = self._used.get(span.name, 0.0) + max(0.0, now_s - span.since_s)
-        span.since_s = now_s
+    def _charge(self, name: ShardName, cpu_s: float) -> None:
+        used = self._used
+        if name in used:
+            used[name] += cpu_s
+        elif len(used) < self._names_max:
+            used[name] = cpu_s
 
 
 class Measured(Coroutine[Any, Any, T], Generator[Any, Any, T]):
@@ -93,27 +118,22 @@ class Measured(Coroutine[Any, Any, T], Generator[Any, Any, T]):
     """
 
     def __init__(self, cpu: ThreadCpu, name: ShardName, inner: Coroutine[Any, Any, T]) -> None:
-        self._inner: Final = inner
-        self._cpu: Final = cpu
-        self._name: Final = name
-        self._has_started = False
+        self._inner = inner
+        self._steps = cpu.steps(name, inner)
 
     def send(self, value: Any, /) -> Any:
         """Run until the next suspension."""
-        if not self._has_started:
-            self._has_started = True
-            _follow_child_tasks(asyncio.get_running_loop())
-        return self._cpu.call(self._name, self._inner.send, value)
+        return self._steps.send(value)
 
     def throw(self, *error: Any) -> Any:
         """Raise inside the coroutine, and run until the next suspension."""
-        return self._cpu.call(self._name, self._inner.throw, *error)
+        if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
+            return self._inner.throw(*error)
+        return self._steps.throw(*error)
 
     def close(self) -> None:
-        """Close the coroutine without measuring it.
-
-        Measuring takes the lock, and the garbage collector may call this while it is held.
-        """
+        """Close the coroutine."""
+        self._steps.close()
         self._inner.close()
 
     def __await__(self) -> Generator[Any, Any, T]:
@@ -123,10 +143,8 @@ class Measured(Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
 
 
-def _follow_child_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    factory = loop.get_task_factory()
-    if getattr(factory, "func", None) is not _create_task:
-        loop.set_task_factory(functools.partial(_create_task, factory))
+class _TaskFactory(functools.partial[Any]):
+    """A loop's previous task factory, wrapped by `_create_task`."""
 
 
 def _create_task(

@@ -4,8 +4,9 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.callbacks import run_callback
@@ -26,11 +27,13 @@ from shard_coordinator.shard import Shard
 _log: Final = logging.getLogger("client.asgi")
 
 StateGenerator = Callable[[Shard], AsyncIterator[Any] | Iterator[Any]]
+_Measure = Callable[[Any], Awaitable[None]]
 
 STREAM_GRACE_S: Final = 5.0  # for a response of unknown length, which may be endless
 _CLOSE_GRACE_S: Final = 1.0  # for a handler to notice that its WebSocket was closed
 _SAVE_S: Final = 0.5  # the end of the lease is kept for the state generator
 _POLL_S: Final = 0.01
+_SLICE_S: Final = 0.02  # how long new requests may occupy one iteration of the event loop
 _THREAD_SHARE_MIN: Final = 0.1  # of the process's CPU
 
 
@@ -48,13 +51,16 @@ class LocalShards:
         self._app: Final = app
         self._open_state: Final = _as_context_manager(state)
         self._finish_timeout_s: Final = finish_timeout_s
-        self._states: Final[dict[Shard, object]] = {}
+        self._states: Final[dict[Shard, tuple[object, _Measure]]] = {}
         self._uses_threads = False
         self._cpu_s = (0.0, 0.0)
+        self._slice_ends_at = -math.inf
+        self._is_slice_due = False
 
     async def run(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The executor's shard generator."""
-        async with self._open_state(shard) as self._states[shard]:
+        async with self._open_state(shard) as state:
+            self._states[shard] = state, self.recorder.measurer(shard)
             try:
                 yield
                 await self._finish_requests(shard)
@@ -72,17 +78,36 @@ class LocalShards:
         if total_s > 0.05:  # enough work to tell
             self._cpu_s, self._uses_threads = now, total_s - loop_s > total_s * _THREAD_SHARE_MIN
 
+    async def admit(self, shard: Shard) -> bool:
+        """Wait until a request for a running shard may begin. Return whether the shard still runs.
+
+        A backlog of CPU-bound requests would otherwise run in one iteration of the event loop, and
+        delay the heartbeats until the lease is lost.
+        """
+        if time.monotonic() < self._slice_ends_at:
+            return True
+        while time.monotonic() >= self._slice_ends_at:
+            if not self._is_slice_due:
+                self._is_slice_due = True
+                asyncio.get_running_loop().call_soon(self._begin_slice)
+            await asyncio.sleep(0)
+        return shard.may_act() and not shard.activity.is_closed
+
+    def _begin_slice(self) -> None:
+        self._slice_ends_at, self._is_slice_due = time.monotonic() + _SLICE_S, False
+
     async def serve(self, shard: Shard, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run the application. The caller must not suspend after checking `may_act()`."""
-        if shard not in self._states:  # a task of the state generator failed, which was logged
+        """Run the application. The caller must not suspend after `admit`."""
+        if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
             await respond(scope, send, 503, "The shard has failed.")
             return
         scope["state"] = state = scope.get("state") or {}
-        state["shard"], state["shard_state"] = shard, self._states[shard]
+        state["shard"] = shard
+        state["shard_state"], measure = entry
         exchange = _Exchange(send, self.recorder.busy(shard) if self._uses_threads else None)
         shard.activity.begin(exchange)
         try:
-            await self.recorder.measure(shard, self._app(scope, receive, exchange.send))
+            await measure(self._app(scope, receive, exchange.send))
         except asyncio.CancelledError:
             if not exchange.is_cancelled or exchange.task.uncancel():
                 raise

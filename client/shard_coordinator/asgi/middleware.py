@@ -132,7 +132,8 @@ class ShardMiddleware:
             return
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
-        if worker.executor is not None and (shard := worker.executor.owned(key)) is not None:
+        shard = None if worker.executor is None else worker.executor.owned(key)
+        if shard is not None and await self._shards.admit(shard):
             await self._shards.serve(shard, scope, receive, send)
         elif is_valid_key(key):
             await self._route(worker, key, scope, receive, send)
@@ -219,7 +220,10 @@ class ShardMiddleware:
                 raise errors.Unassigned("the shard has no owner")
             self._looked_up.add(key)
             asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
-        return await worker.switchboard.call(key, _local, there, timeout_s=wait_s)
+        shard = await worker.switchboard.call(key, _local, there, timeout_s=wait_s)
+        if shard is not None and not await self._shards.admit(shard):
+            raise errors.Unassigned("the shard stopped before the request could begin")
+        return shard
 
     def _check_order(self, scope: Scope, lifespan: Scope) -> None:
         self._has_checked_order = True

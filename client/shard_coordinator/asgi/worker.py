@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shard_coordinator import errors
-from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.endpoints import parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.asgi.forwarding import ForwardedRequest
@@ -63,7 +63,7 @@ class Worker:
         self.peers: Final = PeerClient(self._credentials)
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # set while it is a member
-        self._connected_at = lease_now_s()
+        self._ticks_without_lease = 0
         self._is_starting = True
         self._is_exiting = False
         self._should_stop: Final = asyncio.Event()
@@ -78,9 +78,12 @@ class Worker:
     @property
     def is_in_outage(self) -> bool:
         """Whether the coordinator has been unavailable for longer than an election takes."""
-        if self.executor is not None and self.executor.lease_state is LeaseState.CONNECTED:
-            return False
-        return lease_now_s() - self._connected_at >= OUTAGE_S
+        # Counting ticks keeps a slow event loop from being mistaken for an outage.
+        return self._ticks_without_lease * _TICK_S >= OUTAGE_S and not self._is_connected
+
+    @property
+    def _is_connected(self) -> bool:
+        return self.executor is not None and self.executor.lease_state is LeaseState.CONNECTED
 
     @property
     def is_ready(self) -> bool:
@@ -121,11 +124,21 @@ class Worker:
     def _note_exit(self) -> None:
         self._is_exiting = True
 
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(_TICK_S)
+            self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
+            self._shards.observe_threads()
+            if self._is_exiting:  # the server is waiting for its responses to end
+                self._shards.end_event_streams()
+                self.peers.end_event_streams()
+
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
         try:
             async with contextlib.AsyncExitStack() as stack:
                 stack.callback(self._number.close)
+                stack.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
                 for number in (signal.SIGTERM, signal.SIGINT):
                     stack.enter_context(observing(number, self._note_exit))
                 stack.push_async_callback(self.peers.close)
@@ -184,16 +197,7 @@ class Worker:
         try:
             async with executor:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
-                while not self._should_stop.is_set():
-                    if executor.lease_state is LeaseState.CONNECTED:
-                        self._connected_at = lease_now_s()
-                    self._shards.observe_threads()
-                    if self._is_exiting:  # the server is waiting for its responses to end
-                        self._shards.end_event_streams()
-                        self.peers.end_event_streams()
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(_TICK_S):
-                            await self._should_stop.wait()
+                await self._should_stop.wait()
                 if self._is_alone():  # no handoff can begin, so stop the shards without waiting
                     reserve_s = self._settings.executor_options.get("back_within_s") or 0.0
                     await executor.leave(back_within_s=reserve_s)
@@ -213,6 +217,8 @@ class Worker:
             try:
                 shard = await self.switchboard.owned(request.key, timeout_s=_ARRIVAL_S)
             except errors.Misdirected:
+                return
+            if not await self._shards.admit(shard):
                 return
             outcome, reason = Kind.ABORT, "the owner exited"
             await self._shards.serve(shard, request.scope, request.receive, channel.send)
