@@ -1,5 +1,6 @@
 """Shared pytest options and deterministic Hypothesis settings."""
 
+import logging
 from collections.abc import Iterator
 
 import pytest
@@ -33,3 +34,13 @@ def _public_aiohttp(pytestconfig: pytest.Config) -> Iterator[None]:
         if pytestconfig.getoption("--public-aiohttp"):
             patch.setattr("coordinator.api.server.listener.check_internals", lambda _server: False)
         yield
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo a command's log setup, whose handler would write to this test's closed stderr."""
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    root.handlers[:] = [handler for handler in root.handlers if handler in handlers]
+    root.setLevel(level)

@@ -1,6 +1,7 @@
 """The register models accept the real state machine's results and reject wrong ones."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -44,6 +45,7 @@ class World:
 
 class Cluster:
     world = World()
+    ledger = SimpleNamespace(lost_from=None)
 
 
 def test_real_state_machine_matches_the_models():

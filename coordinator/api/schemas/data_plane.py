@@ -104,8 +104,7 @@ class AssignmentsResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: Pass this as `after` in the next poll.
     lease_ttl_s: float  #: The policy's lease length in seconds. A poll does not renew the lease.
     assignments: list[AssignmentRecord]  #: Every assigned shard, or in a delta the changed ones.
-    removed: list[str] | UnsetType = UNSET
-    """Present only in a delta: the keys to remove from the set at `after`."""
+    removed: list[str] | UnsetType = UNSET  #: Only in a delta: the keys to remove from the set.
 
 
 class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):

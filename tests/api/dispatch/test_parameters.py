@@ -5,7 +5,7 @@ import re
 import pytest
 
 from coordinator.api.dispatch.parameters import CURSOR_PATTERN
-from coordinator.api.dispatch.route import Parameter, Route
+from coordinator.api.dispatch.route import KEY_IN_QUERY, Parameter, Route
 from coordinator.api.routes import ROUTES
 from tests.api.nodes import DOCUMENT, Caller
 
@@ -35,7 +35,7 @@ FREE = {"confirm"}
 @pytest.mark.asyncio(loop_scope="session")
 async def test_junk_is_refused_for_every_parameter_before_anything_is_looked_up(api: Caller):
     for route, parameter in ASKED:
-        if parameter.name in FREE:
+        if parameter.name in FREE or parameter is KEY_IN_QUERY:  # checked like a key in the path
             continue
         answer = await api.ask(
             route.method,

@@ -358,11 +358,13 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
 async def test_many_assignments_fall_back_with_the_same_response(
     api: Caller, taken: Counter[bool], monkeypatch: pytest.MonkeyPatch
 ):
-    path = f"{await owned(api)}/executors/e1/assignments?incarnation=e1-a"
+    ns = await owned(api)
+    await api.owner(ns, "8")
+    path = f"{ns}/executors/e1/assignments?incarnation=e1-a"
     taken.clear()
     fast = await api.get(path)
-    monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 0)
+    monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 1)
     deferred = await api.get(path)
     assert taken == {True: 1, False: 1}
-    assert [entry["key"] for entry in deferred.body["assignments"]] == ["7"]
+    assert [entry["key"] for entry in deferred.body["assignments"]] == ["7", "8"]
     assert comparable(fast) == comparable(deferred)

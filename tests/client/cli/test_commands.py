@@ -305,7 +305,7 @@ async def test_balance_previews_and_explanations(shardctl, diary, cluster, opera
         tried = await shardctl("balance", "what-if", "--set", "balancer.stop_gap=0.05")
         assert ["plan.stop_gap", "0.05"] in [line.split() for line in tried.lines]
         table = await shardctl("balance", "capacity", "--executors", "1-3")
-        assert ["EXECUTORS", "MEAN", "BEST", "PLANNED", "HASH", "MOVES", "ENOUGH"] in [
+        assert ["EXECUTORS", "MEAN", "BEST", "PLANNED", "HASH", "MOVES", "WAITING", "ENOUGH"] in [
             line.split() for line in table.lines
         ]
         assert [line.split()[0] for line in table.lines[-3:]] == ["1", "2", "3"]

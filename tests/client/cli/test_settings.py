@@ -210,6 +210,7 @@ READS = [
     ("shard list", "shards"),
     ("shard show a", None),
     ("shard inspect a --at 03:10", None),
+    ("pool list", "pools"),
     ("drain list", "drains"),
     ("drain show d-1", None),
     ("balance status", None),
@@ -227,6 +228,7 @@ ODD = {  # fields whose type differs between responses
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
     "events": {"id": 7},
+    "pool": {"name": "default"},
 }
 
 
@@ -259,6 +261,7 @@ def test_raw_json_test_covers_every_read_command():
     others = {
         "backup save",
         "backup verify",
+        "pool show",
         "shard export",
         "shard lookup",
         "status",
