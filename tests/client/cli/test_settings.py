@@ -223,12 +223,11 @@ READS = [
     ("mass-failure status", None),
     ("cluster status", None),
 ]
-NAMES = {"namespace": "x", "executor": "e1", "key": "a", "mode": "on"}
+NAMES = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", "mode": "on"}
 ODD = {  # fields whose type differs between responses
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
     "events": {"id": 7},
-    "pool": {"name": "default"},
 }
 
 
