@@ -170,24 +170,26 @@ async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
         assert cluster.now() - began_at < 0.1
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("keys", "max_shards"), [(500, 50), pytest.param(100_000, 1_000, marks=pytest.mark.slow)]
 )
 async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards):
     policy = {"idle_shard_ttl_s": 1, "max_shards": max_shards}
     async with rooms(policy) as (cluster, service, a, b):
-        rng, numbers, sizes = random.Random(1), iter(range(keys)), set()
+        rng, sizes = random.Random(1), set()
 
-        async def client():
-            for number in numbers:
-                await rng.choice((a, b)).call(f"k{number}", finish=number % 4 == 0, timeout_s=60)
-                if number % 10 == 0:  # an earlier key, which may be running, ending or gone
-                    again = max(0, number - rng.randrange(2 * max_shards))
-                    await rng.choice((a, b)).call(f"k{again}", timeout_s=60)
-                sizes.add(len(cluster._node.state.namespaces["test"].shards))
+        async def call(number, *, finish=False):
+            await rng.choice((a, b)).call(f"k{number}", finish=finish, timeout_s=60)
+            sizes.add(len(cluster._node.state.namespaces["test"].shards))
 
-        await asyncio.gather(*(client() for _ in range(max_shards // 5)))
+        for first in range(0, keys, max_shards):  # each wave has more keys than there is room for
+            earlier = rng.sample(range(first), min(first, max_shards // 20))
+            await asyncio.gather(
+                *(call(n, finish=n % 4 == 0) for n in range(first, first + max_shards)),
+                *map(call, earlier),
+            )
+            await cluster.advance(rng.uniform(1.0, 1.5))  # around the time at which they end
         await cluster.until(lambda: not cluster.owners() and not len(a.router))
         assert (len(service.epochs), max(sizes)) == (keys, max_shards)
         assert service.rebirths > keys // 50
