@@ -267,7 +267,6 @@ class ShardView(Struct, frozen=True):
     parked: str | None = None  # why it is parked
     strikes: list[Strike] = []  # oldest first
     retiring: bool = False
-    temporary: bool = False  # whether `idle_shard_ttl_s` applies
     overdue: bool = False  # its owner did not stop it in time
     next: str | None = None
     next_why: str | None = None
@@ -286,6 +285,7 @@ class ShardView(Struct, frozen=True):
     # Every node sets these.
     pool: str = "default"
     memory: int | None = None
+    temporary: bool = False  # whether `idle_shard_ttl_s` applies
 
 
 class ShardsPage(Struct, frozen=True):
