@@ -163,6 +163,7 @@ async def test_nothing_is_added_without_limits(window: Open, fleet: Fleet):
     await page.page.wait_for_selector("#pools-card")
     await page.page.select_option("#namespace", "plain")
     await page.page.wait_for_selector("#pools-card", state="hidden")
+    await page.page.wait_for_selector("#capacity-text:has-text('Set balancer.high_mark')")
     assert "pool" not in (await text(page, "main")).lower()
     assert "Memory" not in await text(page, "main")
     assert page.errors_except("503") == []
