@@ -32,6 +32,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: Caller):
         "on_lease_loss": "stop",
         "not_renewed": [],
         "accepts_starting": True,
+        "report_interval_s": 0.0,
     }
 
 
