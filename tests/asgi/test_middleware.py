@@ -217,6 +217,14 @@ async def test_a_superseded_worker_takes_another_name(pair):
         assert (await pair.json("b"))["worker"] == "a"
 
 
+async def test_two_executors_with_one_address_are_logged(fleet, caplog):
+    options = {"namespace": NAMESPACE, "address": "web:8000", "on_start": id, "on_stop": id}
+    async with Executor(fleet.endpoints, name="a", **options):
+        assert "executor_address_shared" not in caplog.text
+        async with Executor(fleet.endpoints, name="b", **options):
+            assert "executor_address_shared" in caplog.text
+
+
 async def test_the_private_port_needs_registered_keys_on_both_sides(pair):
     address = (await pair.operator.executor(NAMESPACE, "a-0")).address
     assert address.startswith("wss://127.0.0.1:")

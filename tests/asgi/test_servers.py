@@ -5,6 +5,7 @@ import collections
 import contextlib
 import functools
 import itertools
+import os
 import re
 import signal
 
@@ -13,6 +14,7 @@ import pytest
 
 from bench.asgi.servers import run_servers, wait_for_port
 from bench.cluster import Nodes
+from coordinator.api.auth.tokens import generate_token, hash_token
 from shard_coordinator import Operator
 from tests.docs.pages import ROOT
 from tests.ports import free_port, free_ports
@@ -254,7 +256,7 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
         assert "Traceback" not in servers.log(name)
 
 
-async def test_an_evicted_worker_is_replaced(servers, operator, http):
+async def test_an_evicted_or_crashed_worker_is_replaced(servers, operator, http):
     save_examples("README.md", servers.folder)
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
@@ -269,3 +271,32 @@ async def test_an_evicted_worker_is_replaced(servers, operator, http):
     after = await count()
     assert (after["count"], after["worker"] == before["worker"]) == (2, False)
     assert not (await operator.executor("counts", name)).evicted
+
+    os.kill(after["worker"], signal.SIGKILL)
+    await servers.wait_for_log("a", "Application startup complete", 4)
+    assert (await count())["count"] == 2  # from the last saved count
+
+
+async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http, monkeypatch):
+    save_examples("README.md", servers.folder)
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+    tables = ""
+    for role in ("executor", "router"):
+        token = generate_token()
+        tables += f'[tokens.{role}]\nrole = "{role}"\nsha256 = "{hash_token(token).hex()}"\n'
+        for name, text in {role: token, "tokens.toml": tables}.items():
+            (servers.folder / name).touch(0o600)
+            (servers.folder / name).write_text(text)
+    extra = '[namespaces.counts]\nkind = "open"\npolicy = { lease_ttl_s = 5, initial_hold_s = 0 }\n'
+    nodes = Nodes(servers.folder, servers.processes, 1, has_tokens=True, has_tls=True, extra=extra)
+    await nodes.start_all()
+    await nodes.close()
+    servers.endpoints = nodes.urls[0]
+    variables = {"SHARDCTL_TOKEN_FILE": "executor", "SHARDCTL_CA_FILE": nodes.ca}
+    with pytest.raises(RuntimeError, match="SHARDCTL_ROUTER_TOKEN_FILE"):
+        await servers.start_uvicorn("wrong", free_port(), "app:app", **variables)
+    variables["SHARDCTL_ROUTER_TOKEN_FILE"] = "router"
+    for count, name in enumerate("ab", 1):
+        await servers.start_uvicorn(name, free_port(), "app:app", **variables)
+        async with http.post(f"{servers.urls[name]}/count/x") as response:
+            assert (await response.json())["count"] == count
