@@ -22,9 +22,9 @@ _KINDS: Final = {"bare": ["bare"], "local": ["owner"], "forwarded": ["other", "o
 
 async def measure(servers: Servers, http: aiohttp.ClientSession, rounds: int) -> list[Row]:
     """Load each kind in turn for one second per round, and return the medians."""
-    await servers.start_uvicorn("bare", *free_ports(1), APP)
+    await servers.start_uvicorn("bare", free_ports(1)[0], APP)
     for name in ("owner", "other"):
-        await servers.start_uvicorn(name, *free_ports(1), APP, NAMESPACE="overhead")
+        await servers.start_uvicorn(name, free_ports(1)[0], APP, NAMESPACE="overhead")
         await _require_owner(servers, http, name)
     per_core_s: dict[str, list[float]] = {kind: [] for kind in _KINDS}
     per_s: dict[str, list[float]] = {kind: [] for kind in _KINDS}

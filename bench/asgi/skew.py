@@ -54,7 +54,7 @@ async def measure(
         namings = await _rank_namings(http, url)
         tenants = namings[len(namings) // 2][1]
         theirs = await _observe(http, url, pids, tenants, seconds)
-    async with _fleet(servers, nginx, "ours", "", NAMESPACE="skew") as (url, pids):
+    async with _fleet(servers, nginx, "ours", "", namespace="skew") as (url, pids):
         progress(f"balancing for {settle_s:g} s")
         await _send(http, url, tenants, settle_s)
         ours = await _observe(http, url, pids, tenants, seconds)
@@ -71,12 +71,15 @@ async def measure(
 
 @contextlib.asynccontextmanager
 async def _fleet(
-    servers: Servers, nginx: str, label: str, rule: str, **variables: str
+    servers: Servers, nginx: str, label: str, rule: str, namespace: str = ""
 ) -> AsyncIterator[tuple[str, list[int]]]:
     port, *ports = free_ports(1 + WORKERS)
     workers = {f"{label}-{number}": one for number, one in enumerate(ports)}
     await asyncio.gather(
-        *(servers.start_uvicorn(name, one, APP, **variables) for name, one in workers.items())
+        *(
+            servers.start_uvicorn(name, one, APP, NAMESPACE=namespace)
+            for name, one in workers.items()
+        )
     )
     upstreams = " ".join(f"server 127.0.0.1:{one};" for one in ports)
     config = servers.folder / "nginx.conf"

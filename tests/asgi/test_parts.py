@@ -1,16 +1,20 @@
 """Keys, identities, settings and the lifespan."""
 
 import asyncio
+import inspect
 import tempfile
 import uuid
 from pathlib import Path
 
 import pytest
 
+from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware, identity
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.keys import key_reader
 from shard_coordinator.asgi.lifespan import Lifespan
+from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.connection import Access
 
 
 @pytest.mark.parametrize(
@@ -55,6 +59,11 @@ def test_key_functions():
 def test_a_wrong_option_is_named(option):
     with pytest.raises((TypeError, ValueError), match=next(iter(option))):
         ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+def test_the_executor_accepts_every_option_that_is_passed_on():
+    accepted = {*inspect.signature(Executor).parameters, *Access.__annotations__}
+    assert {"token_file", "lock_dir"} < ExecutorOptions.__annotations__.keys() <= accepted
 
 
 def test_a_replacement_gets_the_number_of_the_worker_that_exited():

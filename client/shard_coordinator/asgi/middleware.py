@@ -2,12 +2,11 @@
 
 import asyncio
 import functools
-import inspect
 import logging
 import math
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from typing import Final, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
@@ -16,9 +15,8 @@ from shard_coordinator.asgi.keys import KeyFunction, is_valid_key, key_reader, r
 from shard_coordinator.asgi.lifespan import Lifespan
 from shard_coordinator.asgi.local import LocalShards, StateGenerator
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend, respond
+from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
-from shard_coordinator.connection import Access
-from shard_coordinator.executor.executor import Executor
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -33,9 +31,6 @@ _ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
 _RETRY_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.25
 _LOG_INTERVAL_S: Final = 1.0
-_EXECUTOR_OPTIONS: Final = {*inspect.signature(Executor).parameters, *Access.__annotations__} - {
-    *("access", "address", "on_start", "on_stop")
-}
 _INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control characters."
 
 
@@ -82,13 +77,13 @@ class ShardMiddleware:
         router_token_file: str | os.PathLike[str] | None = None,
         timeout_s: float = TIMEOUT_S,
         finish_timeout_s: float = FINISH_TIMEOUT_S,
-        **executor_options: Any,
+        **executor_options: Unpack[ExecutorOptions],
     ) -> None:
         if shard_count is not None and shard_count < 1:
             raise ValueError(f"shard_count must be at least 1, got {shard_count}")
         if peer_host in {"0.0.0.0", "::"}:  # noqa: S104 - rejects it
             raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
-        if unknown := executor_options.keys() - _EXECUTOR_OPTIONS:
+        if unknown := executor_options.keys() - ExecutorOptions.__annotations__.keys():
             raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
         self.app: Final = app
         self._read_key: Final = key_reader(key)

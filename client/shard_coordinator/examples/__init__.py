@@ -6,6 +6,8 @@
     flask_counters Flask and gunicorn, with the blocking `Switchboard`; see its own command
     executor.sh    an executor in POSIX shell
 
+For FastAPI and Django, see the README and docs/web.md.
+
 Start a coordinator with `make cluster`, then run several processes with different names:
 
     python -m shard_coordinator.examples.rate_limiter --name a

@@ -1,0 +1,33 @@
+"""The options that `ShardMiddleware` passes on to its executor."""
+
+import os
+from collections.abc import Mapping
+
+from shard_coordinator.connection import Access
+from shard_coordinator.executor.executor import LeaseCallback
+from shard_coordinator.executor.process_monitor import BacklogCallback
+from shard_coordinator.executor.runner import ShardCallback
+from shard_coordinator.executor.sampling import LoadsCallback
+from shard_coordinator.load import LoadRecorder
+
+
+class ExecutorOptions(Access, total=False):
+    """See `Executor` for their meanings."""
+
+    on_prepare: ShardCallback | None
+    host: str | None
+    zone: str
+    capacity: float
+    version: str
+    labels: Mapping[str, str] | None
+    max_shards: int | None
+    max_memory: int | None
+    loads: LoadsCallback | None
+    recorder: LoadRecorder | None
+    backlog: BacklogCallback | None
+    on_lease: LeaseCallback | None
+    max_concurrent_callbacks: int
+    join_timeout_s: float
+    leave_timeout_s: float
+    back_within_s: float | None
+    lock_dir: str | os.PathLike[str] | None
