@@ -33,6 +33,7 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "fleet": ("--compare", "--patience", "900"),
     "planner": (),
     "kit": (),
+    "asgi": (),
     "scale": (),
     "scale-recovery": ("--recovery",),
     "scale-fixed": ("--kind", "fixed", "--no-growth"),
@@ -50,6 +51,7 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "lookups": ("--keys", "1000"),
     "fleet": ("scale_out", "--size", "4", "--patience", "0"),
     "scale": ("--shards", "2000", "--executors", "50", "--no-growth", "--quick"),
+    "asgi": ("--rounds", "1", "--settle", "2", "--seconds", "2"),
     "soak": ("--minutes", "1"),
 }
 """Overrides for `--quick`, which only checks that a benchmark runs."""

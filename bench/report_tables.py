@@ -157,6 +157,19 @@ TABLES: Final = {
             "1,000,000 on 1,000": "1000000_on_1000",
         },
     ),
+    "asgi": _grid(
+        "FastAPI under uvicorn",
+        {"With the middleware": "asgi:{0}", "Without": "asgi:{1}"},
+        {
+            "Local requests per CPU second": "local_per_core_s local_per_core_s:peer",
+            "Forwarded, both workers counted": "forwarded_per_core_s forwarded_per_core_s:peer",
+            "From starting uvicorn to the first response": "first_request first_request_bare",
+            "Longest stall during a reload": "reload_stall reload_stall_bare",
+            "Skewed tenants, vs nginx's hash: hottest worker": "skew_hottest skew_hottest:peer",
+            "The same: p50": "skew_p50 skew_p50:peer",
+            "The same: p99": "skew_p99 skew_p99:peer",
+        },
+    ),
     "kit": _grid(
         "",
         {"Time": "kit:{}"},
