@@ -1,4 +1,4 @@
-"""Compares balancing under a memory ceiling with CP-SAT: `python -m bench.ceilings`.
+"""Compares balancing under a memory ceiling with CP-SAT: `python -m bench.ceilings --data DIR`.
 
 Each executor may hold 1.25 times the mean memory. Shards are placed before their loads are known,
 and then balanced at level `tight`, with each moving shard counted at both ends. The solver may
@@ -30,7 +30,6 @@ from coordinator.core.planner import (
 from shard_coordinator.errors import BadFile
 from shard_coordinator.transfer.sheet import read_sheet
 
-DATA: Final = Path(__file__).parent / "data"
 CASES: Final = (
     ("twitter_cache_kqps_wss", 4),
     ("azure_apps_calls_memory", 8),
@@ -51,15 +50,21 @@ class Case:
     ceiling: int
 
     @classmethod
-    def read(cls, name: str, executors: int, folder: Path = DATA) -> "Case":
+    def read(cls, name: str, executors: int, folder: Path) -> "Case":
         """Read a file with the columns `key,load,memory`."""
         sheet = read_sheet(folder / f"{name}.csv", required=("load", "memory"))
         rows = {sheet.text(row, "key"): row for row in sheet.rows}
         if not rows:
             raise BadFile(f"{sheet.name} lists no shards")
+        loads = {key: sheet.number(row, "load") for key, row in rows.items()}
         memory = {key: round(sheet.number(row, "memory")) for key, row in rows.items()}
+        return cls.of(loads, memory, executors)
+
+    @classmethod
+    def of(cls, loads: dict[str, float], memory: dict[str, int], executors: int) -> "Case":
+        """Name the executors and derive their ceiling."""
         return cls(
-            {key: sheet.number(row, "load") for key, row in rows.items()},
+            loads,
             memory,
             tuple(f"e{number}" for number in range(executors)),
             floor(CEILING_RATIO * sum(memory.values()) / executors),
@@ -140,7 +145,7 @@ def main() -> int:
     """Return 0 if the planner is within 5 % of the solver's lower bound in every case."""
     parser = argparse.ArgumentParser(prog="bench.ceilings", description=__doc__)
     parser.add_argument("--seconds", type=float, default=10.0, help="solver time per case")
-    parser.add_argument("--data", type=Path, default=DATA, help="folder with the two CSV files")
+    parser.add_argument("--data", type=Path, required=True, help="folder with the CSV files")
     parser.add_argument("--json", action="store_true", help="print JSON lines")
     args = parser.parse_args()
     if not is_installed():

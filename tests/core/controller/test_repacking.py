@@ -2,11 +2,11 @@
 
 import pytest
 
-from bench.ceilings import CASES, Case
 from coordinator.core import commands as c
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
 from tests.core import builders as b
+from tests.core.ceiling_cases import lower_bound, skewed_case
 from tests.core.controller_world import World, quick
 from tests.core.limit_checks import checked_assignments
 
@@ -79,8 +79,9 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     assert world.run(3).owners["large"] is not None
 
 
-def test_real_shards_all_run_although_their_memory_is_unknown_at_first():
-    case = Case.read(*CASES[0])
+@pytest.mark.parametrize("seed", [0, 5])  # the second needs shards to move aside
+def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
+    case = skewed_case(53, 4, seed)
     policy = quick(Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006)
     world = World(0, 0, policy=policy, kind=NamespaceKind.OPEN)
     world.load, world.memory = case.loads.__getitem__, case.memory
@@ -88,4 +89,4 @@ def test_real_shards_all_run_although_their_memory_is_unknown_at_first():
         world.add(name)
     world.run(10).order(b.declare(*case.loads))
     assert None not in world.run(30).owners.values()
-    assert case.hottest(world.owners) < 1.05
+    assert case.hottest(world.owners) < 1.05 * lower_bound(case)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from bench.ceilings import CASES, Case, balance
+from bench.ceilings import balance
 from coordinator.core.model.eligibility import Limits, Usage
 from coordinator.core.model.pools import Pool, PoolMap
 from coordinator.core.planner import (
@@ -21,6 +21,7 @@ from coordinator.core.planner import (
     plan_pass,
     whatif,
 )
+from tests.core.ceiling_cases import lower_bound, skewed_case
 
 OPTIONS = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=100)
 POOLS = PoolMap([Pool(name="eu", prefixes=("eu",), zones=("eu",))])
@@ -106,8 +107,7 @@ def test_simulations_add_and_remove_executors_by_need():
     assert [whatif.resized(fleet, size).unplaced for size in (3, 2)] == [0, 1]
 
 
-@pytest.mark.parametrize(("data", "executors"), CASES)
-def test_real_loads_under_a_memory_ceiling_end_near_the_lower_bound(data, executors):
-    case = Case.read(data, executors)
-    bound = max(1.0, max(case.loads.values()) * executors / sum(case.loads.values()))
-    assert case.hottest(balance(case)[0]) <= 1.05 * bound
+@pytest.mark.parametrize(("shards", "executors"), [(53, 4), (1350, 8), (1350, 20)])
+def test_skewed_loads_under_a_memory_ceiling_end_near_the_lower_bound(shards, executors):
+    case = skewed_case(shards, executors)
+    assert case.hottest(balance(case)[0]) <= 1.05 * lower_bound(case)
