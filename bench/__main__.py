@@ -1,7 +1,7 @@
 """Runs the benchmarks in turn: `python -m bench [NAME ...] [--quick] [--keep]`.
 
-Stores each one's output in `bench/results/NAME.jsonl` and updates docs/benchmarks.md. Exits with 0
-only if every benchmark meets its targets.
+Stores each one's output in `bench/results/NAME.jsonl`, prints the headline ratios and updates
+docs/benchmarks.md. Exits with 0 only if every benchmark meets its targets.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from bench.headlines import HEADLINES, headline_table
 from bench.report import PAGE, RESULTS, read_runs, store_run, update_page
 from bench.rows import module_of, progress
 
@@ -46,7 +47,7 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "api": ("--rounds", "1", "--seconds", "0.5"),
     "peers": ("--rounds", "1", "--seconds", "1"),
     "fanout": ("--routers", "1000", "--changes", "2"),
-    "idle": ("--executors", "100", "--seconds", "5", "--no-release"),
+    "idle": ("--executors", "250", "--seconds", "10"),
     "capacity": ("--executors", "100", "--step", "100"),
     "lookups": ("--keys", "1000"),
     "fleet": ("scale_out", "--size", "4", "--patience", "0"),
@@ -54,7 +55,7 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "asgi": ("--rounds", "1", "--settle", "2", "--seconds", "2"),
     "soak": ("--minutes", "1"),
 }
-"""Overrides for `--quick`, which only checks that a benchmark runs."""
+"""Overrides for `--quick`, whose ratios are noisier and come from smaller fleets."""
 
 
 def run(name: str, arguments: tuple[str, ...], folder: Path) -> bool:
@@ -65,6 +66,8 @@ def run(name: str, arguments: tuple[str, ...], folder: Path) -> bool:
     result = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=False)
     if result.stdout.strip():
         store_run(folder, name, arguments, result.stdout)
+    else:
+        (folder / f"{name}.jsonl").unlink(missing_ok=True)  # or it would pass for this run's result
     progress(f"== bench.{name} ended with {result.returncode} in {time.monotonic() - began:.0f} s")
     return result.returncode == 0
 
@@ -73,18 +76,26 @@ def main() -> int:
     """Run the selected benchmarks and update the page."""
     parser = argparse.ArgumentParser(prog="bench", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(BENCHES)}")
-    parser.add_argument("--quick", action="store_true", help="short rounds and small fleets")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="short rounds and small fleets; without names, only the headline ratios",
+    )
     parser.add_argument("--keep", action="store_true", help="do not update docs/benchmarks.md")
     args = parser.parse_args()
     unknown = [name for name in args.names if name not in BENCHES]
     if unknown:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
     quick, folder = (QUICK, RESULTS / "quick") if args.quick else ({}, RESULTS)
+    names = args.names or list(HEADLINES if args.quick else BENCHES)
     failed = [
         name
-        for name in args.names or BENCHES
+        for name in names
         if not run(name, BENCHES[name] + quick.get(module_of(name), ()), folder)
     ]
+    headlines = headline_table(names, read_runs(folder))
+    if headlines.lines:
+        print(headlines.markdown())
     progress(f"Results are in {os.path.relpath(folder)}")
     if not args.keep and not args.quick:
         updated = update_page(PAGE, read_runs(RESULTS))

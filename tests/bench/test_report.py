@@ -8,6 +8,7 @@ import pytest
 
 from bench.__main__ import BENCHES, QUICK
 from bench.chart import LogAxis, shares
+from bench.headlines import HEADLINES, headline_table
 from bench.report import BEGIN, CHART, END, PAGE, read_runs, store_run, update_page
 from bench.report_tables import TABLES
 from bench.rows import Row, Spread
@@ -91,3 +92,16 @@ def test_distribution_has_one_step_per_value_on_a_log_axis():
 
 def test_quick_arguments_name_existing_benchmarks():
     assert QUICK.keys() <= BENCHES.keys()
+
+
+def test_headlines_are_rows_of_the_page():
+    cells = {cell for table in TABLES.values() for line in table.lines for cell in line[1:]}
+    assert {f"{name}:{row}" for name, rows in HEADLINES.items() for row in rows} <= cells
+
+
+def test_a_headline_shows_its_ratio_or_that_it_is_missing(page):
+    publish(page, "lookups", Row("first_lookups_per_s", 30.0, "keys/s", "0.1.0", 20.0, 1.5))
+    assert headline_table(["idle", "lookups", "kit"], read_runs(page.parent)).lines == [
+        ["Leader CPU at rest", "", "not measured"],
+        ["First lookups of new keys", "0.1.0", "1.5"],
+    ]
