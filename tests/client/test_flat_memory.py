@@ -21,6 +21,7 @@ LIMITS = {
     "coordinator.core.model.ownership_history.HISTORY_MAX": 16,
     "coordinator.core.state.assignments.LOGGED_KEYS_MAX": 200,
     "coordinator.core.state.namespace.CLOSED_MAX": 16,
+    "coordinator.core.tracking.admission.MEMORY_S": 5,
     "coordinator.core.tracking.failures.crashes.CRASHES_MAX": 4,
     "shard_coordinator.executor.local_shard.RELEASED_MAX": 4,
     "shard_coordinator.table.DEPARTED_MAX": 2,
