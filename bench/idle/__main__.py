@@ -146,7 +146,7 @@ def main() -> int:
 
     ours, released = run(None), {}
     if not args.no_release:
-        progress("the release:")
+        progress(f"leader: {ours['leader']:.1f} {UNIT}; the release:")
         with tempfile.TemporaryDirectory(prefix="shard-coordinator-release-") as folder:
             released = run(unpack_release(Path(folder)))
     rows = rows_of(ours, released)
