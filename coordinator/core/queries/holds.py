@@ -32,6 +32,9 @@ from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
 
+LIGHT_UTILISATION: Final = 0.25
+"""Below this fraction of its declared capacity, an executor's dominant shard is not reported."""
+
 BRIEF_MS: Final = 60_000
 """How long passes must be skipped before that needs attention. Shorter periods are routine after a
 join, a loss or an election."""
@@ -240,9 +243,25 @@ def _passes(
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."
         yield NamespaceHold(HoldKind.SKIPPED, reason, message, needs_attention)
     elif plan is not None and (blocked := plan.blocked) is not None:
+        is_floor = blocked.reason is BlockedReason.FLOOR
+        if is_floor and _is_lightly_used(namespace, soft, fleet, blocked.executor):
+            return
         message = f"Executor {blocked.executor} is not relieved: {messages.BLOCKS[blocked.reason]}."
         is_lasting = blocked.reason in _LASTING_BLOCKS
         yield NamespaceHold(HoldKind.BLOCKED, blocked.reason.value, message, is_lasting)
+
+
+def _is_lightly_used(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, executor: str
+) -> bool:
+    """Whether the executor uses so little of a declared capacity that it needs no relief."""
+    record = namespace.executors.get(executor)
+    return (
+        record is not None
+        and soft.has_capacities(namespace)
+        and not soft.is_saturated(namespace, executor)
+        and fleet.loads[executor] < LIGHT_UTILISATION * record.profile.capacity
+    )
 
 
 def _is_harmful(namespace: NamespaceState, fleet: Fleet, skipped: str) -> bool:

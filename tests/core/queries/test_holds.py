@@ -114,6 +114,15 @@ def test_pins_block_a_pass():
     assert wait_for(world, "blocked/pinned").needs_attention
 
 
+@pytest.mark.parametrize(("capacity", "is_hold"), [(20.0, True), (1000.0, False)])
+def test_a_dominant_shard_is_no_hold_on_an_almost_idle_executor(capacity, is_hold):
+    world = fleet(policy=quick(), capacity=capacity)
+    world.load = lambda key: 10.0 if key == "0" else 0.1
+    world.run(120)
+    assert soft_state_of(world).balancer.last_pass.plan.blocked.reason == "floor"
+    assert ("blocked/floor" in holds(world)) is is_hold
+
+
 def test_failover_happens_at_the_announced_time():
     world = kill(fleet(6), 3)
     left_s = wait_for(world, "failover/waiting").retry_in_s
