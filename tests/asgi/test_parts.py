@@ -7,6 +7,7 @@ import uuid
 from pathlib import Path
 
 import pytest
+from fastapi import FastAPI
 
 from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware, identity
@@ -59,6 +60,20 @@ def test_key_functions():
 def test_a_wrong_option_is_named(option):
     with pytest.raises((TypeError, ValueError), match=next(iter(option))):
         ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+async def test_a_wrong_option_fails_the_startup_of_fastapi():
+    app, sent = FastAPI(), asyncio.Queue()
+    app.add_middleware(ShardMiddleware, namespace="n", key="/{k:int}")
+
+    async def receive():
+        return {"type": "lifespan.startup"}
+
+    with pytest.raises(ValueError, match="one placeholder"):
+        await app({"type": "lifespan"}, receive, sent.put)
+    message = sent.get_nowait()
+    assert message["type"] == "lifespan.startup.failed"
+    assert "one placeholder" in message["message"]
 
 
 def test_the_executor_accepts_every_option_that_is_passed_on():

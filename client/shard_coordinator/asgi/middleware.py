@@ -79,19 +79,22 @@ class ShardMiddleware:
         finish_timeout_s: float = FINISH_TIMEOUT_S,
         **executor_options: Unpack[ExecutorOptions],
     ) -> None:
-        if shard_count is not None and shard_count < 1:
-            raise ValueError(f"shard_count must be at least 1, got {shard_count}")
-        if peer_host in {"0.0.0.0", "::"}:  # noqa: S104 - rejects it
-            raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
-        if unknown := executor_options.keys() - ExecutorOptions.__annotations__.keys():
-            raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
         self.app: Final = app
-        self._read_key: Final = key_reader(key)
+        self._option_error: Exception | None = None
+        try:
+            _check_options(shard_count, peer_host, executor_options)
+            self._read_key = key_reader(key)
+            recorder = executor_options.pop("recorder", None) or LoadRecorder()
+            self._shards = LocalShards(app, state, finish_timeout_s, recorder)
+        except (TypeError, ValueError) as error:
+            # FastAPI builds its middleware in the lifespan call. A server takes an exception from
+            # that call for a lack of lifespan support, and starts anyway.
+            if not _is_loop_running():
+                raise
+            self._option_error = error
         self._shard_count: Final = shard_count
         self._ready_path: Final = ready_path
         self._timeout_s: Final = timeout_s
-        recorder = executor_options.pop("recorder", None) or LoadRecorder()
-        self._shards: Final = LocalShards(app, state, finish_timeout_s, recorder)
         self._settings: Final = WorkerSettings(
             endpoints, namespace, name, peer_host, peer_port, router_token_file, executor_options
         )
@@ -136,6 +139,8 @@ class ShardMiddleware:
             await respond(scope, send, 400, _INVALID_KEY)
 
     async def _start(self, lifespan: Scope) -> Worker:
+        if self._option_error is not None:
+            raise self._option_error
         worker = self._worker = Worker(self._settings, self._shards, lifespan)
         try:
             await worker.started()
@@ -234,6 +239,23 @@ class ShardMiddleware:
         if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
             _log.warning(template, *values)
+
+
+def _check_options(shard_count: int | None, peer_host: str | None, others: ExecutorOptions) -> None:
+    if shard_count is not None and shard_count < 1:
+        raise ValueError(f"shard_count must be at least 1, got {shard_count}")
+    if peer_host in {"0.0.0.0", "::"}:  # noqa: S104 - rejects it
+        raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
+    if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
+        raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 async def _local(shard: Shard) -> Shard:
