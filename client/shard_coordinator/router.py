@@ -209,6 +209,7 @@ class Router:
             epoch=response.epoch,
             address=response.address,
             host=response.host,
+            zone=self._table.zone_of(response.executor),
             moving_to=None if response.next is None else response.next.executor,
             moving_to_address="" if response.next is None else response.next.address,
         )

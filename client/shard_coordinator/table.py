@@ -132,6 +132,10 @@ class RoutingTable:
         self._parked.discard(key)
         self._cache.pop(key, None)
 
+    def zone_of(self, executor: str) -> str:
+        """Return the executor's zone; empty if it has none or is not in the table."""
+        return self._executors.get(executor, _UNKNOWN).zone
+
     def _build(self, key: str) -> Owner | None:
         with self._lock:
             row = self._owners.get(key)

@@ -69,6 +69,17 @@ async def test_a_lookup_makes_the_shard_in_an_open_namespace(cluster, namespace,
         await until(lambda: routes.owner("new/1") is not None)
 
 
+async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, diary):
+    async with (
+        router(cluster, namespace) as routes,
+        diary.executor(cluster.endpoints, namespace, "e1", zone="eu"),
+    ):
+        await routes.lookup("a")
+        known = await until(lambda: routes.owner("a"))
+        assert known.zone == "eu"
+        assert await routes.lookup("a") == known
+
+
 @pytest.mark.parametrize("fleet", [None, {"e1": "e1:80"}])
 async def test_a_lookup_without_executors_ends_with_its_deadline(cluster, namespace, fleet):
     async with router(cluster, namespace, fallback_fleet=fleet) as routes:
