@@ -19,6 +19,8 @@ import uvloop
 from coordinator.api import APP_CONTEXT
 from coordinator.api.dispatch.context import AppContext, RequestContext
 from coordinator.api.http.problems import refused
+from coordinator.config.environment import misspelled_variables
+from coordinator.config.loader import ENVIRONMENT_PREFIX
 from coordinator.config.settings import (
     DEFAULT_API_PORT,
     ApiSettings,
@@ -152,5 +154,8 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     if not 0 < arguments.port < 65_535:
         parser.error("--port must be between 1 and 65534")
+    prefixes = (ENVIRONMENT_PREFIX, *misspelled_variables(os.environ))
+    if ignored := sorted(name for name in os.environ if name.startswith(prefixes)):
+        sys.stderr.write(f"Ignoring {', '.join(ignored)}: use --port and --log-level\n")
     settings = dev_settings(arguments.port, LogLevel(arguments.log_level))
     return uvloop.run(run(StartOptions(settings=settings, load=lambda: settings, on_start=enable)))

@@ -82,3 +82,15 @@ async def test_a_restart_respects_the_leases_of_running_executors(settings, loss
             assert (await operator.namespace("jobs")).recovering == (loss is not None)
             if loss is None:
                 assert (await operator.shard("jobs", "acme")).epoch == epoch
+
+
+def test_settings_in_the_environment_are_reported_as_ignored(monkeypatch, capsys):
+    async def run(_options):
+        return 0
+
+    monkeypatch.setattr(dev, "run", run)
+    monkeypatch.setenv("SHARD_COORDINATOR_LOG_LEVEL", "debug")
+    monkeypatch.setenv("SHARD_COORDINATOR__STORAGE__DIR", "state")
+    assert dev.main([]) == 0
+    expected = "Ignoring SHARD_COORDINATOR_LOG_LEVEL, SHARD_COORDINATOR__STORAGE__DIR:"
+    assert capsys.readouterr().err.startswith(expected)

@@ -47,7 +47,13 @@ _HINTS_BY_CLASS: Final[tuple[tuple[type[Exception], str], ...]] = (
     (errors.NoLeader, "a majority of the nodes must be running: see `shardctl cluster status`"),
     (errors.Recovering, "the cluster is starting; try again in a few seconds"),
     (errors.BadAnswer, "check that the endpoints are compatible coordinator nodes"),
-    (errors.Unavailable, "check --endpoints or SHARDCTL_ENDPOINTS, and that the nodes are running"),
+    (
+        errors.Unavailable,
+        (
+            "check --endpoints or SHARDCTL_ENDPOINTS, and that the nodes are running; with TLS, use"
+            " https:// and --ca-file"
+        ),
+    ),
 )
 
 

@@ -1,7 +1,7 @@
 """Asks every node for its status, because only a node itself knows some of its faults."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from shard_coordinator import calls, errors
@@ -12,6 +12,20 @@ _ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for 
 _RETRY_S: Final = 0.25
 # Requests per member through a load balancer. A random one misses a node once in 20,000 checks.
 _ROUNDS_PER_NODE: Final = 10
+
+
+def lost_namespace_warnings(views: Collection[ClusterView]) -> list[str]:
+    """Name the missing namespaces that clients request from nodes without a journal."""
+    lost = {name for view in views if view.storage == "memory" for name in view.missing_namespaces}
+    if not lost:
+        return []
+    return [
+        (
+            f"clients use missing namespaces: {', '.join(sorted(lost))} (state in memory is lost"
+            " when all nodes restart: run `shardctl namespace create` or restore a backup, and set"
+            " storage.dir)"
+        )
+    ]
 
 
 class Survey:

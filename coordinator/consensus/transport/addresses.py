@@ -84,11 +84,11 @@ class Addresses:
         if member in self._moved:
             return (
                 f"{member} was moved to {known}, so the process at {claimed} is obsolete; stop it, "
-                "or register its address with POST /v1/cluster/members"
+                "or register its address with `shardctl cluster move-member`"
             )
         return (
             f"{self._own_name} expects {member} at {known}, not {claimed}; node.peers must match "
-            "on all nodes, or register the move with POST /v1/cluster/members"
+            "on all nodes, or register the move with `shardctl cluster move-member`"
         )
 
     def to_json(self) -> str:

@@ -55,6 +55,8 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
             assert result.status == 1
             for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
                 assert text in result.out
+        shown = [await asyncio.to_thread(run, "--endpoints", url, "status") for url in urls]
+        assert any("missing namespaces: jobs" in result.out for result in shown)
         await operator.create_namespace("jobs")
         assert (await check(urls[0])).status == 0
 

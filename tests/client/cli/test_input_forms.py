@@ -39,6 +39,6 @@ async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
     assert found.lines == [shard_for("acme", 12), shard_for("42", 12)]
     status = await shardctl("status", "-n", "dozen")
     assert status.lines[0].startswith("1 of 1 nodes reachable, leader ")
-    assert status.lines[3].split() == ["dozen", "fixed", "12", "0", "on", "-", "0"]
+    assert status.lines[3].split() == ["dozen", "fixed", "12", "0", "on", "-", "0", "0"]
     assert status.lines[4].startswith("dozen: ")
     assert (await shardctl("status", "-n", "dozen", "-o", "json")).json["cluster"]["has_quorum"]

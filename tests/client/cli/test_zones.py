@@ -23,7 +23,9 @@ async def test_zone_is_drained_and_cordoned(shardctl, cluster, namespace):
         assert (await shardctl("shard", "move", "a", "--to", "e1", "--wait")).status == 0
         assert (await change("drain", "--wait")).status == 0
         assert await executors("drained") == ["e1"]
-        assert (await change("undrain", "--wait")).status == 0
+        assert "still covers e1" in (await shardctl("executor", "undrain", "e1")).err
+        undrained = await change("undrain", "--wait")
+        assert (undrained.status, "warning" in undrained.err) == (0, False)
         await change("cordon")
         assert await executors("cordoned") == ["e1"]
         await change("uncordon")

@@ -318,7 +318,7 @@ async def test_an_unregistered_address_is_rejected_with_advice():
         writer.write(framed(encode_hello(hello)))
         refusal = decode_hello(await read_frame(reader))
         assert isinstance(refusal, Rejection)
-        assert "register the move with POST /v1/cluster/members" in refusal.reason
+        assert "register the move with `shardctl cluster move-member`" in refusal.reason
         writer.close()
 
 

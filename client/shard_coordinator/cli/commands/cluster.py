@@ -6,7 +6,7 @@ from shard_coordinator import calls, errors, views
 from shard_coordinator.cli import output
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command, print_data
-from shard_coordinator.cli.survey import Survey
+from shard_coordinator.cli.survey import Survey, lost_namespace_warnings
 
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
@@ -98,13 +98,7 @@ async def check(session: Session) -> int:
         if node.node not in missing
     ]
     warnings += survey.node_warnings()
-    lost = {name for status in survey.views.values() for name in status.missing_namespaces}
-    if lost and view.storage == "memory":
-        warnings.append(
-            f"clients use missing namespaces: {', '.join(sorted(lost))} (state in memory is lost"
-            " when all nodes restart: run `shardctl namespace create` or restore a backup, and set"
-            " storage.dir)"
-        )
+    warnings += lost_namespace_warnings(survey.views.values())
     warnings += [_describe_alarm(alarm) for alarm in view.alarms]
     try:
         holds = [hold for hold in await session.operator.holds() if hold.needs_attention]

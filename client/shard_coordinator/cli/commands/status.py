@@ -8,6 +8,7 @@ from shard_coordinator import errors, views
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
 from shard_coordinator.cli.session import Session, print_data, print_status
+from shard_coordinator.cli.survey import lost_namespace_warnings
 
 ROWS_MAX: Final = 8
 _LAYOUT: Final = output.TableLayout(
@@ -17,6 +18,7 @@ _LAYOUT: Final = output.TableLayout(
         *output.NAMESPACES.columns,
         output.field_column("max_over_mean", "HOTTEST/MEAN"),
         output.field_column("draining"),
+        output.field_column("drained"),
     ),
 )
 
@@ -39,7 +41,8 @@ async def status(session: Session) -> int:
     body = msgspec.json.encode({"cluster": cluster, "namespaces": rows, "holds": holds})
     session.print_list(body, _LAYOUT, before="\n" if session.is_table else "")
     if session.is_table:
-        notes = [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
+        notes = lost_namespace_warnings([cluster])
+        notes += [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
         notes += [f"{hold.namespace}: {hold.message} {hold.remedy}" for hold in holds]
         for note in notes[:limit]:
             print_data(cli_errors.printable(note))
@@ -71,4 +74,5 @@ async def _row(session: Session, view: views.NamespaceView) -> dict[str, Any]:
     return msgspec.structs.asdict(view) | {
         "max_over_mean": balance.max_over_mean if balance.mean else None,
         "draining": sum(drain.state != "drained" for drain in drains),
+        "drained": sum(drain.state == "drained" for drain in drains),
     }
