@@ -38,6 +38,6 @@ def test_read_without_quorum_confirmation_is_detected(monkeypatch):
 
 def test_forgotten_idempotency_key_is_detected(monkeypatch):
     monkeypatch.setattr(ClusterState, "_stored_outcome", lambda _state, _once: None)
-    what = found((1, 2, 3, 4, 5, 6))
+    what = found(range(9, 30))
     assert what is not None
     assert "is not linearizable" in what

@@ -378,7 +378,8 @@ async def test_last_pass_lists_its_moves(api: Caller):
         lease_ttl_s=1,
         heartbeat_interval_s=0.5,
         join_ramp_ratio=1,
-        balancer={"interval_s": 0.05, "smoothing_horizon_s": 1, "cooldown_s": 60},
+        # The next pass replaces `last_pass`, so leave time to read it.
+        balancer={"interval_s": 1, "smoothing_horizon_s": 1, "cooldown_s": 60},
     )
     await api.join(ns, "e1")
     held = {}

@@ -36,6 +36,7 @@ CONTRACT = {
     "internal": 500,
     "shard_unassigned": 503,
     "shutting_down": 503,
+    "cluster_full": 503,
     "outcome_unknown": 504,
 }
 
