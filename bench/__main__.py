@@ -24,7 +24,6 @@ BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "fanout-1000": ("--routers", "1000"),
     "fanout-10000": ("--routers", "10000"),
     "idle": (),
-    "idle-leader": ("--poll-leader",),
     "capacity": (),
     "capacity-all": ("--admit-all",),
     "failover": (),

@@ -89,14 +89,17 @@ TABLES: Final = {
         },
     ),
     "idle": _grid(
-        "100 shards per executor",
-        {"Coordinator": "{}", "Release 0.1.0": "{}:peer"},
+        "CPU at rest",
+        {"Coordinator": "idle:{}", "Release 0.1.0": "idle:{}:peer"},
+        {"Leader": "leader", "Follower": "follower"},
+    ),
+    "capacity": _grid(
+        "",
+        {"Result": "{}"},
         {
-            "1,000 executors at rest: leader": "idle:leader",
-            "The same: follower": "idle:follower",
-            "The same with all long polls on the leader: leader": "idle-leader:leader",
             "Executors admitted, of 12,000": "capacity:held",
             "Leader at that size": "capacity:leader",
+            "Leases lost while growing": "capacity:lost",
             "Leases lost when that leader is killed": "capacity:lost_after_election",
             "Most executors without a lost lease, if all are admitted": "capacity-all:held",
         },

@@ -32,7 +32,7 @@ from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.leader.service import ConfirmedTerm, HeartbeatResult
-from coordinator.store.watches import DELTA, FAILOVER_DELAY_MAX_S
+from coordinator.store.watches import DELTA
 
 _WRONG_HOST: Final = "the token is limited to executors on other hosts"
 BATCH_DELAY_S: Final = 0.02
@@ -40,11 +40,10 @@ BATCH_DELAY_S: Final = 0.02
 caps confirmation rounds at 50 per second."""
 LARGE_FLEET: Final = 500
 """From this many executors in a namespace, the longer delay below applies."""
-LARGE_BATCH_DELAY_RATIO: Final = 1 / 32
-LARGE_BATCH_DELAY_MAX_S: Final = 0.064
-"""A large fleet's delay is the above fraction of the heartbeat interval, up to this limit
-(`FAILOVER_DELAY_MAX_S` during a failover). Larger batches are cheaper, because each batch starts
-with cold CPU caches."""
+LARGE_BATCH_DELAY_RATIO: Final = 1 / 16
+LARGE_BATCH_DELAY_MAX_S: Final = 0.2
+"""A large fleet's delay is the above fraction of the heartbeat interval, up to this limit. Larger
+batches are cheaper, because each batch starts with cold CPU caches."""
 FAST_SHARDS_MAX: Final = 2_500
 """The most assignments sent on the fast path, about 200 KB. A response that turns out too large for
 that path is built twice."""
@@ -95,8 +94,8 @@ def batch_delay_s(app: AppContext, path: Mapping[str, str]) -> float | None:
         return None
     if len(state.executors) < LARGE_FLEET:
         return BATCH_DELAY_S
-    limit_s = FAILOVER_DELAY_MAX_S if state.ending else LARGE_BATCH_DELAY_MAX_S
-    return min(LARGE_BATCH_DELAY_RATIO * state.info.policy.heartbeat_interval_s, limit_s)
+    interval_s = state.info.policy.heartbeat_interval_s
+    return min(LARGE_BATCH_DELAY_RATIO * interval_s, LARGE_BATCH_DELAY_MAX_S)
 
 
 def _to_heartbeat(
