@@ -72,7 +72,9 @@ def undo(event: Event) -> c.UndoAction:
 
 def test_immediate_undo_restores_state() -> None:
     done: dict[EventKind, int] = {}
-    for seed in SEEDS:
+    for seed in range(10 * len(SEEDS)):
+        if seed not in SEEDS and len(done) == 12:  # the rarest kinds may need more histories
+            break
         state, chance = begun(), random.Random(seed)
         for command in mixed_commands(seed, state):
             before = active_actions(space(state))
