@@ -288,6 +288,17 @@ class Link(asyncio.Protocol):
             transport.close()
             self._on_closed()
 
+    def close_when(self, done: asyncio.Future[None]) -> None:
+        """Stop delivering messages, but keep the socket open until `done` ends.
+
+        A peer that writes to a closed socket gets a reset, and then misses the last messages.
+        """
+        transport, self.transport = self.transport, None
+        if transport is not None:
+            transport.pause_reading()
+            done.add_done_callback(lambda _: transport.close())
+            self._on_closed()
+
     def abort(self) -> None:
         """Close immediately and discard the write buffer."""
         transport, self.transport = self.transport, None

@@ -34,6 +34,9 @@ from coordinator.runtime.addresses import is_loopback, split_address_lenient
 
 PING: Final = pack({"type": "ping"})
 
+REMOVAL_LINGER_S: Final = 1.0
+"""Time for a removed member to read the message that tells it so."""
+
 
 class LinkPool:
     """All links of one node. Link and message callbacks fire only for identified peers."""
@@ -172,7 +175,8 @@ class LinkPool:
         if peer in self._diallers:
             self._diallers.pop(peer).cancel()
         if peer in self.up:
-            self.up[peer].close()
+            self._tasks.append(self.loop.create_task(asyncio.sleep(REMOVAL_LINGER_S)))
+            self.up[peer].close_when(self._tasks[-1])
         self.foreign.discard(peer)
         self.api_urls.pop(peer, None)
         self._heard_at.pop(peer, None)

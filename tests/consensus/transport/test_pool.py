@@ -64,7 +64,8 @@ async def test_a_node_is_accepted_only_while_it_is_a_member(pools, caplog):
     b.set_members(pools.members("ab"), 5)
     a.set_members(pools.members("a"), 6)
     await asyncio.sleep(0.2)
-    assert (a.up, b.up, a.api_urls) == ({}, {}, {})
+    await until(lambda: not b.up)
+    assert (a.up, a.api_urls) == ({}, {})
 
 
 @pytest.mark.parametrize("was_connected", [True, False])
@@ -140,3 +141,22 @@ def test_a_released_hello_announces_the_first_message_set():
 def test_a_hello_with_an_invalid_field_is_malformed(field):
     with pytest.raises(Malformed):
         decode_hello(pack(unpack(encode_hello(Hello("a", "b", None, ""))) | field))
+
+
+async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_message(
+    pools, monkeypatch
+):
+    monkeypatch.setattr("coordinator.consensus.transport.pool.REMOVAL_LINGER_S", 60.0)
+    a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
+    await asyncio.sleep(0.2)  # until both have dialled
+    await until(lambda: "b" in a.up and "a" in b.up)
+    received, link = [], b.up["a"]
+    b.handlers["members"] = lambda _peer, message: received.append(message["members"])
+    link.transport.pause_reading()
+    a.send({"b": [pack({"type": "members", "members": "last"})]})
+    a.set_members(pools.members("a"), 2)
+    for _ in range(3):
+        await asyncio.sleep(0.01)
+        link.write([pack({"type": "ping"})])
+    link.transport.resume_reading()
+    await until(lambda: received == ["last"])
