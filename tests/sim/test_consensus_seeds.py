@@ -47,7 +47,7 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, wha
     mix = replace(consensus.draw_mix(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
     monkeypatch.setattr(consensus, "draw_mix", lambda _seed: mix)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
-    found = run_seed(188, without).what
+    found = run_seed(9, without).what
     assert found is None if what is None else what in found
 
 

@@ -154,34 +154,21 @@ async def test_one_node_killed_at_a_time_loses_nothing_and_elects_one_leader_a_t
             await nodes.ready([name])
 
 
-async def quarantined(nodes, names):
-    seen = await asyncio.gather(*[nodes.sight(name) for name in names])
-    return [one and one.role_of(name) for one, name in zip(seen, names, strict=True)] == [
-        "quarantined"
-    ] * len(names)
-
-
-async def test_two_nodes_that_lose_their_state_together_stay_quarantined(tmp_path):
+async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader(tmp_path):
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)
         try:
             await nodes.start_all()
             await nodes.first_write("kept")
-            leader, others = await roles(nodes)
+            _, others = await roles(nodes)
             for name in others:
                 await nodes.kill(name)
             for name in others:
                 await nodes.start(name)
-            await until(lambda: quarantined(nodes, others), 20.0)
-            await asyncio.sleep(1.5)  # longer than any election
-            # By design, they neither form a new cluster nor rejoin, so the cluster is unavailable.
-            assert await quarantined(nodes, others)
-            for name in nodes.names:
-                assert not await nodes.is_ready(name)
-            with pytest.raises(TimeoutError):
-                await nodes.first_write("must-not-be", timeout_s=1.0)
-            status, body = await nodes.ask("GET", f"{nodes.api[leader]}/v1/namespaces", timeout_s=2)
-            assert status == 200
-            assert b'"kept"' in body
+            await nodes.ready(nodes.names)
+            await nodes.first_write("later")
+            for url in nodes.urls:
+                status, body = await nodes.ask("GET", f"{url}/v1/namespaces", timeout_s=2)
+                assert (status, b'"kept"' in body) == (200, True)
         finally:
             await nodes.close()
