@@ -12,6 +12,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
+from coordinator.consensus.storage.snapshots import SnapshotStore
 from tests.sim import consensus, network
 from tests.sim.consensus import run_seed
 from tests.sim.runner import Request, repeat_command, run
@@ -70,3 +71,9 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
         timeout=60,
     )
     assert json.loads(told.stdout) == asdict(run_seed(seed))
+
+
+def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
+    assert run_seed(1202).what is None
+    monkeypatch.setattr(SnapshotStore, "discard_incoming", lambda _store: None)
+    assert "replaces the committed entry" in run_seed(1202).what

@@ -211,14 +211,18 @@ class Quarantine(RaftPatch):
             return None
         if self.raft.is_quarantined and self.raft.name not in lost:
             return None
-        if message["type"] == "request_vote" and message["term"] > self.raft.engine.term:
-            self._recovery_request = (peer, message["term"])
+        if message["type"] == "request_vote" and message["term"] >= self.raft.engine.term:
+            # The vote compares only logs, so the winner may lack what this snapshot covers.
+            self.raft.snapshots.discard_incoming()
+            if message["term"] > self.raft.engine.term:
+                self._recovery_request = (peer, message["term"])
         return message
 
     def _on_role_changed(self, _previous: int, role: int) -> None:
         raft, engine = self.raft, self.raft.engine
         if role != LEADER or raft.quorum.recovery_term != engine.term or not raft.recovery_payload:
             return
+        raft.snapshots.discard_incoming()
         # This precedes the leader's no-op, so every log with an entry of this term contains it.
         command = bytes([REGULAR]) + raft.recovery_payload()
         engine.log.add(command, engine.last_index + 1, engine.term)
@@ -314,6 +318,7 @@ class Quarantine(RaftPatch):
                 raft.set_members(committed, committed)
         if message.get("adopts") and self._adopter is None:
             self._adopter = peer
+            raft.snapshots.discard_incoming()  # it is from the former cluster
         if not self._may_follow and (peer == self._adopter or self._has_enough_replies()):
             self._adopt_term()
         if reply.fresh and self._is_fresh():

@@ -265,6 +265,10 @@ class SnapshotStore:
             incoming.is_received = is_last
         return is_last
 
+    def discard_incoming(self) -> None:
+        """Drop a snapshot that is not installed yet, because its entries may no longer count."""
+        self._incoming = None
+
     @property
     def covered(self) -> Entry | None:
         """The last entry of the incoming snapshot, or None unless it is complete and intact."""
