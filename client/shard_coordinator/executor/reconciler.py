@@ -290,7 +290,7 @@ class Reconciler:
             case Phase.RUNNING:
                 return self._stop(shard) if self._must_stop(shard) else self._adopt(shard)
             case Phase.PREPARED:
-                return self._converge_prepared(shard, now)
+                return self._converge_prepared(shard, now, is_new_set=is_new_set)
             case Phase.BACKING_OFF | Phase.FAILED:
                 return self._converge_failed(shard, now, is_new_set=is_new_set)
             case _:
@@ -351,7 +351,9 @@ class Reconciler:
         self._released.release(shard.key, epoch)  # even if the stop returns later
         return [Acknowledge(Outcome.FAILED, shard.key, epoch, local_shard.HUNG_STOP)]
 
-    def _converge_prepared(self, shard: LocalShard, now: float) -> list[Action]:
+    def _converge_prepared(
+        self, shard: LocalShard, now: float, *, is_new_set: bool
+    ) -> list[Action]:
         is_finished = self._lease is LeaseState.LOST or self._is_leaving or shard.is_orphan
         assignment = self._assignment(shard.key)
         match assignment:
@@ -364,9 +366,10 @@ class Reconciler:
                 return [Start(shard.key, epoch)]
             case (epoch, "prepare"):
                 shard.retry_at = 0.0
-                if epoch == shard.epoch:
+                # A handoff that was aborted in its warm-up starts again under the same epoch.
+                if epoch == shard.epoch and not is_new_set:
                     return []
-                shard.epoch = epoch  # a new handoff of a shard that is already prepared
+                shard.epoch = epoch
                 return [Acknowledge(Outcome.PREPARED, shard.key, epoch)]
             case None:
                 return self._linger(shard, now)

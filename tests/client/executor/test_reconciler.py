@@ -538,7 +538,9 @@ def test_a_prepared_shard_that_goes_elsewhere_is_stopped_but_not_released():
 def test_a_prepared_shard_stays_warm_for_the_next_handoff():
     driver = connected(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
-    assert driver.feed(assigned(2, a=(5, "prepare"))) == []
+    assert driver.feed(TimePassed()) == []
+    # The handoff may have been aborted and started again between two polls.
+    assert driver.feed(assigned(2, a=(5, "prepare"))) == [prepared("a", 5)]
     assert driver.feed(assigned(3, a=(7, "prepare"))) == [prepared("a", 7)]
 
 
