@@ -249,6 +249,7 @@ class OperatorProgram(Program):
         self.orders = 0
         self.refused = 0
         self.is_undone = False
+        self._pending = 0
         self._operator: Operator | None = None
 
     async def live(self, process: Process, rng: random.Random) -> None:
@@ -270,10 +271,13 @@ class OperatorProgram(Program):
 
         async def give() -> None:
             self.orders += 1
+            self._pending += 1
             try:
                 await what(operator)
             except ShardCoordinatorError:
                 self.refused += 1
+            finally:
+                self._pending -= 1
 
         self.alive[-1].receive(lambda: self.alive[-1].start(give(), "order"))
 
@@ -295,6 +299,8 @@ class OperatorProgram(Program):
             def one(verb: Any, name: str) -> Callable[[], Coroutine[Any, Any, Any]]:
                 return lambda: verb(NAMESPACE, name)
 
+            while self._pending:  # noqa: ASYNC110 - a retry could otherwise follow its own undo
+                await asyncio.sleep(0.1)
             for name in executors:
                 for verb in (operator.undrain_executor, operator.uncordon_executor):
                     await until_done(one(verb, name))
