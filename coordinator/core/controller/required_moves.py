@@ -58,7 +58,8 @@ def plan_assignments(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Assign the next batch of unassigned shards."""
-    if not (namespace.vacant or namespace.imported) or now < hold_until(namespace, soft):
+    has_work = (namespace.vacant or namespace.imported) and namespace.executors
+    if not has_work or now < hold_until(namespace, soft):
         return []
     fleet = None
     for batch in _unassigned_batches(namespace, soft, now, at_ms):

@@ -9,6 +9,7 @@ from coordinator.core.controller.bundles import place_bundles
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import Policy
+from coordinator.core.state.table import Table
 from tests.core import builders as b
 
 POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)
@@ -82,3 +83,9 @@ def test_a_batch_of_only_heavy_shards_is_spread():
     fleet = build_fleet(namespace, soft, 0.0)
     place_bundles(soft, fleet, namespace.shards.get_all(heavy), 8)
     assert [*fleet.counts.values()] == [1, 1, 1]
+
+
+def test_a_namespace_without_executors_is_not_read_at_every_step(monkeypatch):
+    state = b.empty(10, policy=POLICY)
+    monkeypatch.setattr(Table, "get_all", lambda *_: pytest.fail("the shards were read"))
+    assert Controller(state, 0.0).step(state, 1.0, b.AT_MS).commands == ()
