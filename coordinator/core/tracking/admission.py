@@ -1,7 +1,7 @@
 """Refuses new executors when the leader could not keep up with their heartbeats.
 
 The leader divides the time for which it was busy by the heartbeats that it served. That gives the
-rate that it could serve on this machine, including the polls and planning that come with a fleet.
+rate that it could serve on this machine, including the polls that come with a fleet.
 """
 
 from collections import Counter, deque
@@ -15,15 +15,15 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
 
-SMALL_FLEET = 1_000
-"""A cluster always admits this many executors. Below it, fixed costs distort the estimate."""
+SMALL_FLEET = 2_000
+"""A cluster always admits this many executors. Below it, bulk work distorts the estimate."""
 
 BUSY_MAX: Final = 0.6
 """The fraction of its time that the leader may need at rest. Failovers and elections need more."""
 
 SAMPLE_S: Final = 1.0
 WINDOW_SAMPLES: Final = 5
-"""An estimate spans this many samples, and so includes a balancing pass."""
+"""An estimate spans this many samples, and so includes every executor's poll."""
 MEMORY_S: Final = 120.0
 """The highest estimate of this period applies, so that a stall or bulk work refuses nobody."""
 
