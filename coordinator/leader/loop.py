@@ -265,9 +265,7 @@ class LeaderLoop:
     async def _tick(self) -> None:
         while True:
             if self.admission.is_sample_due(now := self._clock.monotonic()):
-                # Planning yields to late heartbeats, so it is not part of their cost.
-                serving_s = busy_s() - self._store.stats.steps.total_s
-                self.admission.record_sample(self._store.state, serving_s, now)
+                self.admission.record_sample(self._store.state, busy_s(), now)
             await asyncio.sleep(TICK_S)
             if self._clock.monotonic() - self._ticked_at < TICK_S + STALL_S:
                 self._ticked_at = self._clock.monotonic()

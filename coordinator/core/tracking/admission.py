@@ -1,7 +1,7 @@
 """Refuses new executors when the leader could not keep up with their heartbeats.
 
 The leader divides the time for which it was busy by the heartbeats that it served. That gives the
-rate that it could serve on this machine, including the polls that come with a fleet.
+rate that it could serve on this machine, including the polls and planning that come with a fleet.
 """
 
 from collections import Counter, deque
@@ -23,7 +23,7 @@ BUSY_MAX: Final = 0.6
 
 SAMPLE_S: Final = 1.0
 WINDOW_SAMPLES: Final = 5
-"""An estimate spans this many samples, and so includes every executor's poll."""
+"""An estimate spans this many samples, and so includes a balancing pass."""
 MEMORY_S: Final = 120.0
 """The highest estimate of this period applies, so that a stall or bulk work refuses nobody."""
 
