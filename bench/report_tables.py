@@ -111,14 +111,10 @@ TABLES: Final = {
             "1,000,000 shards": "scale:{}_open_1000000_on_1000",
         },
         {
-            "Peak memory of a node": "memory_max",
-            "Assign all shards": "place_took",
             "Fetch the full routing table": "whole_table_took",
             "Catch up an empty node": "catch_up_took",
             "Restart from the journal": "restart_took",
             "1 executor lost: lease expiry to reassignment": "loss_of_one_rehomed_after_expiry",
-            "100 lost: lease expiry until all new owners know": "loss_of_a_tenth_told_after_expiry",
-            "100 lost: event loop lag, p99": "loss_of_a_tenth_lag_p99",
         },
     ),
     "recovery": _grid(
