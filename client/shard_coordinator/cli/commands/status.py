@@ -41,7 +41,7 @@ async def status(session: Session) -> int:
     body = msgspec.json.encode({"cluster": cluster, "namespaces": rows, "holds": holds})
     session.print_list(body, _LAYOUT, before="\n" if session.is_table else "")
     if session.is_table:
-        notes = lost_namespace_warnings([cluster])
+        notes = [] if session.settings.namespace else lost_namespace_warnings([cluster])
         notes += [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
         notes += [f"{hold.namespace}: {hold.message} {hold.remedy}" for hold in holds]
         for note in notes[:limit]:
