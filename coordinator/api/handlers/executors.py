@@ -40,10 +40,11 @@ BATCH_DELAY_S: Final = 0.02
 caps confirmation rounds at 50 per second."""
 LARGE_FLEET: Final = 500
 """From this many executors in a namespace, the longer delay below applies."""
-LARGE_BATCH_DELAY_RATIO: Final = 1 / 16
-LARGE_BATCH_DELAY_MAX_S: Final = 0.2
+LARGE_BATCH_DELAY_RATIO: Final = 1 / 32
+LARGE_BATCH_DELAY_MAX_S: Final = 0.064
 """A large fleet's delay is the above fraction of the heartbeat interval, up to this limit. Larger
-batches are cheaper, because each batch starts with cold CPU caches."""
+batches are cheaper, because each batch starts with cold CPU caches. But a connection carries only
+one heartbeat per delay, so with a longer one, executors that share it would lose their leases."""
 FAST_SHARDS_MAX: Final = 2_500
 """The most assignments sent on the fast path, about 200 KB. A response that turns out too large for
 that path is built twice."""

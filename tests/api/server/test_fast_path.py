@@ -203,7 +203,7 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(api: Ca
 
 @pytest.mark.parametrize(
     ("large", "interval_s", "patience_s"),
-    [(2, 2.0, 0.02), (1, 0.16, 0.01), (1, 2.0, 0.125), (1, 10.0, 0.2)],
+    [(2, 2.0, 0.02), (1, 0.32, 0.01), (1, 2.0, 0.0625), (1, 10.0, 0.064)],
 )
 async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     api: Caller,
