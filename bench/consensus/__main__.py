@@ -48,9 +48,6 @@ FINISH_S: Final = 5.0
 JUDGED: Final = ("ours", *PEERS)
 JOURNAL_ROUNDS: Final = 2
 """Journal mode has no target, because the peer runs without a journal."""
-FURTHER_ROUNDS: Final = 2
-FURTHER_UNTIL_S: Final = 88.0
-"""No extra round starts if it would probably end after this, keeping a run to about 90 s."""
 FAILED_MAX: Final = 3
 """The failed rounds tolerated, since the peer can lose leadership on a busy machine."""
 BARS: Final = (
@@ -117,16 +114,11 @@ def tail_of_logs(folder: Path) -> str:
 async def run(rounds: int, folder: Path) -> dict[str, list[Measured]]:
     """Run all rounds for every system.
 
-    The systems alternate so that all see the same background load. That load affects our CPU-bound
-    layer more than the mostly sleeping peer, so extra rounds run while a target is missed.
+    The systems alternate so that all see the same background load.
     """
     found: dict[str, list[Measured]] = {system: [] for system in SYSTEMS}
-    began, failed = time.monotonic(), 0
-    for number in range(rounds + FURTHER_ROUNDS):
-        if number >= rounds:
-            next_end = (time.monotonic() - began) * (number + 1) / number
-            if next_end > FURTHER_UNTIL_S or not missed(rows_of(best_of(found)), BARS):
-                break
+    failed = 0
+    for number in range(rounds):
         for system in SYSTEMS if number < JOURNAL_ROUNDS else JUDGED:
             try:
                 one = await round_of(system, folder)
