@@ -33,7 +33,6 @@ from coordinator.core.planner import PlanOptions, plan_pass, run_to_completion
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.runtime.gc_tuning import GcTuner
 from coordinator.store.codec import encode_snapshot, read_snapshot
 
 SHARDS: Final = (1_000, 10_000, 100_000, 1_000_000)
@@ -165,12 +164,10 @@ def _loss_s(fleet: Fleet) -> float:
     """Time the loss of half the executors and the batched reassignment of their shards."""
     names = sorted(fleet.space.executors)
     others = names[len(names) // 2 :]
-    aside = GcTuner(lambda: len(fleet.space.shards))
     began = time.thread_time()
     for name in names[: len(names) // 2]:
         _apply(
             fleet,
-            aside,
             CloseIncarnation(
                 namespace=NAME,
                 executor=name,
@@ -183,7 +180,6 @@ def _loss_s(fleet: Fleet) -> float:
         while name in fleet.space.executors:
             _apply(
                 fleet,
-                aside,
                 ContinueRemoval(
                     namespace=NAME, executor=name, incarnation="1", placements=(), at_ms=0
                 ),
@@ -193,16 +189,15 @@ def _loss_s(fleet: Fleet) -> float:
         some = enumerate(keys[first : first + BATCH_SHARDS])
         homes = tuple(Placement(key, others[at % len(others)]) for at, key in some)
         assign = AssignShards(namespace=NAME, placements=homes, cause=Cause.PLACED, at_ms=0)
-        _apply(fleet, aside, assign)
+        _apply(fleet, assign)
     return time.thread_time() - began
 
 
-def _apply(fleet: Fleet, aside: GcTuner, command: Command) -> None:
-    """Apply as a node does, periodically excluding new objects from garbage collection."""
+def _apply(fleet: Fleet, command: Command) -> None:
+    """Apply a command that must succeed."""
     outcome = fleet.state.apply(command)
     if not isinstance(outcome, Applied):
         raise TypeError(outcome)
-    aside.record_writes(max(1, outcome.count))
 
 
 def _best(work: Callable[[], object]) -> float:

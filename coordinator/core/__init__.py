@@ -1,1 +1,1 @@
-"""Deterministic decision logic: standard library only, with no I/O, clock or randomness."""
+"""Deterministic decision logic, with no I/O, clock or randomness."""

@@ -1,9 +1,8 @@
 """Keeps garbage collection pauses short by freezing long-lived objects (`gc.freeze`).
 
-A full collection scans every unfrozen object: 25 ms for the loaded modules, 0.3 s for 8,000
-connections (400,000 objects) and 0.5 s for a million shards. So the survivors of each full
-collection are frozen. Records and closed connections form no cycles, so reference counting still
-frees them.
+A full collection scans every unfrozen object: 25 ms for the loaded modules, and 0.3 s for 8,000
+connections (400,000 objects). So the survivors of each full collection are frozen. Records and
+closed connections form no cycles, so reference counting still frees them.
 
 Collection stays enabled because libraries do create cycles, and a frozen cycle would leak. Frozen
 objects of foreign types are therefore counted. When there are many, and memory use exceeds what the
@@ -13,17 +12,9 @@ live objects explain, everything is unfrozen and scanned once.
 import gc
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from typing import Final
 
-RECORDS_MAX: Final = 1_000
-"""A collection is due after this many records are written. It then takes 2 ms, compared with 6 to
-10 ms after 4,000."""
-DEFERRED_MAX: Final = 4 * RECORDS_MAX
-"""Written records that force an immediate collection, for example while a node catches up."""
-BULK_RECORDS_MIN: Final = 10_000
-"""Size from which a snapshot is frozen as it loads. A smaller one is scanned within 5 ms."""
 YOUNG_GENERATION: Final = 1
 """The oldest generation of a partial collection, which takes under 1 ms."""
 FOREIGN_OBJECTS_MAX: Final = 300_000
@@ -33,7 +24,7 @@ BLOCKS_PER_OBJECT: Final = 5
 OWN_PREFIX: Final = "coordinator."
 """Module prefix of the types that are assumed to form no cycles."""
 PER_SHARD: Final = 1
-"""Tracked objects per shard. Loads are stored in arrays, which the collector does not scan."""
+"""Long-lived objects per shard. Loads are stored in arrays."""
 PER_CONNECTION: Final = 64
 """Tracked objects per connection with a waiting request. Measured: about 50."""
 THRESHOLDS: Final = (7_000, 0, 0)
@@ -61,7 +52,6 @@ class GcTuner:
     def __init__(self, count_live: Callable[[], int] = int) -> None:
         """`count_live` estimates the number of long-lived objects in use."""
         self._count_live = count_live
-        self._written = 0
         self._foreign_count = 0
         """Foreign objects frozen since the last memory check."""
         self._baseline_blocks = sys.getallocatedblocks()
@@ -83,26 +73,6 @@ class GcTuner:
         if phase == "stop" and info["generation"] > YOUNG_GENERATION:
             self._freeze_survivors()
 
-    def record_writes(self, records: int) -> None:
-        """Count newly written records."""
-        self._written += records
-        if self._written >= DEFERRED_MAX:
-            self.work()
-
-    @property
-    def is_due(self) -> bool:
-        """Whether it is time for `work`."""
-        return self._written >= RECORDS_MAX
-
-    def work(self) -> None:
-        """Collect and freeze if due. Best called outside latency-critical work."""
-        if not self.is_due:
-            return
-        self._written = 0
-        gc.collect()
-        if self._on_collection not in gc.callbacks:  # otherwise the callback did this
-            self._freeze_survivors()
-
     def _freeze_survivors(self) -> None:
         """Freeze the survivors of a full collection, or unfreeze everything if memory leaks."""
         if self._is_unfrozen:
@@ -112,7 +82,6 @@ class GcTuner:
                 self._count_live(),
             )
             gc.freeze()
-            self._written = RECORDS_MAX  # collect again soon, for the reason given in `install`
             return
         self._foreign_count += _count_foreign(gc.get_objects())
         gc.freeze()
@@ -131,20 +100,3 @@ class GcTuner:
         return (
             sys.getallocatedblocks() > self._baseline_blocks + expected_growth + FOREIGN_OBJECTS_MAX
         )
-
-    @contextmanager
-    def bulk(self, records: int) -> Iterator[None]:
-        """Suspend collection in a block that creates only records, then freeze them.
-
-        `records` is the number loaded so far. Below `BULK_RECORDS_MIN`, this does nothing.
-        """
-        if records < BULK_RECORDS_MIN:
-            yield
-            return
-        gc.collect(YOUNG_GENERATION)
-        gc.disable()
-        try:
-            yield
-        finally:
-            gc.freeze()
-            gc.enable()

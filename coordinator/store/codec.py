@@ -28,7 +28,6 @@ from coordinator.core.model.shard import (
     UNMARKED,
     Marks,
     Shard,
-    make_shard,
     values_of,
 )
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
@@ -465,9 +464,7 @@ class _SnapshotBuilder:
         executor, previous = share(executor, executor), share(previous, previous)
         if len(self.shared) < _SHARED_MAX:
             since_ms = share(since_ms, since_ms)
-        return make_shard(
-            key, state, executor, epoch, cause, previous, since_ms, claimed_epoch, marks
-        )
+        return Shard(key, state, executor, epoch, cause, previous, since_ms, claimed_epoch, marks)
 
 
 def read_snapshot(

@@ -5,7 +5,6 @@ import hashlib
 import logging
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from itertools import count
 
 from coordinator.consensus import ChangeRefused, ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
@@ -32,7 +31,6 @@ from coordinator.runtime.heap import trim_heap
 from coordinator.store import added_fields
 from coordinator.store.codec import (
     FORMATS,
-    SLICE_RECORDS,
     Formats,
     MalformedError,
     NotReadableYetError,
@@ -57,9 +55,6 @@ UNPREPARED_MAX = 20_000
 """Shards that one command may create, in about 40 ms. More are prepared in slices first."""
 PREPARE_PAUSE_S = 0.002
 """Pause between those slices, in which a slower follower catches up."""
-GC_DELAY_S = 0.15
-"""Delay before a due garbage collection, so that a failover in progress finishes first. Collecting
-inside the command doubled its pause from 10 to 20 ms."""
 
 
 class StateMachine:
@@ -99,13 +94,8 @@ class StateMachine:
             if previous is not None and command.namespace not in self.state.namespaces:
                 self.reclaimer.put([previous])
             return outcome
-        if isinstance(command, PrepareShards):
-            with self.gc_tuner.bulk(command.count):
-                return self.state.apply(entry)
         previous_id = self.state.cluster_id
         outcome = self.state.apply(entry)
-        if isinstance(outcome, Applied):
-            self.gc_tuner.record_writes(max(1, outcome.count))
         if self.state.cluster_id is not None and previous_id != self.state.cluster_id:
             self.on_cluster_id(self.state.cluster_id)
         if isinstance(command, MoveMember):
@@ -126,19 +116,12 @@ class StateMachine:
 
         An unreadable snapshot raises and leaves the state unchanged.
         """
-        reader = read_snapshot(parts, self.formats.newest)
-        for slices in count():
-            try:
-                with self.gc_tuner.bulk(slices * SLICE_RECORDS):
-                    next(reader)
-            except StopIteration as done:
-                state: ClusterState = done.value
-                break
-            except MalformedError:
-                raise
-            except UnknownFormatError as error:
-                raise UnknownEntry(f"{error}: start this node with a newer version") from error
-            yield
+        try:
+            state = yield from read_snapshot(parts, self.formats.newest)
+        except MalformedError:
+            raise
+        except UnknownFormatError as error:
+            raise UnknownEntry(f"{error}: start this node with a newer version") from error
         return partial(self._replace, state)
 
     def _replace(self, state: ClusterState) -> None:
@@ -180,7 +163,6 @@ class ReplicatedStore:
         self._trim_at = 0.0
         self._preparing = asyncio.Lock()
         self._is_reclaiming = False
-        self._is_gc_scheduled = False
         machine.on_cluster_id = consensus.set_cluster_id
         if machine.state.cluster_id is not None:  # restored from the journal
             consensus.set_cluster_id(machine.state.cluster_id)
@@ -302,14 +284,7 @@ class ReplicatedStore:
         else:
             self._is_reclaiming = False
 
-    def _collect_garbage(self) -> None:
-        self._is_gc_scheduled = False
-        self._machine.gc_tuner.work()
-
     def _on_applied(self, _index: int) -> None:
-        if self._machine.gc_tuner.is_due and not self._is_gc_scheduled:
-            self._is_gc_scheduled = True
-            asyncio.get_running_loop().call_later(GC_DELAY_S, self._collect_garbage)
         if self._machine.reclaimer and not self._is_reclaiming:
             self._is_reclaiming = True
             self._reclaim()

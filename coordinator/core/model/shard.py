@@ -1,12 +1,14 @@
 """The immutable record of a shard, and the rules for valid shard keys."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final
+
+from msgspec import Struct, structs
 
 KEY_BYTES_MAX: Final = 256
 """Size limit of a shard key. It is small because keys appear in every table and in most
@@ -172,82 +174,39 @@ def reserved_marks(executor: str | None) -> Marks:
     return Marks(reserved=executor)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
-class Shard:
+class Shard(Struct, frozen=True, gc=False):
     """One unit of ownership. The field order is stored in snapshots.
 
     `executor` is the owner, or None if the shard is unassigned or parked. `epoch` is the fencing
-    token of the latest assignment, or 0 before the first. The fields of `marks` can be read, passed
-    to the constructor and replaced like the shard's own.
+    token of the latest assignment, or 0 before the first. The fields of `marks` can be read and
+    replaced like the shard's own.
+
+    The garbage collector ignores these records, so no field may refer back to a shard.
     """
 
     key: str
-    state: ShardState
-    executor: str | None
-    epoch: int
-    cause: Cause
-    previous: str | None
+    state: ShardState = VACANT
+    executor: str | None = None
+    epoch: int = 0
+    cause: Cause = Cause.PLACED
+    previous: str | None = None
     """The previous owner."""
-    since_ms: int
+    since_ms: int = 0
     """The time of the latest assignment."""
-    claimed_epoch: int
+    claimed_epoch: int = 0
     """For a grant made in a claim window, the highest epoch claimed. Competing claims are compared
     with this, because `epoch` was newly issued."""
-    marks: Marks
-
-    def __init__(
-        self,
-        *,
-        key: str,
-        state: ShardState = ShardState.VACANT,
-        executor: str | None = None,
-        epoch: int = 0,
-        cause: Cause = Cause.PLACED,
-        previous: str | None = None,
-        since_ms: int = 0,
-        claimed_epoch: int = 0,
-        marks: Marks = UNMARKED,
-        **mark_fields: Any,
-    ) -> None:
-        _put_key(self, key)
-        _put_state(self, state)
-        _put_executor(self, executor)
-        _put_epoch(self, epoch)
-        _put_cause(self, cause)
-        _put_previous(self, previous)
-        _put_since_ms(self, since_ms)
-        _put_claimed_epoch(self, claimed_epoch)
-        _put_marks(self, marks.changed(mark_fields) if mark_fields else marks)
+    marks: Marks = UNMARKED
 
     def replace(self, **changes: Any) -> "Shard":
         """Return a copy with these fields replaced."""
-        values: dict[str, Any] = {
-            "key": self.key,
-            "state": self.state,
-            "executor": self.executor,
-            "epoch": self.epoch,
-            "cause": self.cause,
-            "previous": self.previous,
-            "since_ms": self.since_ms,
-            "claimed_epoch": self.claimed_epoch,
-            "marks": self.marks,
-        }
-        values.update(changes)
-        return Shard(**values)
+        if marked := {name: changes.pop(name) for name in changes.keys() & _MARKS}:
+            changes["marks"] = changes.get("marks", self.marks).changed(marked)
+        return structs.replace(self, **changes)
 
     def with_marks(self, marks: Marks) -> "Shard":
         """Return a copy with other marks. This is much faster than `replace`."""
-        return make_shard(
-            self.key,
-            self.state,
-            self.executor,
-            self.epoch,
-            self.cause,
-            self.previous,
-            self.since_ms,
-            self.claimed_epoch,
-            marks,
-        )
+        return structs.replace(self, marks=marks)
 
     @property
     def target(self) -> str | None:
@@ -334,72 +293,10 @@ class Shard:
         return not is_ambiguous or self.note.startswith(poison_note(self.strikes))
 
 
-# Slot setters for the frozen class. Looking them up once halves the cost of creating a shard.
-(
-    _put_key,
-    _put_state,
-    _put_executor,
-    _put_epoch,
-    _put_cause,
-    _put_previous,
-    _put_since_ms,
-    _put_claimed_epoch,
-    _put_marks,
-) = (getattr(Shard, field.name).__set__ for field in fields(Shard))
-
 ShardChange = tuple[str, Shard | None, Shard | None]
 """A key with its old and new record. None stands for a shard that does not exist."""
 
-
-class _Draft:
-    """A writable object with the memory layout of a `Shard`."""
-
-    __slots__ = Shard.__slots__
-
-
-def make_shard(  # noqa: PLR0917 - keyword arguments would double the cost
-    key: str,
-    state: ShardState,
-    executor: str | None,
-    epoch: int,
-    cause: Cause,
-    previous: str | None,
-    since_ms: int,
-    claimed_epoch: int,
-    marks: Marks,
-) -> Shard:
-    """Build a shard four times faster than the constructor, which must bypass `frozen`."""
-    draft: Any = _Draft()
-    draft.key = key
-    draft.state = state
-    draft.executor = executor
-    draft.epoch = epoch
-    draft.cause = cause
-    draft.previous = previous
-    draft.since_ms = since_ms
-    draft.claimed_epoch = claimed_epoch
-    draft.marks = marks
-    draft.__class__ = Shard
-    shard: Shard = draft
-    return shard
-
-
-def is_new(shard: Shard) -> bool:
-    """Whether the record is what `new_shards` returns for its key."""
-    return not shard.epoch and _values_after_key(shard) == _NEW_VALUES
-
-
-_values_after_key = attrgetter(*(field.name for field in fields(Shard)[1:]))
-_NEW_VALUES: Final[tuple[Any, ...]] = _values_after_key(Shard(key=""))
-
-
-def new_shards(keys: Iterable[str]) -> list[Shard]:
-    """Return shards that have never been assigned."""
-    cause = Cause.PLACED
-    return [make_shard(key, VACANT, None, 0, cause, None, 0, 0, UNMARKED) for key in keys]
-
-
-_OWN: Final = tuple(field.name for field in fields(Shard) if field.name != "marks")
+_OWN: Final = tuple(name for name in Shard.__struct_fields__ if name != "marks")
 _MARKS: Final = tuple(field.name for field in fields(Marks))
 SHARD_FIELDS: Final = (*_OWN, *_MARKS)
 """The columns of a shard's row in a snapshot."""

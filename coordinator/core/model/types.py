@@ -4,6 +4,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from msgspec import Struct
+
 from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
@@ -226,8 +228,7 @@ class Incarnation:
     incarnation: str
 
 
-@dataclass(frozen=True, slots=True)
-class Placement:
+class Placement(Struct, frozen=True, gc=False):
     """A shard and its proposed owner."""
 
     key: str

@@ -6,7 +6,7 @@ reaches the same state, and clients never see an incomplete namespace.
 
 from typing import Final
 
-from coordinator.core.model.shard import Shard, new_shards
+from coordinator.core.model.shard import Shard
 from coordinator.core.state.table import Table, part_of
 
 SLICE_SHARDS: Final = 4_000
@@ -28,10 +28,10 @@ class PreparedShards:
 
     def resize(self, count: int) -> None:
         """Add or remove the highest shards."""
-        for shard in new_shards(map(str, range(self.count, count))):
-            part = part_of(shard.key)
-            self.shards.parts[part][shard.key] = shard
-            self.vacant.parts[part][shard.key] = None
+        for key in map(str, range(self.count, count)):
+            part = part_of(key)
+            self.shards.parts[part][key] = Shard(key)
+            self.vacant.parts[part][key] = None
         for key in map(str, range(count, self.count)):
             del self.shards[key], self.vacant[key]
         self.count = count

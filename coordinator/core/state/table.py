@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Final, Protocol, TypeVar, overload
 from zlib import crc32
 
-from coordinator.core.model.shard import Shard, is_new, new_shards
+from coordinator.core.model.shard import Shard
 
 PARTS: Final = 64
 """The number of partitions. With a million keys, a partition holds 10,000 to 21,000. An empty one
@@ -174,7 +174,7 @@ class ShardsView(Iterable[Shard]):
         if part >= self._reading:
             if new is None:
                 self._capture_names(part)
-            self._before[part].setdefault(key, _NEW if old and is_new(old) else old)
+            self._before[part].setdefault(key, _NEW if old == Shard(key) else old)
 
     def __iter__(self) -> Iterator[Shard]:
         while self._reading < PARTS:
@@ -183,7 +183,7 @@ class ShardsView(Iterable[Shard]):
             for name in self._capture_names(part):
                 old = before.get(name, records.get(name))
                 if old is _NEW:
-                    yield from new_shards([name])
+                    yield Shard(name)
                 elif old is not None:
                     yield old
             # Free each partition separately: freeing a million keys at once takes 25 ms.

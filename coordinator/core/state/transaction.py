@@ -14,7 +14,6 @@ from coordinator.core.model.shard import (
     Fate,
     Shard,
     ShardState,
-    make_shard,
     reserved_marks,
 )
 from coordinator.core.model.types import Executor
@@ -64,7 +63,7 @@ class Transaction(ChangeSet):
         window = self.base.info.window
         old_owner = shard.executor or shard.marks.reserved
         record = self.base.executors.get(executor)
-        self.shards[shard.key] = make_shard(
+        self.shards[shard.key] = Shard(
             shard.key,
             OWNED,
             # Reuse the record's name string to save memory: each command carries its own copy.
@@ -102,7 +101,7 @@ class Transaction(ChangeSet):
         else:
             marks = shard.marks.settled().changed({"reserved": shard.executor})
         self.put(
-            make_shard(
+            Shard(
                 shard.key,
                 VACANT,
                 None,

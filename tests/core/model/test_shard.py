@@ -1,6 +1,6 @@
 """The optimized code that copies shard records preserves every field."""
 
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -42,9 +42,7 @@ FULL = Shard(
 
 def test_sample_has_no_default_values() -> None:
     plain = Shard(key="")
-    assert [
-        one.name for one in fields(Shard) if getattr(FULL, one.name) == getattr(plain, one.name)
-    ] == []
+    assert [n for n in Shard.__struct_fields__ if getattr(FULL, n) == getattr(plain, n)] == []
 
 
 def test_values_and_replace_keep_every_field() -> None:
@@ -52,6 +50,11 @@ def test_values_and_replace_keep_every_field() -> None:
         name: getattr(FULL, name) for name in SHARD_FIELDS
     }
     assert FULL.replace() == FULL
+
+
+def test_replace_applies_mark_fields_to_the_given_marks() -> None:
+    changed = FULL.replace(marks=SAID, note="other", epoch=8)
+    assert (changed.epoch, changed.marks) == (8, replace(SAID, note="other"))
 
 
 def written(txn: Transaction) -> Shard:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.model.shard import Shard, Strike, StrikeKind
+from coordinator.core.model.shard import Marks, Shard, Strike, StrikeKind
 from coordinator.core.state.poison import (
     ParkExemption,
     PoisonContext,
@@ -36,33 +36,27 @@ SCENE = PoisonContext(
 )
 
 
+def with_strikes(strikes) -> Shard:
+    return Shard(key="x", marks=Marks(strikes=tuple(strikes)))
+
+
 def crashed(*executors: str, again: int = 0) -> Shard:
     """A shard with a crash on each executor; the last ones followed restarts in place."""
-    return Shard(
-        key="x",
-        strikes=tuple(
-            Strike(
-                kind=StrikeKind.CRASH,
-                executor=executor,
-                at_ms=at,
-                is_fresh=at < len(executors) - again,
-            )
-            for at, executor in enumerate(executors)
-        ),
+    fresh = len(executors) - again
+    return with_strikes(
+        Strike(kind=StrikeKind.CRASH, executor=executor, at_ms=at, is_fresh=at < fresh)
+        for at, executor in enumerate(executors)
     )
 
 
 def failed(*executors: str) -> Shard:
-    return Shard(
-        key="x",
-        strikes=tuple(
-            Strike(kind=StrikeKind.FAILED_START, executor=one, at_ms=0) for one in executors
-        ),
+    return with_strikes(
+        Strike(kind=StrikeKind.FAILED_START, executor=one, at_ms=0) for one in executors
     )
 
 
 def test_crashes_and_failed_starts_are_counted_separately() -> None:
-    shard = Shard(key="x", strikes=crashed("a", "b").strikes + failed("c").strikes)
+    shard = with_strikes(crashed("a", "b").strikes + failed("c").strikes)
     assert (crashes_of(shard), failed_starts_of(shard)) == (2, 1)
     assert most_crashes([shard, crashed("a"), Shard(key="y")]) == 2
     assert most_crashes([]) == 0

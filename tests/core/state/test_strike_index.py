@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from coordinator.core import commands as c
 from coordinator.core.controller.controller import Controller
-from coordinator.core.model.shard import Cause, Fate, Shard, ShardState, Strike, StrikeKind
+from coordinator.core.model.shard import Cause, Fate, Marks, Shard, ShardState, Strike, StrikeKind
 from coordinator.core.model.types import CloseCause, NamespaceKind, Placement
 from coordinator.core.state.strike_index import LISTED_CRASHES_MIN, StrikeIndex, crashes_of
 from tests.core.builders import NS, applied, empty, join, space
@@ -31,10 +31,13 @@ records = st.builds(
     key=st.sampled_from(["s", "t", "u", "v"]),
     state=st.sampled_from([ShardState.VACANT, ShardState.OWNED]),
     executor=st.sampled_from([None, "a", "b"]),
-    reserved=st.sampled_from([None, "a"]),
-    fate=st.sampled_from([None, Fate.PARKED, Fate.RETIRED]),
     cause=st.sampled_from([Cause.PLACED, Cause.FAILED]),
-    strikes=strikes,
+    marks=st.builds(
+        Marks,
+        reserved=st.sampled_from([None, "a"]),
+        fate=st.sampled_from([None, Fate.PARKED, Fate.RETIRED]),
+        strikes=strikes,
+    ),
 )
 
 
