@@ -250,6 +250,14 @@ async def test_shards_are_declared_listed_moved_pinned_and_parked(
         assert (await shardctl("shard", "undrain", "a")).status == 0
 
 
+async def test_park_and_unpark_are_aliases(shardctl, operator, namespace):
+    await operator.declare_shards(namespace, ["a"])
+    await shardctl("shard", "park", "a", "--reason", "poison")
+    assert (await operator.shard(namespace, "a")).parked == "poison"
+    await shardctl("shard", "unpark", "a")
+    assert (await operator.shard(namespace, "a")).parked is None
+
+
 async def test_parking_requires_a_reason(shardctl, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     refused = await shardctl("shard", "drain", "a")

@@ -210,7 +210,7 @@ async def pin(
     return await wait_moved(session, target, to, is_pin=True, timeout_s=timeout_s)
 
 
-@command(shard, "drain", is_change=True)
+@command(shard, "drain", aliases=("park",), is_change=True)
 @_key_options
 @click.option("--reason", required=True, help="Reason to record in the event log.")
 @wait_options
@@ -232,7 +232,9 @@ async def drain(
     return await wait_parked(session, target, timeout_s)
 
 
-def _register_action(verb: Literal["unpin", "undrain"], message: str, help_text: str) -> None:
+def _register_action(
+    verb: Literal["unpin", "undrain"], message: str, help_text: str, *aliases: str
+) -> None:
     async def body(session: Session, key: str | None, key_option: str | None, reason: str) -> None:
         target = _resolve_key(key, key_option)
         call = calls.shard_verb(session.namespace, target, verb, {"reason": reason})
@@ -240,11 +242,11 @@ def _register_action(verb: Literal["unpin", "undrain"], message: str, help_text:
 
     body.__doc__ = help_text
     reason = click.option("--reason", default="", help="Reason to record in the event log.")
-    command(shard, verb, is_change=True)(_key_options(reason(body)))
+    command(shard, verb, aliases=aliases, is_change=True)(_key_options(reason(body)))
 
 
 _register_action("unpin", "is no longer pinned", "Let the balancer move a shard again.")
-_register_action("undrain", "is no longer parked", "Let a parked shard run again.")
+_register_action("undrain", "is no longer parked", "Let a parked shard run again.", "unpark")
 
 
 @command(shard, "declare", is_change=True)
