@@ -147,7 +147,10 @@ async def update(
 @click.option("--force", is_flag=True, help="Delete even if it has live executors.")
 @yes_option
 async def delete(session: Session, name: str, *, force: bool, yes: bool) -> None:
-    """Delete a namespace and all its shards."""
+    """Delete a namespace and all its shards.
+
+    If the nodes' settings list it, the next leader creates it again: remove it there first.
+    """
     confirm(f"This deletes {name} and all its shards.", name, skip=yes or session.is_dry_run)
     call = calls.delete_namespace(name, force=force)
     await session.change(call, "namespace", f"namespace {name} is deleted")
