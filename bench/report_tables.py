@@ -97,11 +97,11 @@ TABLES: Final = {
         "",
         {"Result": "{}"},
         {
-            "Executors admitted, of 12,000": "capacity:held",
+            "Executors admitted": "capacity:held",
             "Leader at that size": "capacity:leader",
             "Leases lost while growing": "capacity:lost",
             "Leases lost when that leader is killed": "capacity:lost_after_election",
-            "Most executors without a lost lease, if all are admitted": "capacity-all:held",
+            "Most executors without a lost lease, with refusals turned off": "capacity-all:held",
         },
     ),
     "scale": _grid(
