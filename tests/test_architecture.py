@@ -70,7 +70,7 @@ WHOLE_CORE = (
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
-    """The import contracts allow msgspec only in `core.model`."""
+    """msgspec itself loads `uuid`. The import contracts keep the core from importing that."""
     loaded = loaded_by(WHOLE_CORE) - loaded_by("import msgspec")
     strangers = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
     assert {name for name in strangers if not f"{name}.".startswith("coordinator.core.")} == {

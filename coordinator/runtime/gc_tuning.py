@@ -24,7 +24,7 @@ BLOCKS_PER_OBJECT: Final = 5
 OWN_PREFIX: Final = "coordinator."
 """Module prefix of the types that are assumed to form no cycles."""
 PER_SHARD: Final = 1
-"""Long-lived objects per shard. Loads are stored in arrays."""
+"""Long-lived objects per shard: its record. Its load is an array element, not an object."""
 PER_CONNECTION: Final = 64
 """Tracked objects per connection with a waiting request. Measured: about 50."""
 THRESHOLDS: Final = (7_000, 0, 0)

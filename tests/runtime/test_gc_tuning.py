@@ -56,7 +56,7 @@ print(len(gc.get_objects()) - before < 100)
     assert run_script(script) == ["True"]
 
 
-def test_records_count_as_no_garbage_however_many_there_are():
+def test_frozen_records_of_this_package_trigger_no_memory_check():
     script = """
 import gc
 from coordinator.core.model.shard import Marks

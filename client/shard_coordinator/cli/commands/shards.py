@@ -233,7 +233,7 @@ async def drain(
 
 
 def _register_action(
-    verb: Literal["unpin", "undrain"], message: str, help_text: str, *aliases: str
+    verb: Literal["unpin", "undrain"], message: str, help_text: str, aliases: tuple[str, ...] = ()
 ) -> None:
     async def body(session: Session, key: str | None, key_option: str | None, reason: str) -> None:
         target = _resolve_key(key, key_option)
@@ -246,7 +246,9 @@ def _register_action(
 
 
 _register_action("unpin", "is no longer pinned", "Let the balancer move a shard again.")
-_register_action("undrain", "is no longer parked", "Let a parked shard run again.", "unpark")
+_register_action(
+    "undrain", "is no longer parked", "Let a parked shard run again.", aliases=("unpark",)
+)
 
 
 @command(shard, "declare", is_change=True)
