@@ -116,6 +116,9 @@ _FORMAT_2: Final[tuple[type[Command], ...]] = (
 )
 """The commands that format 2 introduced."""
 
+_FORMAT_3: Final[tuple[type[Command], ...]] = ()
+"""The commands that format 3 introduced."""
+
 COMMAND_TAGS: Final = {kind: tag for tag, kind in _COMMANDS.items()}
 _ONCE: Final = "Once"
 _COMPRESSED: Final = "Compressed"
@@ -204,7 +207,9 @@ def compress_entry(payload: bytes, readable: int) -> bytes:
 
 
 FORMATS: Final = Formats(
-    dict.fromkeys(_COMMANDS.values(), FORMAT) | dict.fromkeys(_FORMAT_2, 2),
+    dict.fromkeys(_COMMANDS.values(), FORMAT)
+    | dict.fromkeys(_FORMAT_2, 2)
+    | dict.fromkeys(_FORMAT_3, 3),
     added_fields.newest_format(Command),
 )
 """The codec of this version."""

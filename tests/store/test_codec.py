@@ -115,7 +115,7 @@ RESUME = c.ResumeBalancer(namespace=NS)
 def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
     assert (OLD.oldest, OLD.newest) == (FORMAT, FORMAT)
     assert (NEW.oldest, NEW.newest) == (FORMAT, FORMAT + 1)
-    assert FORMATS.newest == 2
+    assert FORMATS.newest == 3
 
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:

@@ -1,7 +1,8 @@
 """Commands for policies, drains, cordons, balancer pauses and undo."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import TargetKind
 
@@ -113,6 +114,9 @@ class ExpireActions:
 
     namespace: str
     at_ms: int
+    pins: tuple[str, ...] | None = field(default=None, metadata=since_format(3))
+    """The shards whose pins to remove if they have expired. With None, each node takes them from
+    its index, whose order differs between nodes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

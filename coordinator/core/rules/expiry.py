@@ -3,7 +3,7 @@
 Each rule rechecks the state, because an action may have changed since the leader's proposal.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Final, TypeVar
@@ -63,7 +63,7 @@ def expire_actions(txn: Transaction, command: ExpireActions) -> Outcome:
     for target, cordon in cordons:
         txn.cordons[target] = None
         _emit_expired(txn, EventKind.CORDON_ENDED, target, cordon)
-    pins = _expire_pins(txn, now_ms)
+    pins = _expire_pins(txn, command)
     pause = txn.base.info.pause
     is_resumed = pause is not None and pause.until_ms is not None and pause.until_ms <= now_ms
     if pause is not None and is_resumed:
@@ -83,10 +83,16 @@ def _find_expired(
     return list(islice(expired, EXPIRED_MAX))
 
 
-def _expire_pins(txn: Transaction, now_ms: int) -> int:
-    shards = txn.base.shards
-    expired = (key for key in txn.base.expiring if (shards[key].pin_until_ms or 0) <= now_ms)
-    keys = list(islice(expired, EXPIRED_MAX))
+def expired_pins(namespace: NamespaceState, keys: Iterable[str], now_ms: int) -> Iterator[str]:
+    """Yield those of the keys whose pins have expired."""
+    shards, expiring = namespace.shards, namespace.expiring
+    return (key for key in keys if key in expiring and (shards[key].pin_until_ms or 0) <= now_ms)
+
+
+def _expire_pins(txn: Transaction, command: ExpireActions) -> int:
+    shards, now_ms = txn.base.shards, command.at_ms
+    candidates = txn.base.expiring if command.pins is None else dict.fromkeys(command.pins)
+    keys = list(islice(expired_pins(txn.base, candidates, now_ms), EXPIRED_MAX))
     for key in keys:
         shard = shards[key]
         txn.put(shard.replace(pin=None, pin_note="", pin_until_ms=None))

@@ -177,7 +177,7 @@ async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: Ca
     assert "stop it first" in answer.body["detail"]
     shown = (await api.get("/v1/cluster")).body
     assert shown["format"] >= 0
-    assert shown["nodes"][0]["formats"] == [1, 2]
+    assert shown["nodes"][0]["formats"] == [1, 3]
 
 
 async def test_single_node_cannot_transfer_leadership(api: Caller):
