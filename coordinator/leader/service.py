@@ -207,6 +207,7 @@ class LeaderService:
                     outcome = _retry_later(heartbeat)
                 case RequiredAction.JOIN:
                     outcome = await self._join(state, soft, heartbeat)
+                    soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
                 case RequiredAction.UPDATE:
                     outcome = await self._update(state, heartbeat)
                 case RequiredAction.CLAIM:

@@ -149,7 +149,7 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR091
                 )
                 for _ in range(pick((0, 1, 3)))
             )
-        case "keys" | "pins":
+        case "keys" | "pins" | "reset":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
         case "claims" | "released" | "prepared" | "failed":
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))

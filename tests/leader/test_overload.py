@@ -38,12 +38,15 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             warnings = [one for one in caplog.records if one.name == "client.heartbeats"]
             assert 8 <= len(warnings) <= 30
             assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()
+            (hold,) = [hold for hold in await cluster.operator().holds() if hold.needs_attention]
+            assert "Executor b cannot join: the cluster admits no new executor" in hold.message
             assert len(running) == 2
             assert first.running() == running
             second = asyncio.create_task(join(cluster, "b", 120))
             await asyncio.sleep(30)
             left_at = cluster.now()
         assert await second > left_at
+        assert "join_refused" not in {hold.kind for hold in await cluster.operator().holds()}
 
 
 @pytest.mark.parametrize(("wait_s", "is_paused"), [(0.1, False), (0.9, True)])

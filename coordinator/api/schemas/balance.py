@@ -79,7 +79,7 @@ class HoldView(Struct, frozen=True, kw_only=True):
     namespace: str  #: Namespace name.
     kind: str
     """`failover`, `starts_failing`, `skipped`, `blocked`, `parked`, `backed_off`, `saturated`,
-    `no_room` or `misplaced`."""
+    `no_room`, `misplaced`, `import` or `join_refused`."""
     reason: str  #: Machine-readable cause.
     message: str  #: Explanation of the hold.
     remedy: str  #: The setting or command that ends it.

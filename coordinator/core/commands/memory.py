@@ -12,3 +12,5 @@ class RecordMemory:
     namespace: str
     sizes: tuple[tuple[str, int], ...] = field(default=(), metadata=since_format(2))
     """Pairs of shard key and memory."""
+    reset: tuple[str, ...] = field(default=(), metadata=since_format(3))
+    """Unassigned shards that count with `default_shard_memory` again."""

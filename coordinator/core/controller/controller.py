@@ -36,7 +36,7 @@ from coordinator.core.controller.elections import (
 )
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.health import record_start_results
-from coordinator.core.controller.limits import plan_last_resort, plan_memory
+from coordinator.core.controller.limits import plan_last_resort, plan_memory, plan_memory_reset
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
@@ -162,6 +162,7 @@ class Controller:
             or plan_last_resort(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
+            or plan_memory_reset(namespace, soft, now)
             or plan_repacking(namespace, soft, now, at_ms)
             or plan_strays(namespace, soft, now, at_ms)
             or soft.checkpoint.write(namespace, soft.loads, now, at_ms, soft.samples.recent.newest)

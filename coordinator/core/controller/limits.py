@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
+from math import inf
 from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, RecordMemory
@@ -11,7 +12,7 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import Placement
-from coordinator.core.state.limits import current_room
+from coordinator.core.state.limits import current_room, live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.limits import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
@@ -22,6 +23,9 @@ BATCH_SHARDS: Final = 500
 RECORD_INTERVAL_S: Final = 1.0
 """Time between commands that are not full."""
 
+RESET_INTERVAL_S: Final = 300.0
+"""Time for a larger executor to return, before a shard is tried on one that seems too small."""
+
 
 def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
     """Replicate the next changed sizes. If the command is lost, heartbeats report them again."""
@@ -31,6 +35,50 @@ def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[
     soft.limits.next_record_at = now + RECORD_INTERVAL_S
     sizes = tuple((key, pending.pop(key)) for key in [*islice(pending, BATCH_SHARDS)])
     return [RecordMemory(namespace=namespace.info.name, sizes=sizes)]
+
+
+def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
+    """Reset the memory of unassigned shards that exceed the ceiling of every executor.
+
+    Only a running shard reports its memory, so they would wait forever. One that outgrew its owner
+    was smaller at its start, and is reset at once. Others may really need a larger executor that is
+    gone, so they are tried one at a time.
+    """
+    limits = soft.limits
+    if limits.index is None or now < limits.next_reset_check_at:
+        return []
+    limits.next_reset_check_at = now + RECORD_INTERVAL_S
+    limits.outgrown = set(filter(namespace.shards.__contains__, limits.outgrown))
+    floors = _oversize_floors(namespace) if limits.index.unassigned else {}
+    oversized = [
+        group
+        for (pool, _), group in sorted(limits.index.unassigned.items())
+        if group.sizes[-1] > floors.get(pool, inf)
+    ]
+    if not oversized:
+        limits.next_reset_at = inf
+        return []
+    keys = sorted(
+        key
+        for key in limits.outgrown
+        if any(key in group for group in oversized)
+        and namespace.memory.by_key.get(key, 0) > floors[namespace.pools.of_key(key)]
+    )[:BATCH_SHARDS]
+    limits.outgrown.difference_update(keys)
+    if now >= limits.next_reset_at:
+        keys, limits.next_reset_at = keys or [next(oversized[0].up_to(inf))], inf
+    limits.next_reset_at = min(limits.next_reset_at, now + RESET_INTERVAL_S)
+    return [RecordMemory(namespace=namespace.info.name, reset=tuple(keys))] if keys else []
+
+
+def _oversize_floors(namespace: NamespaceState) -> dict[str, float]:
+    """By pool with executors, the memory above which a shard fits on none unless it is reset."""
+    limits = live_limits(namespace)
+    floors: dict[str, float] = {}
+    for usage in map(limits.usage.__getitem__, namespace.executors):
+        floors[usage.pool] = max(floors.get(usage.pool, limits.default_memory), usage.max_memory)
+    guests = (pool for pool in limits.pools.names if pool in limits.unrestricted)
+    return floors | dict.fromkeys(guests, max(floors.values(), default=inf))
 
 
 def keys_that_fit(

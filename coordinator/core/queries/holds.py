@@ -39,6 +39,9 @@ BRIEF_MS: Final = 60_000
 """How long passes must be skipped before that needs attention. Shorter periods are routine after a
 join, a loss or an election."""
 
+REFUSED_JOIN_S: Final = 60.0
+"""How long a refused join is reported. The kit retries at least every 15 s."""
+
 NAMES_MAX: Final = 5
 """Executors or shards named in one message."""
 
@@ -66,7 +69,8 @@ _REMEDIES: Final = {
     "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
     "pool": "Start, undrain or uncordon an executor of the pool: see `{ctl} pool list`.",
     "max_shards": "Add executors, or raise max_shards_per_executor or the executors' max_shards.",
-    "max_memory": "Add executors, or raise max_memory_per_executor or the executors' max_memory.",
+    "max_memory": "Add executors, or raise max_memory_per_executor or the executors' max_memory."
+    " If a shard is smaller at its start, run `{ctl} shard drain KEY` and `undrain` it.",
     "misplaced": "They move when an eligible executor has room: see `{ctl} pool list`.",
     "waiting": "Start replacements, wait for mass_failure_hold_s, or run `{proceed}`.",
     "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
@@ -78,6 +82,7 @@ _REMEDIES: Final = {
     "restoring": "If `shardctl backup restore` was interrupted, run it again."
     " To continue without the rest of the backup, run `{ctl} backup abandon`.",
     "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
+    "join_refused": "Remove that cause, or start fewer executors. Refused executors retry.",
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
 
@@ -102,6 +107,7 @@ class HoldKind(StrEnum):
     NO_ROOM = "no_room"
     MISPLACED = "misplaced"
     IMPORT = "import"
+    JOIN_REFUSED = "join_refused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +140,7 @@ def list_holds(
     return [
         *_failover(namespace, soft, now, at_ms),
         *_imports(namespace, at_ms),
+        *_refused_joins(soft, now),
         *_limits(namespace, soft, fleet),
         *_failing_starts(soft),
         *_passes(namespace, soft, fleet, now, at_ms),
@@ -206,6 +213,13 @@ def _imports(namespace: NamespaceState, at_ms: int) -> Iterator[NamespaceHold]:
         left_s = (namespace.info.import_wait_until_ms - at_ms) / 1000
         message = f"Imported shards wait {ceil(left_s)} s more for {_names(names)} to join."
         yield NamespaceHold(HoldKind.IMPORT, "not_joined", message, retry_in_s=left_s)
+
+
+def _refused_joins(soft: SoftState, now: float) -> Iterator[NamespaceHold]:
+    refused = soft.rollout.refused_join
+    if refused is not None and now - refused.at < REFUSED_JOIN_S:
+        message = f"Executor {refused.executor} cannot join: {refused.why}."
+        yield NamespaceHold(HoldKind.JOIN_REFUSED, "join_refused", message)
 
 
 def _limits(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> Iterator[NamespaceHold]:

@@ -6,17 +6,23 @@ from collections.abc import Iterable
 from coordinator.core.commands import Applied, ImportedShard, Outcome, RecordMemory
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import PoolMap
+from coordinator.core.model.shard import ShardState
 from coordinator.core.state.limits import current_room, describe_obstacle
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 
 
 def record_memory(txn: Transaction, command: RecordMemory) -> Outcome:
-    """Store the sizes of the shards that still have an owner."""
+    """Store the sizes of the shards that still have an owner, and reset unassigned ones."""
     for key, memory in command.sizes:
         shard = txn.shard(key)
         if shard is not None and shard.executor is not None:
             txn.memory[key] = memory
+    for key in command.reset:
+        shard = txn.shard(key)
+        if shard is not None and shard.state is ShardState.VACANT:
+            txn.memory[key] = txn.base.info.policy.default_shard_memory
+            txn.put(shard)  # so that the leader's index sees the new size
     return Applied(count=len(txn.memory))
 
 

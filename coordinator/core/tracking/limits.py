@@ -11,6 +11,7 @@ from typing import Final
 
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.indexes import index_add, index_remove
+from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
 
 SCANNED_MAX: Final = 2_000
@@ -32,6 +33,9 @@ class UnassignedShards:
 
     def __len__(self) -> int:
         return len(self._size_of)
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._size_of
 
     def add(self, key: str, size: int) -> None:
         """Add a shard that is not present."""
@@ -139,6 +143,11 @@ class LimitTracker:
     unrecorded: dict[str, int] = field(default_factory=dict)
     """Reported memory that is not replicated yet, by shard key."""
     next_record_at: float = -inf
+    outgrown: set[str] = field(default_factory=set)
+    """The shards whose last report alone exceeded their owner's memory ceiling."""
+    next_reset_check_at: float = -inf
+    next_reset_at: float = inf
+    """When to reset the memory of one more shard that is larger than every executor."""
 
     @property
     def is_indexing(self) -> bool:
@@ -159,7 +168,11 @@ class LimitTracker:
     ) -> None:
         """Queue the changed sizes of the executor's own shards."""
         owned, recorded = namespace.owned(executor), namespace.memory.by_key
-        for key in filter(owned.__contains__, sizes) if namespace.has_limits else ():
+        if not (owned and namespace.has_limits):
+            return
+        ceiling = live_limits(namespace).usage[executor].max_memory
+        for key in filter(owned.__contains__, sizes):
+            (self.outgrown.add if sizes[key] > ceiling else self.outgrown.discard)(key)
             old = recorded.get(key)
             if old is None or abs(sizes[key] - old) > MEMORY_TOLERANCE * old:
                 self.unrecorded[key] = sizes[key]

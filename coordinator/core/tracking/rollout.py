@@ -1,9 +1,22 @@
 """Tracks joins, deploys and restarts of executors."""
 
 from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
+from coordinator.core.commands import Outcome, Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.roster import Roster
+
+_LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)
+"""Why a valid join is refused. A conflict means that it needs a format that a node lacks."""
+
+
+class RefusedJoin(NamedTuple):
+    """An executor that the cluster did not admit."""
+
+    executor: str
+    why: str
+    at: float
 
 
 @dataclass(slots=True)
@@ -19,6 +32,15 @@ class RolloutTracker:
     versions_since: dict[str, float] = field(default_factory=dict)
     away_since: dict[tuple[str, str], float] = field(default_factory=dict)
     """By (executor, incarnation): when its shards were reserved for its return."""
+    refused_join: RefusedJoin | None = None
+    """The latest refusal, unless that executor has joined since."""
+
+    def record_join(self, executor: str, outcome: Outcome, now: float) -> None:
+        """Record the outcome of an attempt to join."""
+        if isinstance(outcome, Refused) and outcome.reason in _LIMIT_REASONS:
+            self.refused_join = RefusedJoin(executor, outcome.detail, now)
+        elif self.refused_join is not None and self.refused_join.executor == executor:
+            self.refused_join = None
 
     def record_arrivals(self, namespace: NamespaceState, now: float) -> None:
         """Record joins. A newcomer is an executor that joins empty while others own shards.

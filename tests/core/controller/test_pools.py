@@ -6,7 +6,8 @@ from unittest.mock import patch
 import pytest
 
 from coordinator.core import commands as c
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.fleet import build_fleet, load_distribution
+from coordinator.core.controller.limits import RESET_INTERVAL_S
 from coordinator.core.controller.poison import place_suspects
 from coordinator.core.model.policy import BalancerMode, InitialPlacement, Policy
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
@@ -14,7 +15,7 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.headroom import headroom_without
-from coordinator.core.queries.holds import list_holds, remedy
+from coordinator.core.queries.holds import REFUSED_JOIN_S, list_holds, remedy
 from coordinator.core.queries.pools import pool_statuses, total_needed
 from coordinator.core.tracking import limits
 from tests.core import builders as b
@@ -264,3 +265,60 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     assert world.run(2).counts["e1"] > 0
     assert "so the shard will be moved" in stays(world, min(world.space.owned("e1")))
     assert world.run(4).counts["e1"] == 0
+
+
+@pytest.mark.parametrize("how", ["restart", "replace"])
+def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(how):
+    world = started("e1", 2, max_memory_per_executor=100)
+    world.memory = {"0": 150, "1": 10}
+    assert "misplaced" in holds(world.run(5))
+    world.memory = {"0": 5, "1": 10}
+    if how == "restart":
+        world.members["e1"].restart(is_proven_dead=True)
+    else:
+        world.leave("e1")
+        world.add("e2")
+    assert world.run(10).runs("0")
+    assert world.space.memory.by_key == world.memory
+    assert not holds(world).keys() & {"max_memory", "misplaced"}
+
+
+def test_shards_whose_large_executor_is_gone_are_tried_slowly():
+    world = started("large", 2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
+    world.memory = {"0": 400, "1": 400}
+    world.run(5).members["large"].die(world.now)
+    change(world, max_memory_per_executor=100)
+    world.add("small")
+    assert world.run(RESET_INTERVAL_S - 10).counts == {"small": 0}
+    world.memory = {"0": 5, "1": 5}
+    assert world.run(60).counts == {"small": 1}
+    assert world.run(RESET_INTERVAL_S).counts == {"small": 2}
+
+
+def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
+    world = started("e1", 1, max_memory_per_executor=100)
+    world.memory = {"0": 50}
+    world.run(5).order(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
+    assert world.space.memory.by_key == {"0": 50}
+
+
+def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
+    world = started("e1")
+    rollout, full = world.soft.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
+    rollout.record_join("e2", full, world.now)
+    rollout.record_join("e1", c.Applied(), world.now)
+    assert holds(world)["join_refused"] == "Executor e2 cannot join: too many."
+    assert "join_refused" not in holds(world.run(REFUSED_JOIN_S + 1))
+    rollout.record_join("e2", full, world.now)
+    rollout.record_join("e2", c.Applied(), world.now)
+    assert "join_refused" not in holds(world)
+
+
+def test_a_drained_executor_has_no_load_left():
+    world = started("e1 e2", 12)
+    world.load = lambda key: 0.1 / (int(key) + 3)
+    world.run(30).order(b.drain("e1"))
+    for _ in range(20):
+        fleet = build_fleet(world.space, world.run(0.5).soft, world.now)
+        assert fleet.counts["e1"] or fleet.loads["e1"] == 0.0
+    assert load_distribution(fleet).loads.keys() == {"e2"}

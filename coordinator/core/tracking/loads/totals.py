@@ -96,6 +96,8 @@ class ExecutorTotals:
             self._counts[executor] += by
             if load is None:
                 self._unmeasured[executor] += by
+            elif self._counts[executor] == self._unmeasured[executor]:
+                self._loads[executor] = 0.0  # subtracting would leave a rounding error
             else:
                 # The load may have changed since it was added. The next report corrects that.
                 self._loads[executor] = max(0.0, self._loads[executor] + by * load)
