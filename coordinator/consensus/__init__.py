@@ -21,6 +21,7 @@ from coordinator.consensus.base.interface import (
 from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.forced_recovery import force_new_cluster
 from coordinator.consensus.node import ConsensusNode
+from coordinator.consensus.patches.peers_setting import check_peers
 from coordinator.consensus.raft.confirmations import Confirmation
 from coordinator.consensus.transport.streams import Multiplexer, Stream
 
@@ -46,5 +47,6 @@ __all__ = [
     "TooLarge",
     "TransferFailed",
     "UnknownEntry",
+    "check_peers",
     "force_new_cluster",
 ]

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+import orjson
+
 from coordinator.consensus.base.adapter import SUCCESS, logger
 from coordinator.consensus.base.interface import (
     ConsensusConfig,
@@ -28,6 +30,7 @@ from coordinator.consensus.patches.membership import MembershipChanges
 from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.storage.disk import Disk
 from coordinator.consensus.storage.sqlite import open_journal
+from coordinator.consensus.transport.addresses import decode_moved
 
 STEP_S: Final = 0.05
 """Virtual time per step. There are no peers to stay in time with."""
@@ -77,7 +80,7 @@ def force_new_cluster(
         for name, value in (
             ("cluster_id", cluster_id),
             ("members", _new_members(config, raft).to_json()),
-            ("peers", "[]"),
+            ("moved", _new_moves(config, raft)),
             ("forced", former_id),
             ("sole", "1"),
             ("adopted", "{}"),
@@ -98,6 +101,13 @@ def _new_members(config: ConsensusConfig, raft: RaftMember) -> Membership:
     version = 0 if stored is None else decode_membership(stored).version
     # The log may have held one list beyond the stored one.
     return Membership(version + 2 if version else 0, dict(config.peers))
+
+
+def _new_moves(config: ConsensusConfig, raft: RaftMember) -> str:
+    """Return the stored moves with the addresses in the settings, which define the new cluster."""
+    moved = decode_moved(orjson.loads(raft.engine.log.notes.get("moved", "{}")))
+    kept = {name: (moved[name][0], at) for name, at in config.peers.items() if name in moved}
+    return orjson.dumps(kept).decode()
 
 
 def _needs_conversion(disk: Disk, former_id: str) -> bool:

@@ -232,7 +232,7 @@ class ConsensusNode:
         committed, latest = lists = self._raft.quorum.committed, self._raft.quorum.latest
         if lists == self._linked:
             return
-        self._linked = lists
+        self._linked, links.committed = lists, committed
         stored = {**committed.addresses, **latest.addresses}
         addresses = {name: self.config.peers.get(name, stored[name]) for name in stored}
         links.set_members(addresses, committed.version + latest.version)
@@ -425,8 +425,8 @@ class ConsensusNode:
         if log.is_durable and not log.notes.get("sole"):
             self._raft.fail(
                 f"{log.path} belongs to cluster {self._cluster_id}, but a majority of the members "
-                "is in another cluster; correct storage.dir, or move the directory aside and "
-                "restart"
+                "is in another cluster; correct storage.dir, or move the directory aside, list all "
+                "members in node.peers and restart"
             )
             self._schedule_step()
 

@@ -1,12 +1,11 @@
 """Members change over real links with mutual TLS."""
 
-import asyncio
 import shutil
 from dataclasses import replace
 
 import pytest
 
-from coordinator.consensus import ConsensusError
+from coordinator.consensus import ConsensusError, check_peers
 from tests.consensus.certs import files_of, make_certs
 from tests.consensus.cluster import Cluster
 from tests.ports import free_port
@@ -22,14 +21,49 @@ class Growing(Cluster):
     def __init__(self, folder):
         super().__init__(1)
         self.folder = folder
+        self.files = {}
+        """By node, its `peers` where they differ from `addresses`."""
+        self.fatal = {}
 
     def config(self, name):
         return replace(
             super().config(name),
-            peers=dict(self.addresses),
+            peers=dict(self.files.get(name, self.addresses)),
             certificates=files_of(self.folder / "certs", name),
             storage_dir=str(self.folder / name),
         )
+
+    async def boot(self, name, cluster_id="first"):
+        node = await super().boot(name)
+        node.set_cluster_id(cluster_id)
+        node.on_fatal = lambda reason: self.fatal.update({name: reason})
+        return node
+
+    async def stop_all(self):
+        for name in list(self.nodes):
+            await self.kill(name)
+
+    async def start_all(self, *names):
+        for name in names:
+            await self.boot(name)
+        await until(
+            lambda: all(
+                sum(peer.connected for peer in node.status().peers) == len(names) - 1
+                for node in self.nodes.values()
+            )
+        )
+        await (await self.elected()).propose(b"started")
+
+    async def move(self, name, revision):
+        await self.kill(name)
+        self.addresses[name] = f"127.0.0.1:{free_port()}"
+        for node in self.nodes.values():
+            node.set_address(name, self.addresses[name], revision)
+        node = await self.boot(name)
+        await until(lambda: name in node._links.addresses.moved and node.status().leader)
+
+    def check(self, name, peers):
+        return check_peers(name, peers, str(self.folder / name))
 
     async def add(self, name):
         self.addresses[name] = f"127.0.0.1:{free_port()}"
@@ -43,7 +77,7 @@ class Growing(Cluster):
 
 @pytest.fixture
 async def grown(tmp_path):
-    make_certs(tmp_path / "certs", "n1", "n2", "n3")
+    make_certs(tmp_path / "certs", "n1", "n2", "n3", "n4")
     made = Growing(tmp_path)
     try:
         await made.boot("n1")
@@ -51,8 +85,7 @@ async def grown(tmp_path):
         await made.add("n3")
         yield made
     finally:
-        for name in list(made.nodes):
-            await made.kill(name)
+        await made.stop_all()
 
 
 async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(grown):
@@ -64,20 +97,69 @@ async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(
     assert await (await grown.elected()).propose(b"third") == 3
 
 
-async def test_removed_nodes_exit_or_are_kept_out(grown):
+async def test_removed_nodes_exit_even_if_they_were_down(grown):
     leader = await grown.elected()
     absent, running = (node.config.name for node in grown.followers())
-    reasons = []
-    grown.nodes[running].on_fatal = reasons.append
     await grown.kill(absent)
     await leader.change_members(leader.plan_remove(absent))
     await leader.change_members(leader.plan_remove(running))
-    await until(lambda: reasons)
-    await grown.kill(running)
-    with pytest.raises(ConsensusError, match="was removed from the cluster"):
-        await grown.boot(running)
     term = await leader.confirm_leadership()
-    unaware = await grown.boot(absent)
-    await asyncio.sleep(1.5)
-    assert not unaware.status().has_quorum
+    await grown.boot(absent)
+    for name in (running, absent):
+        assert "was removed from the cluster" in await until(
+            lambda name=name: grown.fatal.get(name)
+        )
+        await grown.kill(name)
+        with pytest.raises(ConsensusError, match="was removed from the cluster"):
+            await grown.boot(name)
+        with pytest.raises(ConsensusError, match="was removed from the cluster"):
+            grown.check(name, grown.addresses)
     assert await leader.confirm_leadership() == term
+
+
+async def test_files_that_list_a_removed_member_give_a_warning(grown, caplog):
+    leader = await grown.elected()
+    grown.addresses["n4"] = f"127.0.0.1:{free_port()}"
+    await leader.change_members(leader.plan_add("n4", grown.addresses["n4"]))
+    await leader.change_members(leader.plan_remove("n4"))
+    await until(lambda: all(grown.check(name, grown.addresses) for name in grown.nodes))
+    await grown.stop_all()
+    caplog.clear()
+    await grown.start_all("n1", "n2", "n3")
+    assert caplog.text.count("lists nodes that are not members: n4") == 3
+
+
+async def test_the_check_reads_the_members_of_a_running_node(grown):
+    assert grown.check("n1", grown.addresses) == grown.check("n4", grown.addresses) == []
+    lacks, moved = grown.check("n1", {"n1": grown.addresses["n1"], "n2": "elsewhere:1"})
+    assert "lacks members: n3" in lacks
+    assert f"is elsewhere:1, but n2 was last at {grown.addresses['n2']}" in moved
+    assert "was not compared" in check_peers("n2", grown.addresses, str(grown.folder / "n1"))[0]
+
+
+@pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
+async def test_all_nodes_get_new_addresses_after_moves(grown, moved):
+    before = {}
+    for revision, name in enumerate(moved, 1):
+        await grown.move(name, revision)
+        before[name] = (grown.addresses[name], revision)
+    await grown.stop_all()
+    grown.addresses = {name: f"127.0.0.1:{free_port()}" for name in grown.addresses}
+    await grown.start_all("n1", "n2", "n3")
+    for node in grown.nodes.values():  # as the state machine does when it replays the moves
+        for name, move in before.items():
+            node.set_address(name, *move)
+        assert all(peer.address == grown.addresses[peer.name] for peer in node.status().peers)
+    await grown.stop_all()
+    grown.files = {name: {name: address} for name, address in grown.addresses.items()}
+    await grown.start_all("n1", "n2", "n3")
+
+
+async def test_a_founder_that_lost_its_journal_and_lists_only_itself_exits(grown):
+    await grown.kill("n1")
+    shutil.rmtree(grown.folder / "n1")
+    grown.files["n1"] = {"n1": grown.addresses["n1"]}
+    await grown.boot("n1", cluster_id="second")
+    await until(lambda: grown.fatal)
+    assert grown.fatal.keys() == {"n1"}
+    assert "list all members in node.peers" in grown.fatal["n1"]

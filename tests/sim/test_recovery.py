@@ -7,7 +7,7 @@ from coordinator.consensus.node import PATCHES
 from coordinator.consensus.storage.disk import JournalRefused
 from coordinator.core.commands import Bootstrap
 from tests.sim.cluster import SimCluster
-from tests.sim.ledger import Ledger, Violation
+from tests.sim.ledger import Ledger
 from tests.sim.test_forced_recovery import OLD, force, goes_on
 from tests.store.encoding import encode_entry
 
@@ -196,29 +196,41 @@ def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
 
 
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n3", "n4"]])
-def test_edited_peers_are_refused_and_the_journal_stays_usable(peers):
+def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peers, caplog):
     cluster = started(has_disks=True)
-    cluster.kill("n1")
+    for name in cluster.names:
+        cluster.kill(name)
     cluster.peers["n1"] = peers
-    with pytest.raises(JournalRefused, match=r"the members are n1, n2, n3: .* add-member"):
-        cluster.boot("n1")
-    cluster.peers["n1"] = cluster.names
+    cluster.boot("n1")
+    wait(cluster, 5)
+    assert cluster.nodes["n1"].raft.leader is None
+    assert "peers_outdated node=n1" in caplog.text
     start_all(cluster)
+    assert cluster.nodes["n1"].raft.quorum.voters == set(cluster.names)
 
 
-def test_edited_peers_are_refused_on_a_journal_without_a_member_list():
-    cluster = started(founders=1, has_disks=True)
+@pytest.mark.parametrize(("founders", "peers"), [(1, ["n1", "n2", "n3"]), (3, ["n1"])])
+def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, peers):
+    cluster = started(founders=founders, has_disks=True)
     cluster.kill("n1")
-    del cluster.disks["n1"].notes["members"], cluster.disks["n1"].notes["peers"]
-    cluster.peers["n1"] = cluster.names
-    with pytest.raises(JournalRefused, match="the members are n1: "):
+    del cluster.disks["n1"].notes["members"]
+    cluster.peers["n1"] = peers
+    with pytest.raises(JournalRefused, match="but the members are n1"):
         cluster.boot("n1")
 
 
+@pytest.mark.parametrize("has_disks", [False, True])
 @pytest.mark.parametrize("peers", [["n1", "n2"], ["n1", "n2", "n3", "n4"]])
-def test_an_empty_node_with_edited_peers_exits(peers):
-    cluster = started()
+def test_an_empty_node_with_edited_peers_takes_the_members_from_the_cluster(peers, has_disks):
+    cluster = started(has_disks=has_disks)
     cluster.kill("n1")
+    cluster.provision("n1")
     cluster.peers["n1"] = peers
-    with pytest.raises(Violation, match=r"ends itself: node\.peers lists"):
-        start_all(cluster)
+    cluster.pause("n3")
+    cluster.boot("n1")
+    wait(cluster, 6)
+    assert cluster.nodes["n1"].raft.is_quarantined  # n3 may hold a vote that n1 has forgotten
+    cluster.resume("n3")
+    goes_on(cluster, cluster.is_settled)
+    assert cluster.nodes["n1"].raft.quorum.voters == set(cluster.names)
+    assert histories(cluster) == {(1,)}

@@ -6,13 +6,10 @@ entries that carried it.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final
-
-import orjson
 
 from coordinator.consensus.base.adapter import Entry, ResultCallback, logger
 from coordinator.consensus.base.codec import Message
-from coordinator.consensus.base.interface import ChangeRefused, ConsensusConfig, NotLeader
+from coordinator.consensus.base.interface import ChangeRefused, NotLeader
 from coordinator.consensus.base.membership import (
     MEMBERS_MAX,
     MEMBERSHIP_ENTRY,
@@ -27,16 +24,14 @@ from coordinator.consensus.patches.base import (
     MessageObserver,
     RaftPatch,
 )
+from coordinator.consensus.patches.peers_setting import (
+    REMOVED,
+    name_warnings,
+    peers_error,
+    peers_warnings,
+    was_admitted,
+)
 from coordinator.consensus.storage.disk import JournalRefused
-
-EDIT_ADVICE: Final = (
-    "editing node.peers does not change the members. Restore the setting, then use "
-    "`shardctl cluster add-member` or `remove-member`"
-)
-REMOVED: Final = (
-    "this node was removed from the cluster; to add it again, move storage.dir aside and run "
-    "`shardctl cluster add-member`"
-)
 
 
 class MembershipChanges(RaftPatch):
@@ -52,12 +47,13 @@ class MembershipChanges(RaftPatch):
         """Index, term and content of the membership entries that may still be truncated."""
         self._goal_index = 0
         self._goal_ends_s = 0.0
+        self._warnings: list[str] = []
 
     def prepare(self, options: MemberOptions) -> None:
-        """Enable the address check. Raises JournalRefused if the settings contradict the log."""
+        """Enable the address check. Raises JournalRefused if this node must not start."""
         options.settings["dynamicMembershipChange"] = False
         options.links.checks_addresses = True
-        if error := _settings_error(options.config, options.log.notes):
+        if error := peers_error(options.config.name, options.config.peers, options.log.notes):
             options.log.close()
             raise JournalRefused(f"{options.log.path}: {error}")
 
@@ -65,24 +61,25 @@ class MembershipChanges(RaftPatch):
         """Restore the members from the journal."""
         super().attach(raft)
         log = raft.engine.log
+        self._warn(peers_warnings(raft.name, raft.config.peers, log.notes))
         if "members" in log.notes:
-            stored = decode_membership(log.notes["members"])
+            # Edited addresses are stored, in case a later version of the settings lacks a member.
+            stored = decode_membership(log.notes["members"]).at(raft.config.peers)
             raft.quorum.set_members(stored, stored, raft.links, raft.now)
-        elif _was_admitted(log.notes):
+        if "members" in log.notes or was_admitted(log.notes):
             log.note("members", raft.quorum.committed.to_json())
-        log.note("peers", orjson.dumps(sorted(raft.config.peers)).decode())
         self._track(log[:])
-        self._warn_about_settings()
 
-    def _warn_about_settings(self) -> None:
-        raft, members = self.raft, self.raft.quorum.committed.addresses
-        if members.keys() != raft.config.peers.keys():
-            logger.warning(
-                "peers_outdated node=%s members=%s: list these members in node.peers, which the "
-                "node relies on if it loses its journal",
-                raft.name,
-                ",".join(sorted(members)),
-            )
+    def members_changed(self, _previous: Membership) -> None:
+        """Warn if the settings do not list the committed members."""
+        members = self.raft.quorum.committed.addresses
+        self._warn(name_warnings(self.raft.config.peers, members))
+
+    def _warn(self, warnings: list[str]) -> None:
+        if warnings != self._warnings:
+            self._warnings = warnings
+            for warning in warnings:
+                logger.warning("peers_outdated node=%s why=%r", self.raft.name, warning)
 
     def incoming(self) -> Mapping[str, MessageFilter]:
         """Learn committed lists from peers."""
@@ -144,8 +141,6 @@ class MembershipChanges(RaftPatch):
             ",".join(sorted(committed.voters)),
             committed.learner or "none",
         )
-        if committed.addresses.keys() != before.addresses.keys():
-            self._warn_about_settings()
         for peer in sorted(raft.links):
             self.link_opened(peer)
 
@@ -242,30 +237,3 @@ class MembershipChanges(RaftPatch):
 
 def _newest(lists: Iterable[Membership]) -> Membership:
     return max(lists, key=lambda membership: membership.version)
-
-
-def _was_admitted(notes: Mapping[str, str]) -> bool:
-    return "admitted" in notes and notes["admitted"] == notes.get("nonce")
-
-
-def _settings_error(config: ConsensusConfig, notes: Mapping[str, str]) -> str | None:
-    """Refuse a removed node, and any edit that moves `peers` away from the stored members."""
-    if not _was_admitted(notes):
-        return None
-    listed = set(config.peers)
-    if "members" in notes:
-        members = set(decode_membership(notes["members"]).addresses)
-        before = set(orjson.loads(notes.get("peers", "[]"))) or members
-        is_edited = bool((listed - before - members) or (before - listed) & members)
-    else:
-        # A journal of version 0.1.0 names only the members that it has met: at least a majority.
-        members = {config.name, *orjson.loads(notes.get("nonces", "{}"))}
-        is_edited = len(members & listed) * 2 <= len(listed) and not notes.get("sole")
-    if config.name not in members:
-        return REMOVED
-    if is_edited:
-        return (
-            f"node.peers lists {', '.join(sorted(listed))}, but the members are "
-            f"{', '.join(sorted(members))}: {EDIT_ADVICE}"
-        )
-    return None

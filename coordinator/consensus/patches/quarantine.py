@@ -35,7 +35,6 @@ from coordinator.consensus.patches.base import (
     MessageFilter,
     RaftPatch,
 )
-from coordinator.consensus.patches.membership import EDIT_ADVICE
 
 REQUEST_INTERVAL_S: Final = 0.1
 """Interval of `rejoin` requests. A restart costs at most this plus one round trip."""
@@ -312,17 +311,28 @@ class Quarantine(RaftPatch):
             ),
         )
         self._replies[peer] = reply
-        if reply.lists and reply.lists[-1].version and not raft.quorum.latest.version:
-            committed = reply.lists[0]  # once the members change, the settings no longer apply
-            if committed.addresses.keys() != raft.quorum.committed.addresses.keys():
-                raft.set_members(committed, committed)
         if message.get("adopts") and self._adopter is None:
             self._adopter = peer
             raft.snapshots.discard_incoming()  # it is from the former cluster
+        if reply.lists and not raft.quorum.latest.version:
+            self._take_members(peer, reply.lists[0], reply.lists[-1])
         if not self._may_follow and (peer == self._adopter or self._has_enough_replies()):
             self._adopt_term()
         if reply.fresh and self._is_fresh():
             self._try_bootstrap()
+
+    def _take_members(self, peer: str, committed: Membership, latest: Membership) -> None:
+        """Replace the list from the settings, which may be behind or ahead, with the cluster's."""
+        names = committed.addresses.keys()
+        if names == self.raft.quorum.committed.addresses.keys():
+            return
+        is_undisputed = self._adopter is None and all(
+            reply.lists[0].addresses.keys() == names
+            for reply in self._replies.values()
+            if reply.lists
+        )
+        if latest.version or (self.raft.name in names and (is_undisputed or peer == self._adopter)):
+            self.raft.set_members(committed, committed)
 
     def _possible_lists(self) -> list[Membership]:
         """Return the newest committed member list, and each known list that may follow it."""
@@ -356,7 +366,7 @@ class Quarantine(RaftPatch):
         return all(len(members.voters & informed) * 2 >= len(members.voters) for members in lists)
 
     def _contradicting_list(self) -> Membership | None:
-        """Return the list of a cluster that never changed, if the settings name other members."""
+        """Return a peer's list if it differs from this node's, and neither was ever changed."""
         lists, listed = self._possible_lists(), self.raft.quorum.committed.addresses.keys()
         if any(members.version for members in lists):
             return None
@@ -495,8 +505,9 @@ class Quarantine(RaftPatch):
         other = self._contradicting_list()
         if other is not None and raft.name in other.addresses:
             raft.fail(
-                f"node.peers lists {', '.join(sorted(raft.config.peers))}, but the members are "
-                f"{', '.join(sorted(other.addresses))}: {EDIT_ADVICE}"
+                f"the other nodes disagree on the members: {', '.join(sorted(other.addresses))} "
+                f"or {', '.join(sorted(raft.quorum.committed.addresses))}; compare their "
+                "`shardctl cluster status`, and stop those that belong to another cluster"
             )
             return
         unreachable = [peer for peer in raft.peers if peer not in raft.links]

@@ -76,6 +76,8 @@ create table current (
 """
 _INTERNAL_NOTES: Final = frozenset({"node", "is_open"})
 """Notes that describe the file itself and are not returned by `load`."""
+_CHECKPOINTED_NOTES: Final = frozenset({"members", "moved"})
+"""Notes whose changes are checkpointed at once, so that `read_notes` sees them."""
 
 
 def open_journal(folder: str, node: str) -> "JournalFile":
@@ -89,6 +91,25 @@ def open_journal(folder: str, node: str) -> "JournalFile":
     except BaseException:
         os.close(lock)
         raise
+
+
+def read_notes(folder: str, node: str) -> dict[str, str]:
+    """Return the notes as of the last checkpoint, without locking or writing anything.
+
+    The result is empty if there is no journal. Raises JournalRefused if it cannot be read.
+    """
+    path = Path(folder).absolute() / FILE_NAME
+    try:
+        if not path.exists():
+            return {}
+        with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as db:
+            rows = db.execute("select * from note").fetchall()
+    except (OSError, sqlite3.Error) as error:
+        raise JournalRefused(f"{path}: cannot be read ({error})") from error
+    notes = {name: value for name, value, crc in rows if crc == _note_crc(name, value)}
+    if len(notes) != len(rows) or notes.get("node") != node:
+        raise JournalRefused(f"{path}: is damaged, or belongs to another node")
+    return notes
 
 
 def _lock(folder: Path) -> int:
@@ -328,6 +349,9 @@ class JournalFile:
             except sqlite3.Error as rollback_error:
                 raise DiskFailed(f"{reason}, then {rollback_error}") from error
             raise DiskUnwritable(reason) from error
+        if not _CHECKPOINTED_NOTES.isdisjoint(batch.notes):
+            with contextlib.suppress(sqlite3.Error):  # the batch is already durable in the WAL
+                db.execute("pragma wal_checkpoint(passive)").fetchone()
 
     def close(self) -> None:
         """Checkpoint and remove the WAL, then release the lock."""

@@ -3,6 +3,9 @@
 The latest address determines which of two processes with the same name is the member. The hello
 message that opens a connection lists the known moves, so a node with outdated settings can still
 find its peers.
+
+A member that has run at its moved address may change it again in `node.peers`, as every member may.
+It then reports the same revision with the new address, which only nodes with the same edit accept.
 """
 
 from collections.abc import Mapping
@@ -36,10 +39,16 @@ class Addresses:
 
     def __init__(self, own_name: str, configured: Mapping[str, str], stored: str | None) -> None:
         self._own_name = own_name
-        self._configured = configured
+        self._listed = self._configured = configured
         self._moved: dict[str, tuple[int, str]] = {}
         if stored is not None:
             self._moved.update(decode_moved(orjson.loads(stored)))
+
+    def claim_own_address(self) -> None:
+        """Replace the address in this node's own move with the one in its settings."""
+        name = self._own_name
+        if name in self._moved:
+            self._moved[name] = (self._moved[name][0], self._listed[name])
 
     def set_members(self, members: Mapping[str, str]) -> None:
         """Replace the members, and forget the moves of those that were removed."""
@@ -57,11 +66,21 @@ class Addresses:
         moved = self._moved.get(member)
         return self._configured[member] if moved is None else moved[1]
 
+    def alternative(self, member: str) -> str | None:
+        """Return the member's address in the settings, if a move overrides it."""
+        listed = self._listed.get(member)
+        return listed if member in self._moved and listed != self.lookup(member) else None
+
     def learn(self, moves: Moved) -> list[str]:
-        """Apply the moves with newer revisions and return the members whose address changed."""
+        """Apply the newer moves and return the members whose address changed."""
         changed = []
         for member, (revision, address) in moves.items():
-            if member not in self._configured or revision <= self._moved.get(member, (0, ""))[0]:
+            known = self._moved.get(member, (0, ""))[0]
+            is_listed = address == self._listed.get(member)
+            if member not in self._configured or revision < known:
+                continue
+            # A replaced process must not store its successor's move, or it could claim it.
+            if not is_listed and (revision == known or member == self._own_name):
                 continue
             if address != self.lookup(member):
                 changed.append(member)
@@ -84,7 +103,8 @@ class Addresses:
         if member in self._moved:
             return (
                 f"{member} was moved to {known}, so the process at {claimed} is obsolete; stop it, "
-                "or register its address with `shardctl cluster move-member`"
+                "register its address with `shardctl cluster move-member`, or, if it has its "
+                "journal, list that address in node.peers on every node"
             )
         return (
             f"{self._own_name} expects {member} at {known}, not {claimed}; node.peers must match "

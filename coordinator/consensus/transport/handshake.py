@@ -57,6 +57,8 @@ class Rejection:
     reason: str
     is_foreign: bool = False
     """The two nodes belong to different clusters."""
+    members: str | None = None
+    """For a node that was removed, the committed member list."""
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -82,7 +84,7 @@ def encode_hello(hello: Hello) -> bytes:
 def encode_rejection(rejection: Rejection) -> bytes:
     """Encode a rejection as a frame body. It is sent only to peers that use this protocol."""
     body = {"refused": rejection.reason, "foreign": rejection.is_foreign}
-    return pack({"magic": MAGIC, "format": FORMAT, **body})
+    return pack({"magic": MAGIC, "format": FORMAT, "members": rejection.members, **body})
 
 
 def decode_hello(data: bytes | memoryview) -> Hello | Rejection:
@@ -91,7 +93,8 @@ def decode_hello(data: bytes | memoryview) -> Hello | Rejection:
     if type(body) is not dict or body.get("magic") != MAGIC:
         raise Malformed("not a hello")
     if "refused" in body:
-        return Rejection(str(body["refused"])[:TEXT_MAX], body.get("foreign") is True)
+        listed = body["members"] if type(body.get("members")) is str else None
+        return Rejection(str(body["refused"])[:TEXT_MAX], body.get("foreign") is True, listed)
     if body.get("format") != FORMAT:
         return Rejection(
             f"format {body.get('format')!r} is not supported; expected {FORMAT}"[:TEXT_MAX]

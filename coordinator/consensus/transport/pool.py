@@ -5,6 +5,7 @@ one of them may be able to resolve the other. The higher name dials first, and i
 """
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -12,6 +13,7 @@ from typing import Final
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Malformed, Message, pack
 from coordinator.consensus.base.interface import ConsensusConfig, ConsensusError
+from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.transport.addresses import (
     Addresses,
     MemberList,
@@ -34,6 +36,8 @@ from coordinator.runtime.addresses import is_loopback, split_address_lenient
 
 PING: Final = pack({"type": "ping"})
 
+MEMBERSHIP_MESSAGES: Final = 2
+"""The first message set of versions that follow membership entries."""
 REMOVAL_LINGER_S: Final = 1.0
 """Time for a removed member to read the message that tells it so."""
 
@@ -56,7 +60,10 @@ class LinkPool:
     ) -> None:
         self.config = config
         self.addresses = Addresses(config.name, config.peers, stored_moves)
+        self.addresses.claim_own_address()
         self.members = MemberList(0, config.peers)
+        self.committed = Membership(0, config.peers)
+        """The list that a removed member receives when it dials."""
         self._announced: dict[str, MemberList] = {}
         """By peer, its member list if that is newer than this node's."""
         self._accepted: Mapping[str, str] = config.peers
@@ -75,6 +82,8 @@ class LinkPool:
         """By type, the handlers of messages that do not go to `on_message`."""
         self.foreign: set[str] = set()
         """Peers that were last seen in another cluster."""
+        self._claimed_by: set[str] = set()
+        """Nodes of another cluster that count this node as a member, unknown to its settings."""
         self.on_foreign_majority: Callable[[], None] = lambda: None
         """Called when a majority of the members is in another cluster."""
         self.on_refusal: Callable[[], None] = lambda: None
@@ -138,6 +147,7 @@ class LinkPool:
             return
         self.members = MemberList(revision, dict(members))
         self._update_peers()
+        self._recheck_links()
         self._announce()
 
     def _announce(self) -> None:
@@ -189,19 +199,24 @@ class LinkPool:
         delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
         if not dials_first:
             await asyncio.sleep(delay_s)
-        resolver = Resolver("")
+        resolvers: dict[bool, Resolver] = {}
         try:
-            while True:
-                host, port = split_address_lenient(self.addresses.lookup(peer))
+            for is_second in itertools.cycle((False, True)):
+                # Without a majority, nobody may be left to report that a moved member was edited.
+                is_isolated = (len(self.up) + 1) * 2 <= len(self.members.addresses)
+                listed = self.addresses.alternative(peer) if is_second and is_isolated else None
+                host, port = split_address_lenient(listed or self.addresses.lookup(peer))
+                resolver = resolvers.setdefault(listed is None, Resolver(host))
                 if host != resolver.host:
                     resolver.close()
-                    resolver = Resolver(host)
+                    resolver = resolvers[listed is None] = Resolver(host)
                 if await self._hold_link(peer, resolver, port) > policy.redial_max_s:
                     delay_s = shortest_s
                 await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
                 delay_s = min(delay_s * 2, policy.redial_max_s)
         finally:
-            resolver.close()
+            for resolver in resolvers.values():
+                resolver.close()
 
     async def _hold_link(self, peer: str, resolver: Resolver, port: int) -> float:
         """Connect unless a link exists, wait until it closes, and return how long it lasted."""
@@ -256,7 +271,10 @@ class LinkPool:
 
     def check_names(self, names: frozenset[str], dialled: str | None) -> Rejection | None:
         """Reject a certificate whose DNS names match no expected peer."""
-        expected = set(self._accepted) - {self.config.name} if dialled is None else {dialled}
+        if dialled is None and len(self._accepted) == 1:
+            return None  # `_note_claim` needs the hello
+        known = {*self._accepted, *self.committed.removed}
+        expected = known - {self.config.name} if dialled is None else {dialled}
         if any(self._is_named(peer, names) for peer in expected):
             return None
         presented = ", ".join(sorted(names))[:TEXT_MAX] or "no DNS name"
@@ -282,13 +300,35 @@ class LinkPool:
             cluster_id=self.cluster_id,
         )
         if rejection is not None:
-            return rejection
+            self._note_claim(hello)
+            return self._removal_notice(hello) or rejection
         self.learn_moves(hello.moved)  # learn moves first: the peer may report its own
         if self.policy.checks_addresses:
             error = self.addresses.check(hello.name, hello.address)
             if error is not None:
                 return Rejection(error)
-        return check_formats(hello, self.format_in_force)
+        rejection = check_formats(hello, self.format_in_force)
+        if rejection is None and self.members.revision and hello.messages < MEMBERSHIP_MESSAGES:
+            # A restarted node holds membership entries before it knows the format in force.
+            return Rejection(f"the members have changed: {hello.name} needs a newer version")
+        return rejection
+
+    def _note_claim(self, hello: Hello) -> None:
+        """Detect that this node lost its journal, and founded a cluster from outdated settings."""
+        name, members = self.config.name, hello.members.addresses if hello.members else {}
+        if len(self._accepted) > 1 or self.members.revision or hello.to != name:
+            return
+        if self.cluster_id and hello.cluster_id not in (None, self.cluster_id) and name in members:
+            self._claimed_by = {*self._claimed_by, hello.name}.intersection(members)
+            if len(self._claimed_by) * 2 > len(members):
+                self.on_foreign_majority()
+
+    def _removal_notice(self, hello: Hello) -> Rejection | None:
+        """Return the rejection for a former member of this cluster, which makes it exit."""
+        is_ours = hello.cluster_id is not None and hello.cluster_id == self.cluster_id
+        if not is_ours or hello.name in self._accepted or hello.name not in self.committed.removed:
+            return None
+        return Rejection(f"{hello.name} was removed", members=self.committed.to_json())
 
     def is_redundant(self, link: Link, peer: str) -> bool:
         """Return whether the lower name dialled `link`, and the higher one the established link."""
@@ -296,11 +336,15 @@ class LinkPool:
         return established is not None and established.is_outbound == is_higher != link.is_outbound
 
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
-        """Log the rejection and track which peers are in another cluster."""
+        """Log the rejection, learn of a removal, and track which peers are in another cluster."""
         self.warn("link_refused", peer, rejection.reason)
-        if peer in self.members.addresses:
-            self.on_refusal()
-        if rejection.is_foreign and peer in self.members.addresses:
+        if peer not in self.members.addresses:
+            return
+        self.on_refusal()
+        if rejection.members is not None:
+            self._on_message(peer, {"type": "members", "members": rejection.members})
+        # Another cluster may use a former address of the peer, and the same names.
+        if rejection.is_foreign and peer not in self.up and not self.addresses.alternative(peer):
             self.foreign.add(peer)
             if len(self.foreign) * 2 > len(self.members.addresses):
                 self.on_foreign_majority()
@@ -406,8 +450,8 @@ class LinkPool:
         for link in list(self.up.values()):
             rejection = self.check(link.hello, None, None) if link.hello else None
             if rejection is not None:
-                self.on_rejected(link.hello.name if link.hello else "", rejection)
                 link.abort()
+                self.on_rejected(link.hello.name if link.hello else "", rejection)
 
     def set_format(self, in_force: int) -> None:
         """Raise the entry format in use and close links to peers that cannot read it."""
@@ -455,7 +499,7 @@ class LinkPool:
 
     def warn(self, event: str, peer: str, reason: str) -> None:
         """Log a warning, at most once in five seconds per event and peer."""
-        if peer not in self._accepted:
+        if peer not in self._accepted and peer not in self.committed.removed:
             peer = "unidentified"  # do not log or store an untrusted name
         now = self.loop.time()
         if now - self._warned_at.get((event, peer), -5.0) >= 5.0:

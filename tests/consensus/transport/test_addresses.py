@@ -61,6 +61,21 @@ def test_a_move_of_an_unknown_member_is_ignored():
     assert addresses.moved == {}
 
 
+def test_a_move_is_edited_only_by_the_process_that_it_names_and_with_the_same_settings():
+    replaced, successor = known(), Addresses("n1", TABLE | {"n1": "d:4"}, None)
+    for addresses in (replaced, successor):
+        addresses.learn({"n1": (7, "d:4")})
+    edited = TABLE | {"n1": "e:5"}
+    replaced, successor = (Addresses("n1", edited, one.to_json()) for one in (replaced, successor))
+    replaced.claim_own_address()
+    successor.claim_own_address()
+    assert (replaced.moved, successor.moved) == ({}, {"n1": (7, "e:5")})
+    for table, revision, expected in ((edited, 7, "e:5"), (TABLE, 7, "d:4"), (edited, 8, "d:4")):
+        peer = Addresses("n2", table, json.dumps({"n1": (revision, "d:4")}))
+        peer.learn(successor.moved)
+        assert peer.lookup("n1") == expected
+
+
 def test_moves_round_trip_through_json():
     addresses = known()
     addresses.learn({"n2": (7, "d:4")})
