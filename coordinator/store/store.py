@@ -17,6 +17,7 @@ from coordinator.core.commands import (
     DeclareShards,
     DeleteNamespace,
     Entry,
+    ExpireActions,
     MoveMember,
     Once,
     Outcome,
@@ -39,6 +40,7 @@ from coordinator.store.codec import (
     encode_snapshot,
     read_snapshot,
 )
+from coordinator.store.pin_expiry import NAMED_PINS_FORMAT, PinExpiry
 from coordinator.store.reclaimer import Reclaimer
 from coordinator.store.stats import NodeStats
 from coordinator.store.watches import Watches
@@ -163,6 +165,7 @@ class ReplicatedStore:
         self._trim_at = 0.0
         self._preparing = asyncio.Lock()
         self._is_reclaiming = False
+        self._pin_expiry = PinExpiry(self._propose, lambda: self.state)
         machine.on_cluster_id = consensus.set_cluster_id
         if machine.state.cluster_id is not None:  # restored from the journal
             consensus.set_cluster_id(machine.state.cluster_id)
@@ -191,6 +194,11 @@ class ReplicatedStore:
         may have been.
         """
         command = entry.command if isinstance(entry, Once) else entry
+        if isinstance(entry, ExpireActions):
+            # Only an expired pin is a reason to start using the format, which prevents a rollback.
+            usable = self.consensus.format_for_all if entry.pins else self.state.format
+            if usable < NAMED_PINS_FORMAT:
+                return await self._pin_expiry.run(entry)
         if isinstance(entry, CloseIncarnation):  # older nodes reserve all shards in one command
             entry = added_fields.limited_to(entry, self.consensus.format_for_all)
         if (
@@ -212,11 +220,12 @@ class ReplicatedStore:
                 return  # a node lacks format 2
             await asyncio.sleep(PREPARE_PAUSE_S)
 
-    async def _propose(self, entry: Entry, timeout_s: float) -> Outcome:
+    async def _propose(self, entry: Entry, timeout_s: float = 5.0) -> Outcome:
         try:
             payload = self._encode(entry)
         except NotReadableYetError as error:
             return Refused(Reason.CONFLICT, str(error))
+        self._pin_expiry.before_proposal(entry.command if isinstance(entry, Once) else entry)
         started = self.stats.monotonic()
         try:
             outcome = await self.consensus.propose(payload, timeout_s=timeout_s)

@@ -1,6 +1,6 @@
 """Acts on timeouts: late handoffs, finished or expired operator actions, and shortened leases."""
 
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from coordinator.core.commands import (
@@ -16,6 +16,7 @@ from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.model.actions import Target, targets_of
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
+from coordinator.core.rules.expiry import expired_pins
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import HandoffId
@@ -120,8 +121,9 @@ def plan_action_expiry(namespace: NamespaceState, at_ms: int) -> list[Command]:
         commands.append(
             FinishDrains(namespace=namespace.info.name, targets=tuple(finished), at_ms=at_ms)
         )
-    if _is_any_over(namespace, at_ms):
-        commands.append(ExpireActions(namespace=namespace.info.name, at_ms=at_ms))
+    pins = tuple(islice(expired_pins(namespace, namespace.expiring, at_ms), CLAIMS_MAX))
+    if pins or _is_any_over(namespace, at_ms):
+        commands.append(ExpireActions(namespace=namespace.info.name, at_ms=at_ms, pins=pins))
     return commands
 
 
@@ -146,7 +148,6 @@ def _is_any_over(namespace: NamespaceState, at_ms: int) -> bool:
     ends = chain(
         (action.until_ms for action in namespace.drains.values()),
         (action.until_ms for action in namespace.cordons.values()),
-        (namespace.shards[key].pin_until_ms for key in namespace.expiring),
         () if pause is None else (pause.until_ms,),
     )
     return any(end is not None and end <= at_ms for end in ends)

@@ -150,3 +150,23 @@ def test_expiry_is_batched() -> None:
         state.apply(replace(pin(key, "e1"), until_ms=ENDS))
     expire = c.ExpireActions(namespace=NS, at_ms=ENDS)
     assert [applied(state, expire).count for _ in range(3)] == [EXPIRED_MAX, 1, 0]
+
+
+def test_only_named_pins_that_have_expired_are_removed() -> None:
+    state = fleet(2, 5)
+    for key, until_ms in {"0": ENDS, "1": ENDS, "2": ENDS + 1, "3": None}.items():
+        applied(state, replace(pin(key, "e1"), until_ms=until_ms))
+    named = ("1", "1", "2", "3", "4", "missing")
+    assert applied(state, c.ExpireActions(namespace=NS, at_ms=ENDS, pins=named)).count == 1
+    assert sorted(space(state).pinned) == ["0", "2", "3"]
+
+
+def test_planned_expiry_gives_the_same_state_after_a_snapshot() -> None:
+    state = fleet(2, 8)
+    for key in sorted(space(state).shards):
+        applied(state, replace(pin(key, "e1"), until_ms=ENDS))
+    reloaded = ClusterState.from_image(state.image())
+    for command in plan_action_expiry(space(state), ENDS):
+        assert applied(state, command) == applied(reloaded, command)
+    assert not space(state).pinned
+    assert state.image() == reloaded.image()
