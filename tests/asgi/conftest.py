@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 import uvicorn
 
+from bench.asgi.servers import run_servers
 from shard_coordinator import Operator
 from shard_coordinator.asgi import ShardMiddleware
 from tests.asgi.service import build_app
@@ -57,7 +58,7 @@ class Fleet:
         server, task = self.servers.pop(name)
         server.should_exit = True
         await task
-        await worker.stop()  # needed without a lifespan
+        await worker.close()  # needed without a lifespan
 
     def url(self, name, path):
         return f"http://127.0.0.1:{self.servers[name][0].config.port}{path}"
@@ -81,6 +82,14 @@ def own_worker_numbers(tmp_path_factory, monkeypatch):
     folder = str(tmp_path_factory.mktemp("t"))
     monkeypatch.setattr(tempfile, "tempdir", folder)
     monkeypatch.setenv("TMPDIR", folder)
+
+
+@pytest.fixture
+async def servers(tmp_path):
+    async with run_servers(tmp_path) as servers:
+        yield servers
+        for name in servers.urls:
+            print(f"--- {name}\n{servers.log(name)}")  # noqa: T201 - shown if the test fails
 
 
 @pytest.fixture

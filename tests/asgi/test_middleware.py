@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import random
-import signal
 import time
 
 import aiohttp
@@ -201,14 +200,13 @@ async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch
     await fleet.json("a")
 
 
-async def test_an_evicted_worker_asks_its_server_to_exit(pair, monkeypatch):
-    raised = []
-    monkeypatch.setattr(signal, "raise_signal", raised.append)
+async def test_an_evicted_worker_stops_its_shards_and_joins_again(pair):
+    evicted = pair.worker("a").executor
     await pair.operator.evict_executor(NAMESPACE, "a-0", reason="test")
-    await until(lambda: raised == [signal.SIGTERM])
-    assert (await pair.get("a", "/readyz")).status == 503
-    assert (await pair.json("b"))["worker"] == "b"
-    assert (await pair.get("a")).status in {200, 503}
+    await until(lambda: pair.worker("a").executor is not evicted and pair.worker("a").is_ready)
+    assert (await pair.json("a"))["worker"] == (await pair.json("b"))["worker"]
+    assert pair.events[:3] == ["start", "stop", "start"]
+    assert not (await pair.operator.executor(NAMESPACE, "a-0")).evicted
 
 
 async def test_a_superseded_worker_takes_another_name(pair):
@@ -255,9 +253,9 @@ async def test_a_fixed_namespace_with_a_key_function_and_a_plain_generator(fleet
 
 
 async def test_a_server_without_a_lifespan_joins_at_the_first_request(fleet):
-    await fleet.start("a", lifespan="off")
+    await fleet.start("a", lifespan="off", state=None)
     await asyncio.gather(fleet.json("a"), fleet.json("a"))
-    assert fleet.events == ["start"]
+    assert len(await fleet.operator.executors(NAMESPACE)) == 1
 
 
 @pytest.mark.parametrize("route", ["loop", "thread"])

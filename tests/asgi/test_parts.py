@@ -123,6 +123,7 @@ async def test_a_failed_application_startup_joins_nothing():
 
     inbox, outbox = asyncio.Queue(), asyncio.Queue()
     inbox.put_nowait({"type": "lifespan.startup"})
-    lifespan = Lifespan(inbox.get, outbox.put, start=pytest.fail, stop=lambda: asyncio.sleep(0))
+    steps = {"start": pytest.fail, "stop": pytest.fail, "close": lambda: asyncio.sleep(0)}
+    lifespan = Lifespan(inbox.get, outbox.put, **steps)
     await lifespan.run(app, {})
     assert (outbox.get_nowait(), outbox.empty()) == ({"type": "lifespan.startup.failed"}, True)

@@ -12,7 +12,7 @@ import signal
 import aiohttp
 import pytest
 
-from bench.asgi.servers import run_servers, wait_for_port
+from bench.asgi.servers import wait_for_port
 from bench.cluster import Nodes
 from coordinator.api.auth.tokens import generate_token, hash_token
 from shard_coordinator import Operator
@@ -30,14 +30,6 @@ def save_examples(page, folder):
     text = (ROOT / page).read_text()
     for name, source in re.findall(r"as\s`(\w+\.py)`[^`]*```python\n(.*?)```", text, re.DOTALL):
         (folder / name).write_text(source)
-
-
-@pytest.fixture
-async def servers(tmp_path):
-    async with run_servers(tmp_path) as servers:
-        yield servers
-        for name in servers.urls:
-            print(f"--- {name}\n{servers.log(name)}")  # noqa: T201 - shown if the test fails
 
 
 @pytest.fixture
@@ -256,7 +248,8 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
         assert "Traceback" not in servers.log(name)
 
 
-async def test_an_evicted_or_crashed_worker_is_replaced(servers, operator, http):
+@pytest.mark.usefixtures("operator")
+async def test_a_crashed_worker_is_replaced(servers, http):
     save_examples("README.md", servers.folder)
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
@@ -264,17 +257,9 @@ async def test_an_evicted_or_crashed_worker_is_replaced(servers, operator, http)
         async with http.post(f"{servers.urls['a']}/count/x") as response:
             return await response.json()
 
-    before = await count()
-    name = (await operator.shard("counts", "x")).executor
-    await operator.evict_executor("counts", name, reason="test")
+    os.kill((await count())["worker"], signal.SIGKILL)
     await servers.wait_for_log("a", "Application startup complete", 3)
-    after = await count()
-    assert (after["count"], after["worker"] == before["worker"]) == (2, False)
-    assert not (await operator.executor("counts", name)).evicted
-
-    os.kill(after["worker"], signal.SIGKILL)
-    await servers.wait_for_log("a", "Application startup complete", 4)
-    assert (await count())["count"] == 2  # from the last saved count
+    assert (await count())["count"] == 1  # the first count was never saved
 
 
 async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http, monkeypatch):

@@ -14,14 +14,18 @@ Step = Callable[[], Awaitable[object]]
 class Lifespan:
     """Runs `start` after the application's startup, and `stop` before its shutdown.
 
-    Shards can therefore use what the application opens, such as a database pool.
+    Shards can therefore use what the application opens, such as a database pool. `close` runs last,
+    before the server learns that the lifespan has ended.
     """
 
-    def __init__(self, receive: Receive, send: Send, *, start: Step, stop: Step) -> None:
+    def __init__(
+        self, receive: Receive, send: Send, *, start: Step, stop: Step, close: Step
+    ) -> None:
         self._server_receive: Final = receive
         self._server_send: Final = send
         self._start: Final = start
         self._stop: Final = stop
+        self._close: Final = close
         self._received = self._sent = ""
 
     async def run(self, app: App, scope: Scope) -> None:
@@ -42,7 +46,7 @@ class Lifespan:
                     await self._receive()
                 await self._send({"type": "lifespan.shutdown.complete"})
         finally:
-            await self._stop()
+            await self._close()
 
     async def _receive(self) -> Message:
         message = await self._server_receive()
@@ -61,5 +65,7 @@ class Lifespan:
                 text = f"ShardMiddleware cannot start: {error}"
                 await self._send({"type": "lifespan.startup.failed", "message": text})
                 raise
+        else:
+            await self._close()
         self._sent = message["type"]
         await self._server_send(message)

@@ -29,8 +29,11 @@ _log: Final = logging.getLogger("client.asgi")
 StateGenerator = Callable[[Shard], AsyncIterator[Any] | Iterator[Any]]
 _Measure = Callable[[Any], Awaitable[None]]
 
+FINISH_TIMEOUT_S: Final = 20.0
+POLL_GRACE_S: Final = 3.0  # for a GET without a response, which may be a long poll
 STREAM_GRACE_S: Final = 5.0  # for a response of unknown length, which may be endless
-_CLOSE_GRACE_S: Final = 1.0  # for a handler to notice that its WebSocket was closed
+_CLOSE_GRACE_S: Final = 1.0  # for a handler to notice a closed WebSocket or a cancellation
+_REQUESTS_SHARE: Final = 0.8  # of the time limit for leaving; the rest is for the state generators
 _SAVE_S: Final = 0.5  # the end of the lease is kept for the state generator
 _POLL_S: Final = 0.01
 _SLICE_S: Final = 0.02  # how long new requests may occupy one iteration of the event loop
@@ -44,13 +47,18 @@ class LocalShards:
         self,
         app: App,
         state: StateGenerator | None,
-        finish_timeout_s: float,
+        finish_timeout_s: float | None,
+        leave_timeout_s: float,
         recorder: LoadRecorder,
     ) -> None:
         self.recorder: Final = recorder
         self._app: Final = app
         self._open_state: Final = _as_context_manager(state)
-        self._finish_timeout_s: Final = finish_timeout_s
+        self._finish_timeout_s: Final = _given_or(finish_timeout_s, FINISH_TIMEOUT_S)
+        self._poll_timeout_s: Final = _given_or(finish_timeout_s, POLL_GRACE_S)
+        self._exit_timeout_s: Final = leave_timeout_s * _REQUESTS_SHARE
+        self.exit_began_at = math.inf
+        """Starts the time limits of all shards' requests, so that those of queued stops overlap."""
         self._states: Final[dict[Shard, tuple[object, _Measure]]] = {}
         self._uses_threads = False
         self._cpu_s = (0.0, 0.0)
@@ -104,7 +112,7 @@ class LocalShards:
         scope["state"] = state = scope.get("state") or {}
         state["shard"] = shard
         state["shard_state"], measure = entry
-        exchange = _Exchange(send, self.recorder.busy(shard) if self._uses_threads else None)
+        exchange = _Exchange(scope, send, self.recorder.busy(shard) if self._uses_threads else None)
         shard.activity.begin(exchange)
         try:
             await measure(self._app(scope, receive, exchange.send))
@@ -123,24 +131,35 @@ class LocalShards:
         if exchange.closing is not None:
             await exchange.closing
         elif exchange.is_cancelled:
-            await exchange.end_response(scope)
-
-    def end_event_streams(self) -> None:
-        """End the event streams of all shards, which keep running."""
-        for shard in self._states:
-            for request in shard.activity.requests():
-                if isinstance(request, _Exchange) and request.is_open_event_stream:
-                    request.wind_down(0.0, is_overdue=True)
+            await exchange.end_response()
 
     async def _finish_requests(self, shard: Shard) -> None:
-        began_at = lease_now_s()
+        """Wait for the shard's requests, and end those that take too long."""
+        began_at, overdue_at = lease_now_s(), math.inf
         while requests := shard.activity.requests():
-            waited_s = lease_now_s() - began_at
-            is_overdue = waited_s >= self._finish_timeout_s or shard.lease_left_s <= _SAVE_S
-            for request in requests:
-                if isinstance(request, _Exchange):
-                    request.wind_down(waited_s, is_overdue=is_overdue)
+            now = lease_now_s()
+            if (
+                now - began_at >= self._finish_timeout_s
+                or now - self.exit_began_at >= self._exit_timeout_s
+                or shard.lease_left_s <= _SAVE_S
+            ):
+                overdue_at = min(overdue_at, now)
+            exchanges = [request for request in requests if isinstance(request, _Exchange)]
+            if now - overdue_at >= _CLOSE_GRACE_S:
+                # Waiting longer would lose the changes of all the requests that have ended.
+                _log.error("shard_stops_while_in_use shard=%r uses=%d", shard.key, len(requests))
+                for exchange in exchanges:
+                    exchange.is_abandoned = True
+                return
+            for exchange in exchanges:
+                waited_s = now - max(exchange.began_at, min(began_at, self.exit_began_at))
+                is_poll_due = exchange.may_be_poll and waited_s >= self._poll_timeout_s
+                exchange.wind_down(now, waited_s, is_overdue=is_poll_due or now >= overdue_at)
             await asyncio.sleep(_POLL_S)
+
+
+def _given_or(given: float | None, default: float) -> float:
+    return default if given is None else given
 
 
 class _Exchange(Progress):
@@ -148,15 +167,25 @@ class _Exchange(Progress):
 
     closing: asyncio.Task[None] | None = None
     is_cancelled = False
+    is_abandoned = False  # the shard stopped without it, so what it changes now is not saved
+    _closed_at = math.inf
 
-    def __init__(self, send: Send, busy: Busy | None) -> None:
+    def __init__(self, scope: Scope, send: Send, busy: Busy | None) -> None:
+        self.began_at = lease_now_s()
+        self._scope = scope
         self.task: Any = asyncio.current_task()
         self.busy = busy
         self._send = send
         if busy is not None:
             busy.__enter__()
 
+    @property
+    def may_be_poll(self) -> bool:
+        return self.first is None and self._scope.get("method", "GET") == "GET"
+
     async def send(self, message: Message) -> None:
+        if self.is_abandoned:
+            raise ConnectionResetError("the shard stopped during the request")
         if self.first is None:
             self.first = message
             if self.busy is not None:
@@ -171,25 +200,26 @@ class _Exchange(Progress):
         if busy is not None:
             busy.__exit__(None, None, None)
 
-    def wind_down(self, waited_s: float, *, is_overdue: bool) -> None:
+    def wind_down(self, now: float, waited_s: float, *, is_overdue: bool) -> None:
         """Take the step that is due after the shard has been stopping for `waited_s`."""
         if self.is_open_websocket:
             self.closing = self.closing or asyncio.create_task(self._close_websocket())
-            is_overdue |= waited_s >= _CLOSE_GRACE_S
+            self._closed_at = min(self._closed_at, now)
+            is_overdue |= now - self._closed_at >= _CLOSE_GRACE_S
         elif self.is_streaming and not self.header(b"content-length"):
             is_overdue |= self.is_open_event_stream or waited_s >= STREAM_GRACE_S
         if is_overdue and not self.is_cancelled:
             self.is_cancelled = True
             self.task.cancel()
 
-    async def end_response(self, scope: Scope) -> None:
+    async def end_response(self) -> None:
         """End a cancelled handler's response. The server breaks off any other partial body."""
         if self.is_open_event_stream:
             await self._send({"type": "http.response.body", "body": b""})
             return
-        _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
+        _log.warning("request_interrupted_by_shard_stop path=%r", self._scope["path"])
         if self.first is None:
-            await respond(scope, self._send, 504, "The shard stopped during the request.")
+            await respond(self._scope, self._send, 504, "The shard stopped during the request.")
 
     async def _close_websocket(self) -> None:
         with contextlib.suppress(OSError, RuntimeError):  # the client closed it first

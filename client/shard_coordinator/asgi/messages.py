@@ -10,6 +10,7 @@ Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Any]
 
 SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
+_PRIVATE_RESTART: Final = 4012
 _TRY_AGAIN_LATER: Final = 1013
 
 
@@ -58,6 +59,20 @@ class Progress:
         """Return a response header by its lower-case name, or an empty value."""
         headers = (self.first or {}).get("headers", ())
         return next((value for name, value in headers if name.lower() == wanted), b"")
+
+
+def with_restart_code(send: Send) -> Send:
+    """Return a WebSocket's `send` that uses 4012 if the server, like Daphne, rejects 1012."""
+
+    async def send_or_replace(message: Message) -> None:
+        try:
+            await send(message)
+        except Exception as error:
+            if message.get("code") != SERVICE_RESTART or type(error) is not Exception:
+                raise
+            await send({**message, "code": _PRIVATE_RESTART})
+
+    return send_or_replace
 
 
 def prepend(message: Message, receive: Receive) -> Receive:

@@ -13,10 +13,21 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.forwarding import forward, has_small_body
 from shard_coordinator.asgi.keys import KeyFunction, is_valid_key, key_reader, route_path
 from shard_coordinator.asgi.lifespan import Lifespan
+from shard_coordinator.asgi.listeners import find_listeners
 from shard_coordinator.asgi.local import LocalShards, StateGenerator
-from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend, respond
+from shard_coordinator.asgi.messages import (
+    App,
+    Receive,
+    Scope,
+    Send,
+    prepend,
+    respond,
+    with_restart_code,
+)
 from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.asgi.signals import exits_only_by_signal
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
+from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -25,12 +36,15 @@ from shard_coordinator.table import Owner
 _log: Final = logging.getLogger("client.asgi")
 
 TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
-FINISH_TIMEOUT_S: Final = 20.0  # within the executor's time limit for leaving
 REQUESTS_WAITING_MAX: Final = 10_000
 _ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
 _RETRY_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.25
 _LOG_INTERVAL_S: Final = 1.0
+_NO_LIFESPAN: Final = (
+    "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"
+    " mounted one or a route, and turn on the server's lifespan support"
+)
 _INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control characters."
 
 
@@ -57,6 +71,7 @@ class ShardMiddleware:
             `SHARDCTL_ROUTER_TOKEN_FILE`. Otherwise the executor's token is used.
         timeout_s: How long a request waits for its shard to run before it gets a 503.
         finish_timeout_s: How long a stopping shard waits for a request before cancelling it.
+            Defaults to 20, and to 3 for a GET without a response, which may be a long poll.
         **executor_options: Passed to `Executor`: `token_file`, `tls`, `version`, `lock_dir`, ...
 
     """
@@ -76,7 +91,7 @@ class ShardMiddleware:
         peer_port: int = 0,
         router_token_file: str | os.PathLike[str] | None = None,
         timeout_s: float = TIMEOUT_S,
-        finish_timeout_s: float = FINISH_TIMEOUT_S,
+        finish_timeout_s: float | None = None,
         **executor_options: Unpack[ExecutorOptions],
     ) -> None:
         self.app: Final = app
@@ -85,13 +100,15 @@ class ShardMiddleware:
             _check_options(shard_count, peer_host, executor_options)
             self._read_key = key_reader(key)
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
-            self._shards = LocalShards(app, state, finish_timeout_s, recorder)
+            leave_timeout_s = executor_options.get("leave_timeout_s", LEAVE_TIMEOUT_S)
+            self._shards = LocalShards(app, state, finish_timeout_s, leave_timeout_s, recorder)
         except (TypeError, ValueError) as error:
             # FastAPI builds its middleware in the lifespan call. A server takes an exception from
             # that call for a lack of lifespan support, and starts anyway.
             if not _is_loop_running():
                 raise
             self._option_error = error
+        self._has_state: Final = state is not None
         self._shard_count: Final = shard_count
         self._ready_path: Final = ready_path
         self._timeout_s: Final = timeout_s
@@ -113,9 +130,11 @@ class ShardMiddleware:
         """Handle one ASGI connection."""
         if scope["type"] == "lifespan":
             start = functools.partial(self._start, scope)
-            await Lifespan(receive, send, start=start, stop=self._stop).run(self.app, scope)
+            lifespan = Lifespan(receive, send, start=start, stop=self._stop, close=self._close)
+            await lifespan.run(self.app, scope)
             return
         worker = self._worker or await self._start_without_lifespan(scope)
+        worker.watch_server(scope)
         if self._ready_path is not None and route_path(scope) == self._ready_path:
             await respond(scope, send, *((200, "ready") if self.is_ready else (503, "not ready")))
             return
@@ -128,6 +147,8 @@ class ShardMiddleware:
         if key is None:
             await self.app(scope, receive, send)
             return
+        if scope["type"] == "websocket":
+            send = with_restart_code(send)
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
         shard = None if worker.executor is None else worker.executor.owned(key)
@@ -141,23 +162,31 @@ class ShardMiddleware:
     async def _start(self, lifespan: Scope) -> Worker:
         if self._option_error is not None:
             raise self._option_error
+        if "state" in lifespan:  # Granian clears it while forwarded requests still arrive
+            lifespan = {**lifespan, "state": dict(lifespan["state"])}
         worker = self._worker = Worker(self._settings, self._shards, lifespan)
         try:
             await worker.started()
         except Exception:
             self._worker = None
+            await worker.close()
             raise
         return worker
 
     async def _start_without_lifespan(self, scope: Scope) -> Worker:
-        _log.warning(
-            "server_has_no_lifespan hint=%s", "shards will not be saved or handed off on exit"
-        )
+        if not exits_only_by_signal():
+            if self._has_state and find_listeners(scope):  # a test client has none
+                raise RuntimeError(f"ShardMiddleware cannot save `state` on exit: {_NO_LIFESPAN}")
+            _log.warning("server_has_no_lifespan hint=%s", _NO_LIFESPAN)
         return await self._start({"app": scope["app"]} if "app" in scope else {})
 
     async def _stop(self) -> None:
         if self._worker is not None:
             await self._worker.stop()
+
+    async def _close(self) -> None:
+        if self._worker is not None:
+            await self._worker.close()
 
     async def _route(
         self, worker: Worker, key: str, scope: Scope, receive: Receive, send: Send

@@ -1,32 +1,85 @@
-"""Notices that the server was asked to exit.
+"""Notices the signals that ask a worker to exit, and delays those that would end it too early."""
 
-The lifespan reports that only after all responses have ended, which an event stream never does.
-"""
-
+import asyncio
 import contextlib
 import functools
+import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FrameType
+from typing import Any, Final
+
+_DELAYS: Final = "delays_exit_signals"  # marks a handler, for a second middleware that wraps it
 
 
-@contextlib.contextmanager
-def observing(number: signal.Signals, notify: Callable[[], None]) -> Iterator[None]:
-    """Call `notify` before the server's own handler of a signal, if it has one in this thread."""
-    original = signal.getsignal(number)
-    if not callable(original) or threading.current_thread() is not threading.main_thread():
-        yield
-        return
+class ExitSignals:
+    """Calls `notify` on the event loop at SIGTERM and SIGINT, in addition to the server's handlers.
 
-    @functools.wraps(original, assigned=("__self__",))  # libraries find the server through it
-    def handle(received: int, frame: FrameType | None) -> None:
-        notify()
-        original(received, frame)
+    A server with a lifespan waits for the shards to stop, so its handler runs at once. Otherwise,
+    or if there is no handler, the signal takes effect at `release`. A second Ctrl-C does not wait.
+    """
 
-    signal.signal(number, handle)
-    try:
-        yield
-    finally:
-        if signal.getsignal(number) is handle:
+    def __init__(self, notify: Callable[[], None], *, has_lifespan: bool) -> None:
+        self._notify: Final = notify
+        self._loop: Final = asyncio.get_running_loop()
+        self._pid: Final = os.getpid()
+        self._handlers: Final[dict[int, tuple[Any, Any]]] = {}  # the original, and its wrapper
+        self._delayed: Final[set[int]] = set()
+        self._is_released = False
+        if threading.current_thread() is threading.main_thread():
+            for number in (signal.SIGTERM, signal.SIGINT):
+                self._wrap(number, has_lifespan=has_lifespan)
+
+    def release(self) -> None:
+        """Let the delayed signals take effect, and delay no more."""
+        self._is_released = True
+        while self._delayed:
+            self._pass_on(self._delayed.pop(), None)
+
+    def close(self) -> None:
+        """Restore the server's handlers, and release."""
+        for number, (original, wrapper) in self._handlers.items():
+            if signal.getsignal(number) is wrapper:
+                signal.signal(number, original)
+        self.release()
+
+    def _wrap(self, number: int, *, has_lifespan: bool) -> None:
+        original: Any = signal.getsignal(number)
+        if original in (None, signal.SIG_IGN):
+            return
+        delays = not has_lifespan or not callable(original) or getattr(original, _DELAYS, False)
+
+        # Libraries find the server through `__self__`.
+        @functools.wraps(original, assigned=("__self__", "__module__"), updated=())
+        def handle(_number: int, frame: FrameType | None) -> None:
+            is_active = not self._is_released and os.getpid() == self._pid  # not a forked child
+            if is_active:
+                with contextlib.suppress(RuntimeError):  # the loop has closed
+                    self._loop.call_soon_threadsafe(self._notify)
+            is_forced = number == signal.SIGINT and number in self._delayed
+            if is_active and delays and self._loop.is_running() and not is_forced:
+                self._delayed.add(number)
+            else:
+                self._pass_on(number, frame)
+
+        setattr(handle, _DELAYS, delays)
+        self._handlers[number] = original, handle
+        signal.signal(number, handle)
+
+    def _pass_on(self, number: int, frame: FrameType | None) -> None:
+        original, _ = self._handlers[number]
+        if callable(original):
+            original(number, frame)
+        else:
             signal.signal(number, original)
+            signal.raise_signal(number)
+
+
+def exits_only_by_signal() -> bool:
+    """Whether the server is Daphne, whose every exit `ExitSignals` can delay.
+
+    The others also exit without a signal, or receive it through the event loop.
+    """
+    module = getattr(signal.getsignal(signal.SIGTERM), "__module__", None) or ""
+    return module.startswith("twisted.") and threading.current_thread() is threading.main_thread()

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import math
 import os
 import signal
 import socket
@@ -13,15 +14,17 @@ from typing import Any, Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.link import Channel, Kind
+from shard_coordinator.asgi.listeners import Listener, find_listeners
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import Scope
 from shard_coordinator.asgi.peers import PeerClient, PeerServer
-from shard_coordinator.asgi.signals import observing
+from shard_coordinator.asgi.signals import ExitSignals
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.router import Router
@@ -50,11 +53,16 @@ class WorkerSettings:
 
 
 class Worker:
-    """One process's executor, router and private port."""
+    """One process's executor, router and private port.
+
+    It leaves at the first sign that the server is exiting: a signal, a closed listening socket or
+    the end of the lifespan. It then forwards the server's remaining requests until it is closed.
+    """
 
     def __init__(self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope) -> None:
         self._settings: Final = settings
         self._shards: Final = shards
+        shards.exit_began_at = math.inf  # a test can run the lifespan several times
         self.lifespan: Final = lifespan
         self._prefix: Final = settings.name or socket.gethostname()
         self._credentials: Final = Credentials()
@@ -62,13 +70,19 @@ class Worker:
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
         self.executor: Executor | None = None  # the last one that joined
-        self.switchboard: Switchboard | None = None  # set while it is a member
+        self.switchboard: Switchboard | None = None  # of that executor
+        self._listeners: list[Listener] | None = None
+        self._is_member = False
         self._ticks_without_lease = 0
         self._is_starting = True
-        self._is_exiting = False
-        self._should_stop: Final = asyncio.Event()
+        self._is_stopped = False
+        self._should_leave: Final = asyncio.Event()
+        self._resources: Final = contextlib.AsyncExitStack()
+        self._resources.push_async_callback(self.peers.close)
+        self._signals: Final = ExitSignals(self._leave, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
+        self._task.add_done_callback(self._release_signals)
 
     @property
     def name(self) -> str:
@@ -83,26 +97,28 @@ class Worker:
 
     @property
     def _is_connected(self) -> bool:
-        return self.executor is not None and self.executor.lease_state is LeaseState.CONNECTED
+        return self._lease_state is LeaseState.CONNECTED
+
+    @property
+    def _lease_state(self) -> LeaseState:
+        return self.executor.lease_state if self.executor and self._is_member else LeaseState.LOST
 
     @property
     def is_ready(self) -> bool:
         """Whether the worker has a lease and a routing table, and is not exiting."""
         return (
-            self.executor is not None
-            and self.executor.lease_state is not LeaseState.LOST
+            self._lease_state is not LeaseState.LOST
             and self.router.is_ready
-            and not self._is_exiting
+            and not self._should_leave.is_set()
         )
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
         while not (self.is_in_outage or self._task.done() or self._has_responses()):
             await asyncio.wait({self._task}, timeout=0.01)
-        if self._task.done():
+        if self._task.done() and not self._task.cancelled():
             self._task.result()
         if isinstance(error := self.router.last_error, _MISCONFIGURED):
-            await self.stop()
             raise PermissionError(
                 f"cannot read the routing table ({error}); set `router_token_file` or"
                 " SHARDCTL_ROUTER_TOKEN_FILE to a token with the router role"
@@ -113,46 +129,64 @@ class Worker:
         has_polled = self.router.is_ready or self.router.last_error is not None
         return has_polled and self.switchboard is not None
 
+    def watch_server(self, scope: Scope) -> None:
+        """Learn from the server's first request which sockets it listens on."""
+        if self._listeners is None:
+            self._listeners = find_listeners(scope)
+
     async def stop(self) -> None:
-        """Hand off the shards and leave."""
-        self._note_exit()
-        if self.switchboard is None and not self._should_stop.is_set():
-            self._task.cancel()
-        self._should_stop.set()
+        """Hand off the shards and leave. Signals stay delayed, so the application can shut down."""
+        self._is_stopped = True
+        self._leave()
         await asyncio.wait({self._task})
 
-    def _note_exit(self) -> None:
-        self._is_exiting = True
+    async def close(self) -> None:
+        """Stop, and release everything."""
+        try:
+            await self.stop()
+        finally:
+            await self._resources.aclose()
+            self._number.close()
+            self._signals.close()
+
+    def _leave(self) -> None:
+        if not self._should_leave.is_set():
+            self._should_leave.set()
+            self._shards.exit_began_at = lease_now_s()
+            if not self._is_member:
+                self._task.cancel()
+
+    def _release_signals(self, _task: object) -> None:
+        if not self._is_stopped:
+            self._signals.release()
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(_TICK_S)
             self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
             self._shards.observe_threads()
-            if self._is_exiting:  # the server is waiting for its responses to end
-                self._shards.end_event_streams()
+            if any(listener.is_closed for listener in self._listeners or ()):
+                self._leave()
+            if self._should_leave.is_set():  # the server is waiting for its responses to end
                 self.peers.end_event_streams()
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
+        self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
         try:
-            async with contextlib.AsyncExitStack() as stack:
-                stack.callback(self._number.close)
-                stack.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
-                for number in (signal.SIGTERM, signal.SIGINT):
-                    stack.enter_context(observing(number, self._note_exit))
-                stack.push_async_callback(self.peers.close)
-                await stack.enter_async_context(self.router)
-                stack.push_async_callback(server.close)
-                port = self._settings.peer_port and self._settings.peer_port + self._number.value
-                await self._stay_joined(await server.listen(await self._find_host(), port))
+            await self._resources.enter_async_context(self.router)
+            port = self._settings.peer_port and self._settings.peer_port + self._number.value
+            await self._stay_joined(await server.listen(await self._find_host(), port))
         except Exception as error:
             if self._is_starting:
                 raise
-            # Other workers no longer trust this one, so it must not keep accepting requests.
+            # This worker can never join, so ask the server to replace it.
             _log.error("worker_exits executor=%s error=%r", self.name, error)
-            if not self._should_stop.is_set():
+            if not self._should_leave.is_set():
+                self._should_leave.set()
                 signal.raise_signal(signal.SIGTERM)
+        finally:
+            await server.close()
 
     async def _find_host(self) -> str:
         if self._settings.peer_host:
@@ -169,15 +203,15 @@ class Worker:
             await asyncio.sleep(_RETRY_S)
 
     async def _stay_joined(self, address: str) -> None:
-        while not self._should_stop.is_set():
+        while not self._should_leave.is_set():
             try:
                 await self._join(address)
             except errors.IncarnationClosed as closed:
-                if closed.cause != "superseded":
-                    raise
-                # Containers can share a hostname without sharing the lock files.
-                _log.warning("worker_name_taken executor=%s hint=%s", self.name, "set `name`")
-                self._number.advance()
+                # Some servers exit with any one worker, so an evicted one replaces itself.
+                if closed.cause == "superseded":
+                    # Containers can share a hostname without sharing the lock files.
+                    _log.warning("worker_name_taken executor=%s hint=%s", self.name, "set `name`")
+                    self._number.advance()
             except errors.ShardCoordinatorError as error:
                 if isinstance(error, _MISCONFIGURED) and self._is_starting:
                     raise
@@ -197,12 +231,13 @@ class Worker:
         try:
             async with executor:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
-                await self._should_stop.wait()
+                self._is_member = True
+                await self._should_leave.wait()
                 if self._is_alone():  # no handoff can begin, so stop the shards without waiting
                     reserve_s = self._settings.executor_options.get("back_within_s") or 0.0
                     await executor.leave(back_within_s=reserve_s)
         finally:
-            self.switchboard = None
+            self._is_member = False
 
     def _is_alone(self) -> bool:
         executors = self.router.executors()

@@ -1,0 +1,90 @@
+"""The application of the server matrix. It counts per key, and records each load and save."""
+
+import asyncio
+import os
+import time
+from pathlib import Path
+
+from starlette.applications import Starlette
+from starlette.background import BackgroundTask
+from starlette.responses import JSONResponse, StreamingResponse
+from starlette.routing import Route, WebSocketRoute
+
+from shard_coordinator.asgi import ShardMiddleware
+
+ballast = []
+
+
+def read_journal(folder):
+    """Return rows of action, key, count and process ID."""
+    rows = map(str.split, (folder / "journal").read_text().splitlines())
+    return [(action, key, int(count), int(pid)) for action, key, count, pid in rows]
+
+
+def record(action, key, count):
+    with Path("journal").open("a") as journal:
+        journal.write(f"{action} {key} {count} {os.getpid()}\n")
+
+
+def counting(shard):
+    saved = {key: count for action, key, count, _ in read_journal(Path()) if action == "save"}
+    counter = {"count": saved.get(shard.key, 0)}
+    record("load", shard.key, counter["count"])
+    yield counter
+    time.sleep(1.5 if shard.key == "slow" else 0.1)  # one worker finishes well before the other
+    record("save", shard.key, counter["count"])
+
+
+def increment(request):
+    request.state.shard_state["count"] += 1
+    return request.state.shard_state["count"]
+
+
+async def count(request):
+    return JSONResponse(increment(request))
+
+
+async def stream(request):
+    async def lines():
+        yield f"data: {increment(request)}\n\n"
+        await asyncio.Event().wait()
+
+    return StreamingResponse(lines(), media_type=request.query_params["type"])
+
+
+async def poll(request):
+    record("poll", request.state.shard.key, 0)
+    await asyncio.Event().wait()
+
+
+async def background(request):
+    async def increment_during_the_stop():
+        while request.state.shard.may_act():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(0.3)
+        increment(request)
+
+    return JSONResponse(None, background=BackgroundTask(increment_during_the_stop))
+
+
+async def websocket(socket):
+    await socket.accept()
+    async for _ in socket.iter_text():
+        await socket.send_json(increment(socket))
+
+
+async def pid(request):
+    if not ballast:
+        ballast.extend(bytearray(b"x") * 2**20 for _ in range(int(request.query_params["grow_mb"])))
+    return JSONResponse(os.getpid())
+
+
+routes = [Route(f"/k/{{key}}/{one.__name__}", one) for one in (count, stream, poll, background)]
+routes += [WebSocketRoute("/k/{key}/websocket", websocket), Route("/pid", pid)]
+
+
+def create_app():
+    namespace = os.environ["NAMESPACE"]
+    return ShardMiddleware(
+        Starlette(routes=routes), namespace=namespace, key="/k/{key}", state=counting
+    )
