@@ -373,6 +373,7 @@ class NodeView(Struct, frozen=True):
     last_heard_age_s: float | None = None
     match_index: int | None = None
     formats: tuple[int, int] | None = None
+    has_same_state: bool | None = None  # as the responding node; None if they were not compared
 
 
 class ClusterView(Struct, frozen=True):
@@ -398,6 +399,7 @@ class ClusterView(Struct, frozen=True):
     alarms: list[AlarmView] = []  # the alarms of all namespaces
     storage_fault: str | None = None
     missing_namespaces: list[str] = []  # recently requested by executors or routers
+    is_outvoted: bool = False  # a majority of the nodes has another state
 
 
 # Balancing and previews

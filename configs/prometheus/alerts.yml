@@ -65,6 +65,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its journal and has stopped taking part in Raft."
           runbook: docs/runbook.md#shardcoordinatordiskfault
+      - alert: ShardCoordinatorDiverged
+        expr: shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} and another node have different states. They may name different owners."
+          runbook: docs/runbook.md#shardcoordinatordiverged
       - alert: ShardCoordinatorCertificateEnds
         expr: shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400
         for: 10m

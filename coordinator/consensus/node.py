@@ -414,6 +414,26 @@ class ConsensusNode:
         leader = self._raft.leader
         return None if leader is None or self._links is None else self._links.streams.get(leader)
 
+    @property
+    def peer_streams(self) -> dict[str, Multiplexer]:
+        """The streams to each connected peer that supports them."""
+        return {} if self._links is None else dict(self._links.streams)
+
+    def take_snapshot(self) -> None:
+        """Start a snapshot, and compact the log when it is complete."""
+        self._raft.engine.forceLogCompaction()
+
+    @property
+    def was_outvoted(self) -> bool:
+        """The value of `record_outvoted`. A restart keeps it, but a forced new cluster does not."""
+        noted = self._raft.engine.log.notes.get("outvoted")
+        return bool(noted) and noted == _origin(self._cluster_id or "")
+
+    def record_outvoted(self, *, is_outvoted: bool) -> None:
+        """Store whether this node's state differs from that of a majority."""
+        origin = _origin(self._cluster_id or "")
+        self._raft.engine.log.note("outvoted", origin if is_outvoted else "")
+
     async def transfer_leadership(self, to: str | None = None) -> str:
         """Transfer leadership and return the new leader. Raises NotLeader or TransferFailed."""
         return await self._transfer.run(to)

@@ -95,6 +95,8 @@ class NodeMetrics:
             "raft_log_bytes": status.log_bytes,
             "raft_disk_fault": status.disk_fault is not None,
             "raft_certificate_left_seconds": status.certificate_left_s,
+            "state_has_diverged": bool(self._store.comparison.differing),
+            "state_is_outvoted": self._store.comparison.is_outvoted,
             "snapshot_bytes": status.snapshot_bytes,
             "snapshot_age_seconds": status.snapshot_age_s,
         }

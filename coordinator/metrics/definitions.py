@@ -51,6 +51,8 @@ NODE_GAUGES: Final[Definitions] = {
         "Time until the API certificate expires; absent without TLS",
         (),
     ),
+    "state_has_diverged": ("1 if this node's state differs from a peer's", ()),
+    "state_is_outvoted": ("1 while this node is out of service because its state differs", ()),
     "snapshot_bytes": ("Size of the last snapshot; 0 before the first", ()),
     "snapshot_age_seconds": ("Age of the last snapshot; absent before the first", ()),
     "watch_waiters": ("Open long polls", ()),

@@ -24,6 +24,7 @@ from coordinator.core.commands import (
     PrepareShards,
     Reason,
     Refused,
+    ResumeBalancer,
 )
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
@@ -40,6 +41,7 @@ from coordinator.store.codec import (
     encode_snapshot,
     read_snapshot,
 )
+from coordinator.store.digests import Comparison
 from coordinator.store.pin_expiry import NAMED_PINS_FORMAT, PinExpiry
 from coordinator.store.reclaimer import Reclaimer
 from coordinator.store.stats import NodeStats
@@ -59,6 +61,15 @@ PREPARE_PAUSE_S = 0.002
 """Pause between those slices, in which a slower follower catches up."""
 
 
+def digest_marker(label: str) -> Entry:
+    """Return the entry at which nodes hash their state.
+
+    Every version refuses it without a change, because no namespace has an empty name. Unlike a new
+    command, it needs no new format and thus does not prevent a rollback.
+    """
+    return ResumeBalancer(namespace="", reason=label)
+
+
 class StateMachine:
     """Adapts `ClusterState` to consensus, which handles entries and snapshots as bytes."""
 
@@ -68,6 +79,8 @@ class StateMachine:
         self.on_cluster_id: Callable[[str], None] = lambda _cluster_id: None
         self.on_moved: Callable[[str, str, int], None] = lambda _member, _address, _revision: None
         self.on_format: Callable[[int], None] = lambda _format: None
+        self.on_marker: Callable[[str], None] = lambda _round: None
+        """Called at each `digest_marker`, with a name that is the same on every node."""
         self.connections: Callable[[], int] = int
         """Counts open API connections, for the GC tuner."""
         self.reclaimer = Reclaimer()
@@ -89,6 +102,8 @@ class StateMachine:
         if version > self.state.format:
             self.state.format = version
             self.on_format(version)
+        if isinstance(entry, ResumeBalancer) and not entry.namespace and entry.reason:
+            self.on_marker(f"{index}-{entry.reason}")
         command = entry.command if isinstance(entry, Once) else entry
         if isinstance(command, DeleteNamespace):
             previous = self.state.namespaces.get(command.namespace)
@@ -161,6 +176,7 @@ class ReplicatedStore:
         self._machine = machine
         self.consensus = consensus
         self.watches = watches
+        self.comparison = Comparison()
         self._listeners: list[Callable[[], None]] = []
         self._trim_at = 0.0
         self._preparing = asyncio.Lock()

@@ -61,6 +61,7 @@ SCENARIOS: Final = {
     "NodeBehind": Scenario(1, {f"{P}raft_leader_contact_seconds{_N1}": 11}, labels=ON_N1),
     "Quarantined": Scenario(2, {f"{P}raft_is_quarantined{_N1}": 1}, labels=ON_N1),
     "DiskFault": Scenario(1, {f"{P}raft_disk_fault{_N1}": 1}, labels=ON_N1),
+    "Diverged": Scenario(1, {f"{P}state_has_diverged{_N1}": 1}, labels=ON_N1),
     "CertificateEnds": Scenario(
         10, {f"{P}raft_certificate_left_seconds{_N1}": 6.9 * 86_400}, labels=ON_N1
     ),

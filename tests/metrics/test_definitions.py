@@ -19,7 +19,8 @@ COUNTED = {
 }  # fmt: skip
 FLAGS = {
     "raft_is_leader", "raft_has_quorum", "raft_is_quarantined", "raft_disk_fault", "mass_failure",
-    "claims_open", "balance_paused", "balance_blocked", "hold",
+    "claims_open", "balance_paused", "balance_blocked", "hold", "state_has_diverged",
+    "state_is_outvoted",
 }  # fmt: skip
 LOADS = {"fleet_load_max", "fleet_load_mean", "fleet_load_min", "fleet_load_floor", "executor_load"}
 """These use the unit that executors report."""

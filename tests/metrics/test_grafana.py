@@ -56,7 +56,8 @@ def test_main_metrics_have_a_panel() -> None:
         "http_connections_max", "namespaces", "namespaces_unlisted", "executors_unlisted",
         "handoffs_open", "shards_unmeasured", "executor_shards", "executor_heartbeat_age_seconds",
         "handoffs", "claims", "log_lines", "plan_seconds", "http_connections_held_back",
-        "shards_waiting", "pool_executors_needed", "shards_ended",
+        "shards_waiting", "pool_executors_needed", "shards_ended", "state_has_diverged",
+        "state_is_outvoted",
     }  # fmt: skip
 
 

@@ -183,6 +183,7 @@ NODES: Final = TableLayout(
         field_column("api"),
         field_column("is_reachable", "REACHABLE"),
         Column("HEARD", _seconds("last_heard_age_s")),
+        field_column("has_same_state", "AGREES", wide=True),
         field_column("match_index", wide=True),
         field_column("address", wide=True),
     ),

@@ -66,6 +66,20 @@ class Survey:
                 warnings.append(f"node {name} reports no quorum")
         return warnings
 
+    def divergence(self) -> list[str]:
+        """Describe the nodes whose states differ."""
+        pairs = {
+            tuple(sorted((name, peer.node)))
+            for name, view in self.views.items()
+            for peer in view.nodes
+            if peer.has_same_state is False
+        }
+        return [f"{one} and {other} have different states" for one, other in sorted(pairs)] + [
+            f"{name} is outvoted and out of service"
+            for name, view in sorted(self.views.items())
+            if view.is_outvoted
+        ]
+
     def unanswered(self) -> list[NodeView]:
         """Return the members that have not responded."""
         members = {node.node: node for view in self.views.values() for node in view.nodes}

@@ -22,6 +22,7 @@ from coordinator.config.settings import NODE_NAME, url_error
 from coordinator.consensus import PeerStatus, Status, TransferFailed
 from coordinator.core.commands import MoveMember
 from coordinator.runtime.addresses import split_address
+from coordinator.store.digests import Comparison
 
 routes: Final = RouteTable()
 _DIGEST: Final = Parameter("digest", "Include a state hash. As costly as a snapshot.", "boolean")
@@ -135,9 +136,11 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         last_heard_age_s=0.0,
         match_index=status.applied_index,
         formats=status.formats,
+        has_same_state=None,
     )
     moved = {name: member.api for name, member in state.moved.items()}
-    peers = [_peer_view(peer, status, moved.get(peer.name)) for peer in status.peers]
+    comparison = ctx.app.store.comparison
+    peers = [_peer_view(peer, status, moved.get(peer.name), comparison) for peer in status.peers]
     response = ClusterResponse(
         cluster_id=state.cluster_id,
         node=status.name,
@@ -150,6 +153,7 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         applied_index=status.applied_index,
         storage="journal" if status.storage == "journal" else "memory",
         storage_fault=status.disk_fault,
+        is_outvoted=comparison.is_outvoted,
         log_entries=status.log_entries,
         log_bytes=status.log_bytes,
         snapshot_index=status.snapshot_index,
@@ -173,7 +177,9 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
     return ctx.respond(response)
 
 
-def _peer_view(peer: PeerStatus, status: Status, moved_to: str | None) -> NodeView:
+def _peer_view(
+    peer: PeerStatus, status: Status, moved_to: str | None, comparison: Comparison
+) -> NodeView:
     if peer.is_learner:
         role = "learner"
     elif peer.quarantined:
@@ -191,4 +197,5 @@ def _peer_view(peer: PeerStatus, status: Status, moved_to: str | None) -> NodeVi
         last_heard_age_s=peer.last_heard_age_s,
         match_index=peer.match_index,
         formats=peer.formats,
+        has_same_state=comparison.matches.get(peer.name),
     )

@@ -171,8 +171,8 @@ class BaseContext:
     def namespace_of(self, name: str) -> NamespaceState:
         """Return this node's copy of a namespace, or raise `ApiError`."""
         namespace = self.app.store.state.namespaces.get(name)
-        if namespace is None:
-            raise self._missing_namespace(name)
+        if namespace is None or self.app.store.comparison.is_outvoted:
+            raise self._unavailable(name)
         return namespace
 
     def ready_namespace(self) -> NamespaceState:
@@ -181,9 +181,7 @@ class BaseContext:
         Its table is incomplete until then, and would make executors stop shards needlessly.
         """
         name = self.path["namespace"]
-        namespace = self.app.store.state.namespaces.get(name)
-        if namespace is None:
-            raise self._missing_namespace(name)
+        namespace = self.namespace_of(name)
         window = namespace.info.window
         if window is not None:
             raise ApiError(
@@ -193,10 +191,12 @@ class BaseContext:
             )
         return namespace
 
-    def _missing_namespace(self, name: str) -> ApiError:
+    def _unavailable(self, name: str) -> ApiError:
         # An invalid name and a node that is still catching up raise their own errors.
         namespace_name(name)
         _ = self.app.cluster_id
+        if self.app.store.comparison.is_outvoted:
+            return ApiError("recovering", "this node's state has diverged; retry on another node")
         return ApiError("namespace_not_found", f"no namespace {name!r}")
 
     @property

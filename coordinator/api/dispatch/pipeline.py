@@ -91,6 +91,8 @@ class Pipeline:
         decode = route.make_decoder()
         is_shared = isinstance(route.handler, SharedHandler)
         needs_confirmation = is_shared and route.leader is LeaderForwarding.REQUIRED
+        comparison = self._app.store.comparison
+        reads_state = route.path.startswith("/v1/") and route.operation_id != "cluster.show"
 
         async def serve(request: web.Request, path: Mapping[str, str]) -> web.StreamResponse:
             caller = access.authorize(request, path, route)
@@ -107,6 +109,7 @@ class Pipeline:
                 payload = await self._read_body(request, route)
             if is_linearizable and is_shared and await self._is_current_follower():
                 needs_leader = is_linearizable = False
+            needs_leader |= reads_state and comparison.is_outvoted
             if (needs_leader or route.leader is not LeaderForwarding.NO) and not leader.is_leading:
                 request[EXTRA_TIMEOUT_S] = route.extra_timeout_s
                 forwarded = await self._route_to_leader(request, payload, needs_leader=needs_leader)

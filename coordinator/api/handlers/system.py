@@ -37,6 +37,7 @@ async def readyz(ctx: RequestContext[None]) -> web.Response:
         and status.role != "quarantined"
         and status.applied_index == status.commit_index
         and not is_behind,
+        "state not outvoted": not app.store.comparison.is_outvoted,
         "disk writable": status.disk_fault is None,
         "not stopping": not app.store.watches.is_closed,
         "peers connected": app.has_joined or not status.missing_links,

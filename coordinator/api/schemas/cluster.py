@@ -35,6 +35,8 @@ class NodeView(Struct, frozen=True, kw_only=True):
     last_heard_age_s: float | None  #: Seconds since its last message.
     match_index: int | None  #: The last log index known to be replicated on it.
     formats: tuple[int, int] | None  #: Oldest and newest log format it reads; null if disconnected.
+    has_same_state: bool | None
+    """Whether its state recently equaled the responding node's; null if they were not compared."""
 
 
 class ClusterResponse(Struct, frozen=True, kw_only=True):
@@ -51,6 +53,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     applied_index: int  #: Index of the last log entry applied on this node.
     storage: Literal["memory", "journal"]  #: Where this node stores its log.
     storage_fault: str | None  #: The storage error that keeps this node out of the cluster.
+    is_outvoted: bool  #: Whether a majority has another state. If so, this one is not served.
     log_entries: int  #: Number of entries in the log.
     log_bytes: int  #: Size of the log.
     snapshot_index: int  #: Log index of the latest snapshot.

@@ -81,7 +81,8 @@ async def check(session: Session) -> int:
     """Check cluster health, for use by monitoring systems.
 
     Asks every node. Exits with 0 if healthy, 1 if a node is unreachable or faulty or a namespace is
-    missing or needs attention, and 2 if there is no quorum or no node responds.
+    missing or needs attention, and 2 if there is no quorum, no node responds or the nodes' states
+    differ.
     """
     survey = Survey(session.operator.connection, session.settings.timeout_s)
     await survey.run()
@@ -89,6 +90,10 @@ async def check(session: Session) -> int:
     if view is None:
         problems = [*survey.node_warnings(), *sorted(set(map(str, survey.failures.values())))]
         print_data(printable(f"CRITICAL: {'; '.join(problems)}"))
+        return _CRITICAL
+    if problems := survey.divergence():
+        print_data(printable(f"CRITICAL: {'; '.join(problems)}; leader {view.leader}"))
+        print_data("To repair this, see ShardCoordinatorDiverged in the runbook.")
         return _CRITICAL
     missing = [node.node for node in view.nodes if not node.is_reachable]
     warnings = [f"not reachable: {', '.join(missing)}"] if missing else []
