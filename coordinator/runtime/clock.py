@@ -1,6 +1,7 @@
 """The clock interface: monotonic time for leases and timeouts, wall time for timestamps."""
 
 import time
+from functools import partial
 from typing import Protocol
 
 
@@ -19,8 +20,11 @@ class Clock(Protocol):
 class SystemClock:
     """The operating system's clocks."""
 
+    # NTP slews `time.monotonic()`, chrony by up to 8.3 %, which would end leases early.
     # Called several times per request; a wrapper method would double the cost.
-    monotonic = staticmethod(time.monotonic)
+    monotonic = staticmethod(
+        partial(time.clock_gettime, getattr(time, "CLOCK_MONOTONIC_RAW", time.CLOCK_MONOTONIC))
+    )
 
     def wall_ms(self) -> int:
         """Milliseconds since 1970 UTC."""

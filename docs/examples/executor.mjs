@@ -102,7 +102,8 @@ function renewLease(sent, response) {
     current = null;
   }
   const ttlMs = 1000 * response.lease_ttl_s;
-  const validMs = 0.99 * ttlMs - Math.min(1000, ttlMs / 10); // Leave time to stop the shards.
+  // 0.9, because NTP may slow both of Node's clocks.
+  const validMs = 0.9 * ttlMs - Math.min(1000, ttlMs / 10); // Leave time to stop the shards.
   lease = { monotonic: sent.monotonic + validMs, wall: sent.wall + validMs, minimum };
 }
 

@@ -1,18 +1,28 @@
-"""The monotonic clock used for leases."""
+"""The monotonic clock used for leases.
+
+`time.monotonic()` would let a lease appear valid after it has expired: it stops while the machine
+sleeps, and NTP slews it, chrony by up to 8.3 %.
+"""
 
 import sys
 import time
 from collections.abc import Callable
-from typing import Final
 
-# time.monotonic() stops while the machine sleeps, but the coordinator's clock does not, so a lease
-# measured with it would appear valid after it expired. These clocks include the time asleep.
-_CLOCK_NAME: Final = "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
-_CLOCK_ID: Final[int | None] = getattr(time, _CLOCK_NAME, None)
+if sys.platform == "linux":
 
+    def _system_now_s() -> float:
+        # The raw clock is not slewed, and the other two differ by the time asleep. Read in this
+        # order, a pause between the readings still gives a time within the call.
+        read = time.clock_gettime
+        asleep_s = read(time.CLOCK_BOOTTIME) - read(time.CLOCK_MONOTONIC)
+        return asleep_s + read(time.CLOCK_MONOTONIC_RAW)
 
-def _system_now_s() -> float:
-    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)
+else:
+
+    def _system_now_s() -> float:
+        # On macOS, the raw clock includes the time asleep.
+        clock = getattr(time, "CLOCK_MONOTONIC_RAW", getattr(time, "CLOCK_BOOTTIME", None))
+        return time.monotonic() if clock is None else time.clock_gettime(clock)
 
 
 _source: Callable[[], float] = _system_now_s

@@ -1,4 +1,4 @@
-"""The lease clock counts the time that the machine sleeps."""
+"""The lease clock counts the time that the machine sleeps, and is not slewed by NTP."""
 
 import runpy
 import sys
@@ -9,21 +9,23 @@ import pytest
 from shard_coordinator._support import clock
 
 # Each platform's clocks after 10 s awake and 60 s asleep, as its clock_gettime manual defines them.
+# NTP has slowed the clocks that it can adjust by 1 s.
 READINGS = {
-    "linux": {"CLOCK_MONOTONIC": 10.0, "CLOCK_MONOTONIC_RAW": 10.0, "CLOCK_BOOTTIME": 70.0},
-    "darwin": {"CLOCK_MONOTONIC": 70.0, "CLOCK_MONOTONIC_RAW": 70.0, "CLOCK_UPTIME_RAW": 10.0},
+    "linux": {"CLOCK_MONOTONIC": 9.0, "CLOCK_MONOTONIC_RAW": 10.0, "CLOCK_BOOTTIME": 69.0},
+    "darwin": {"CLOCK_MONOTONIC": 69.0, "CLOCK_MONOTONIC_RAW": 70.0, "CLOCK_UPTIME_RAW": 10.0},
     "other": {},
 }
 
 
-@pytest.mark.parametrize(("platform", "expected"), [("linux", 70), ("darwin", 70), ("other", 10)])
-def test_the_lease_clock_includes_sleep_where_the_platform_has_such_a_clock(platform, expected):
+@pytest.mark.parametrize(("platform", "expected"), [("linux", 70), ("darwin", 70), ("other", 9)])
+def test_the_lease_clock_includes_sleep_and_ignores_ntp_where_possible(platform, expected):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "platform", platform)
         patch.delattr(time, "CLOCK_BOOTTIME", raising=False)
+        patch.delattr(time, "CLOCK_MONOTONIC_RAW", raising=False)
         for name in READINGS[platform]:
             patch.setattr(time, name, name, raising=False)
         patch.setattr(time, "clock_gettime", READINGS[platform].__getitem__)
-        patch.setattr(time, "monotonic", lambda: 10.0)
+        patch.setattr(time, "monotonic", lambda: 9.0)
         now = runpy.run_path(clock.__file__)["lease_now_s"]()
     assert now == expected

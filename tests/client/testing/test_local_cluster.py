@@ -241,16 +241,11 @@ async def test_an_invalid_policy_raises_and_restores_real_time():
 
 
 async def test_exit_disconnects_clients_and_restores_the_lease_clock():
+    real_time_s = shard_coordinator.executor.executor.lease_now_s()
     async with LocalCluster() as cluster:
         endpoints = cluster.endpoints
         assert shard_coordinator.executor.executor.lease_now_s() == cluster.now()
-    assert (
-        abs(
-            shard_coordinator.executor.executor.lease_now_s()
-            - time.clock_gettime(time.CLOCK_BOOTTIME)
-        )
-        < 5
-    )
+    assert abs(shard_coordinator.executor.executor.lease_now_s() - real_time_s) < 5
     with pytest.raises(Unreachable):
         async with Operator(endpoints, timeout_s=0.5) as operator:
             await operator.namespaces()
