@@ -228,9 +228,9 @@ class Policy:
     )
     on_lease_loss: LeaseLoss = _setting(
         LeaseLoss.STOP,
-        "What an executor does if its lease ends while no node is reachable. With `continue`, "
-        "shards keep running through a coordinator outage, but a partition can produce two owners. "
-        "Use fencing with it.",
+        "What an executor does if its lease ends while it reaches no quorum of nodes. With "
+        "`continue`, shards keep running through a coordinator outage, but a partition can produce "
+        "two owners. Use fencing with it.",
     )
     balancer: BalancerPolicy = field(
         default_factory=BalancerPolicy, metadata={"description": "Load balancing settings."}
