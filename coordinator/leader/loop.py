@@ -27,6 +27,7 @@ from coordinator.core.commands import (
     RecoverCluster,
 )
 from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.restart import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.tracking.admission import Admission
 from coordinator.core.tracking.restart import RestartGuard
@@ -219,6 +220,17 @@ class LeaderLoop:
             result = "started" if isinstance(outcome, Applied) else outcome.detail
             log.error("journals_outdated evidence=%s recovery=%s", evidence, result)
 
+    async def _reissue_ignored_assignments(self) -> None:
+        """Commit new epochs for the assignments that the restart guard saw not starting."""
+        commands = plan_ignored_assignments(self.restart, self._clock.wall_ms())
+        ignored, self.restart.ignored = self.restart.ignored, {}
+        try:
+            for command in commands:
+                _log_decision(command, await self._store.execute(command))
+        except (OutcomeUnknown, Overloaded):  # the next step tries again
+            for name, epochs in ignored.items():
+                self.restart.ignored.setdefault(name, {}).update(epochs)
+
     async def _execute_until_known(self, command: Command) -> Outcome:
         """Retry an idempotent command until its outcome is known."""
         while True:
@@ -234,6 +246,7 @@ class LeaderLoop:
             while True:
                 await self._complete_policies(configured)
                 await self._recover_from_old_journals()
+                await self._reissue_ignored_assignments()
                 await self._yield_to_heartbeats()
                 await self._recover_from_stall(controller)
                 # Clear first, so that a change during this step triggers the next one.

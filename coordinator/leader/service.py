@@ -31,7 +31,7 @@ from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.claims import chunk_claims, rejected_claims
+from coordinator.core.tracking.claims import chunk_claims, rejected_claims, unowned_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.declarations import Declarations
@@ -41,8 +41,8 @@ from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
 
-VALIDATION_ATTEMPTS = 4
-"""A heartbeat is validated again after each commit that it needs: join, update and claims."""
+VALIDATION_ATTEMPTS = 5
+"""A heartbeat is validated again after each `RequiredAction` that it needs."""
 
 
 class HeartbeatResult(NamedTuple):
@@ -135,7 +135,7 @@ class LeaderService:
         if not soft.record_heartbeat(state, heartbeat):
             return None
         self._count("ok")
-        return _heartbeat_result(state, soft, heartbeat, confirmed.term)
+        return self._result(state, soft, heartbeat, confirmed.term)
 
     async def heartbeat(
         self, namespace: str, heartbeat: Heartbeat, confirmed: ConfirmedTerm
@@ -172,8 +172,17 @@ class LeaderService:
         guard = self._loop.restart
         if self.is_leading and guard.is_checking(self._store.state, self._clock.monotonic()):
             await self.confirmed()
-            guard.check_cursor(namespace, revision)
-            self._loop.wake()
+            # The namespace may have been deleted and recreated meanwhile.
+            if self._store.state.namespaces.get(namespace.info.name) is namespace:
+                guard.check_cursor(namespace, revision)
+                self._loop.wake()
+
+    def _result(
+        self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
+    ) -> HeartbeatResult:
+        is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
+        unowned = unowned_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
+        return _heartbeat_result(state, soft, heartbeat, term, unowned)
 
     def _count(self, outcome: str) -> None:
         self._loop.admission.heartbeats += 1
@@ -199,7 +208,7 @@ class LeaderService:
                 case None:
                     is_recorded = soft.record_heartbeat(state, heartbeat)
                     return (
-                        _heartbeat_result(state, soft, heartbeat, term)
+                        self._result(state, soft, heartbeat, term)
                         if is_recorded
                         else _retry_later(heartbeat)
                     )
@@ -210,6 +219,8 @@ class LeaderService:
                     soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
                 case RequiredAction.UPDATE:
                     outcome = await self._update(state, heartbeat)
+                case RequiredAction.INHERIT:
+                    outcome = await self._inherit(state, soft, heartbeat)
                 case RequiredAction.CLAIM:
                     outcome = await self._adopt(controller, state, soft, heartbeat)
                 case Refused() as refusal:
@@ -251,6 +262,22 @@ class LeaderService:
             log.info("executor_joined namespace=%s executor=%s", namespace, heartbeat.executor)
             _warn_of_shared_address(state, heartbeat)
         return outcome
+
+    async def _inherit(
+        self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
+    ) -> Outcome:
+        """End the wait of a successor that already runs shards, so that it can claim them."""
+        command = InheritShards(
+            namespace=state.info.name,
+            executor=heartbeat.executor,
+            predecessor=state.executors[heartbeat.executor].predecessor or "",
+            at_ms=heartbeat.at_ms,
+        )
+        while isinstance(await self._commit_and_record(command, state, soft), Applied):
+            record = state.executors.get(heartbeat.executor)
+            if record is None or record.ending is None:  # that was the last batch
+                break
+        return Applied()
 
     async def _adopt(
         self, controller: Controller, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
@@ -483,7 +510,7 @@ def _retry_later(heartbeat: Heartbeat) -> Refused:
 
 
 def _heartbeat_result(
-    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
+    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int, unowned: list[str]
 ) -> HeartbeatResult:
     policy = state.info.policy
     return HeartbeatResult(
@@ -493,7 +520,7 @@ def _heartbeat_result(
         revision=state.revision,
         term=term,
         on_lease_loss=policy.on_lease_loss,
-        not_renewed=(*state.overdue_of(heartbeat.executor), *rejected_claims(state, heartbeat)),
+        not_renewed=(*state.overdue_of(heartbeat.executor), *unowned),
         idle_shard_ttl_s=policy.idle_shard_ttl_s,
         report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
     )

@@ -25,10 +25,10 @@ from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.status import gather_balance_status
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.claims import chunk_claims
+from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import EPOCH_BASE, NS, bootstrapped, close_window, create, declare
+from tests.core.builders import EPOCH_BASE, NS, bootstrapped, close_window, create, declare, inherit
 
 _Sent = TypeVar("_Sent")
 
@@ -395,19 +395,23 @@ class World:
             received_at=self.now,
             at_ms=WALL_MS + round(self.now * 1000),
         )
-        for _ in range(4):
+        for _ in range(5):
             verdict = soft.validate_heartbeat(self.space, beat)
             if isinstance(verdict, c.Refused):
                 member.handle_closed(verdict.cause)
                 return
             if verdict is None:
                 if soft.record_heartbeat(self.space, beat):
-                    self._renewed(member)
+                    self._renewed(member, rejected_claims(self.space, beat))
                 return
             if verdict is RequiredAction.WAIT:
                 return
             if verdict is RequiredAction.CLAIM:
                 self._adopt(controller, soft, beat)
+                continue
+            if verdict is RequiredAction.INHERIT:
+                command = inherit(member.name, self.space.executors[member.name].predecessor or "")
+                controller.record_outcome(command, self.order(command), self.state, self.now)
                 continue
             refused = self._admit(controller, member, beat, verdict)
             if refused is not None:
@@ -452,9 +456,9 @@ class World:
         soft.reports.reset(member.name)
         return None
 
-    def _renewed(self, member: Member) -> None:
+    def _renewed(self, member: Member, rejected: Iterable[str]) -> None:
         # A shard that was not renewed stays so for its epoch, whatever later responses say.
-        for key in self.space.overdue_of(member.name):
+        for key in (*self.space.overdue_of(member.name), *rejected):
             if key in member.running:
                 member.ends_at.setdefault(key, member.lease_end)
         member.joining = False

@@ -4,16 +4,28 @@ The window lasts one lease from when this node saw it open. Until then, an uncla
 still be running under an earlier lease.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
+from itertools import starmap
 from math import inf
+from typing import Final
 
-from coordinator.core.commands import AdoptClaims, CloseWindow, Command, RaiseEpochFloor
+from coordinator.core.commands import (
+    AdoptClaims,
+    CloseWindow,
+    Command,
+    RaiseEpochFloor,
+    ReissueEpochs,
+)
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims
 from coordinator.core.tracking.soft_state import SoftState
+
+REISSUED_PER_STEP: Final = 2_000
+"""A step takes no further executor once it has this many shards, so that it stays short."""
 
 
 def plan_window(
@@ -36,9 +48,16 @@ def plan_window(
         soft.claims.has_raised_floor = True
         above = min(highest + EPOCH_MARGIN, epoch_ceiling(at_ms))
         return [RaiseEpochFloor(above=above, at_ms=at_ms, reason="claims are ahead of the clock")]
-    claims = [
+    if not soft.claims.to_reissue and (claims := _final_claims(namespace, soft, at_ms)):
+        return claims
+    reissues = _next_reissues(namespace, soft, info.window.epoch_floor - 1, at_ms)
+    return reissues or [replace(close, only_seals=info.window.needs_seal)]
+
+
+def _final_claims(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[Command]:
+    return [
         AdoptClaims(
-            namespace=info.name,
+            namespace=namespace.info.name,
             executor=executor,
             incarnation=namespace.executors[executor].incarnation,
             claims=chunk,
@@ -52,28 +71,58 @@ def plan_window(
         for executor, batch in waiting.items()
         for chunk in chunk_claims(batch)
     ]
-    return [*claims] or [replace(close, only_seals=info.window.needs_seal)]
+
+
+def _next_reissues(
+    namespace: NamespaceState, soft: SoftState, above: int, at_ms: int
+) -> list[Command]:
+    """Replace the epochs from before the window: routers may have seen higher ones that were lost.
+
+    Each executor gets one attempt, because a cluster in format 1 refuses the command.
+    """
+    if soft.claims.to_reissue is None:
+        soft.claims.to_reissue = sorted(namespace.executors)
+    old: dict[str, int] = {}
+    while soft.claims.to_reissue and len(old) < REISSUED_PER_STEP:
+        owned = namespace.owned(soft.claims.to_reissue.pop())
+        old |= {key: epoch for key, epoch in owned.items() if epoch <= above}
+    return reissue_commands(namespace.info.name, old, above, at_ms)
+
+
+def reissue_commands(
+    namespace: str, epochs: Mapping[str, int], above: int, at_ms: int
+) -> list[Command]:
+    """The commands that give these shards new epochs, on the same executors."""
+    return [
+        ReissueEpochs(
+            namespace=namespace, keys=tuple(claim.key for claim in chunk), above=above, at_ms=at_ms
+        )
+        for chunk in chunk_claims(starmap(Claim, sorted(epochs.items())))
+    ]
 
 
 def _claims_for_released(
     namespace: NamespaceState, soft: SoftState, at_ms: int
 ) -> dict[str, list[Claim]]:
-    """Claims for shards that a force-recovered state assigns to executors that do not run them.
+    """Claims for shards that a recovered state assigns to executors that do not keep running them.
 
-    The executor may have released them in log entries that were lost, so they need new epochs.
+    The executor may have released them in log entries that were lost, so they need new epochs. That
+    cancels a handoff. A shard that is being parked or retired is not routed, and needs none.
     """
     window = namespace.info.window
     newest = 0 if window is None else min(window.epoch_floor - 1, epoch_ceiling(at_ms))
+    in_flight = map(namespace.shards.__getitem__, namespace.in_flight)
+    releasing = {shard.key for shard in in_flight if shard.state is ShardState.RELEASING}
     result: dict[str, list[Claim]] = {}
     for name, record in sorted(namespace.executors.items()):
-        held = frozenset(soft.reports.keys.get(name, ()))
+        held = frozenset(soft.reports.keys.get(name, ())) - releasing
         shards = (namespace.shards[key] for key in sorted(namespace.owned(name)) if key not in held)
         own = [
             Claim(shard.key, shard.epoch)
             for shard in shards
-            if shard.epoch <= newest and shard.state is not ShardState.RELEASING
+            if shard.epoch <= newest and shard.fate is None
         ]
-        if own and record.predecessor is None:
+        if own and record.predecessor is None and not record.evicted:
             result[name] = own
     return result
 
@@ -87,4 +136,5 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
     soft.claims.open(window, now)
     if namespace.info.is_restoring:  # Parks may still be missing.
         return inf
-    return soft.leases.lease_end(soft.claims.open_since(now), window.lease_s)
+    lease_s = max(window.lease_s, soft.claims.longest_lease_s)
+    return soft.leases.lease_end(soft.claims.open_since(now), lease_s)

@@ -28,7 +28,7 @@ from coordinator.core.controller.placement import (
 from coordinator.core.model.types import CloseCause, Executor, Placement
 from coordinator.core.rules import removal
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.claims import highest_claim
+from coordinator.core.tracking.claims import highest_claim, replaces_stale_record
 from coordinator.core.tracking.failures.crashes import NO_CRASH
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.soft_state import SoftState
@@ -47,6 +47,10 @@ def join_command(
     verdict = NO_CRASH
     if holder and (heartbeat.predecessor_dead == holder or not namespace.owned(heartbeat.executor)):
         verdict = assess_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
+    claimed = highest_claim(heartbeat)
+    is_silent = record is not None and (record.id, record.incarnation) not in soft.reports.sequences
+    if claimed is not None and is_silent and replaces_stale_record(namespace, heartbeat):
+        claimed = None
     return JoinExecutor(
         namespace=namespace.info.name,
         executor=heartbeat.executor,
@@ -54,7 +58,7 @@ def join_command(
         profile=heartbeat.profile,
         at_ms=at_ms,
         predecessor_dead=heartbeat.predecessor_dead,
-        claimed=highest_claim(heartbeat),
+        claimed=claimed,
         **verdict.fields(),
     )
 

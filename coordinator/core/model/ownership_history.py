@@ -1,8 +1,9 @@
-"""A bounded, replicated history of shard owners, used only for operator queries."""
+"""A bounded, replicated history of shard owners. No rule reads it."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.model.shard import Shard, ShardChange
@@ -79,6 +80,27 @@ class OwnershipHistory:
     def of(self, key: str) -> list[OwnershipRecord]:
         """Return one shard's records, oldest first. Scans the whole history (2 ms)."""
         return [OwnershipRecord(*row) for row in self._records if row[0] == key]
+
+    def unknown_grants(self, executor: str, epochs: Mapping[str, int]) -> dict[str, int]:
+        """Return the epochs that were provably never granted to the executor. Scans everything."""
+        granted = {(row[0], row[2]) for row in self._records if row[1] == executor}
+        oldest = 0.0
+        if self.forgotten_ms is not None:
+            oldest = next((row[2] for row in self._records if row[2]), inf)
+        return {
+            key: epoch
+            for key, epoch in epochs.items()
+            if epoch >= oldest and (key, epoch) not in granted
+        }
+
+    def ended_epochs(self) -> dict[str, int]:
+        """By key, an epoch up to which every run of the shard has ended. Scans everything."""
+        ended, highest = {}, 0
+        for key, executor, epoch, _ in self._records:
+            highest = max(highest, epoch)
+            if executor is None:
+                ended[key] = highest
+        return ended
 
     def owner_at(self, shard: Shard, info: Namespace, at_ms: int) -> OwnerAtTime:
         """Return the shard's owner at a time. Scans the whole history."""

@@ -7,14 +7,15 @@ This state is safe to lose: a new leader waits for executors to repeat their cla
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from math import inf
 from typing import Final
 
 from coordinator.core.commands import AdoptClaims, Reason, Refused
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.types import Claim, ClaimWindow
-from coordinator.core.state.claims import ClaimResult, epoch_ceiling, resolve_claim
+from coordinator.core.state.claims import ClaimResult, effective_epoch, epoch_ceiling, resolve_claim
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 
 CLAIM_BYTES_MAX: Final = 32 * 1024
 """Size limit of a command: about 500 ten-character keys, which take 10 ms to apply."""
@@ -40,7 +41,12 @@ class ClaimTracker:
         self._phase = None if window is None else window.phase
         self.highest = 0
         """The highest claimed epoch."""
+        self.longest_lease_s = 0.0
+        """The longest reported lease. That of a waiting successor cannot be committed."""
         self.has_raised_floor = False
+        self.to_reissue: list[str] | None = None
+        """The executors whose old epochs remain to be replaced; None until the window ends."""
+        self._ended: dict[str, int] | None = None
         self._reported: dict[tuple[str, str, int], None] = {}
 
     def open_since(self, now: float) -> float:
@@ -52,6 +58,7 @@ class ClaimTracker:
         if self._since is None or window.phase != self._phase:
             self._since, self._phase = now, window.phase
             self.has_raised_floor = False
+            self.to_reissue = self._ended = None
 
     def backdate(self, since: float) -> None:
         """Count the window from before this term."""
@@ -61,7 +68,9 @@ class ClaimTracker:
         """Drop the state of a closed window."""
         if self._since is not None:
             self._since = None
+            self.longest_lease_s = 0.0
             self.last_held = {}
+            self._ended = None
             self._reported = {}
 
     def add_pause(self, gap_s: float) -> None:
@@ -69,15 +78,15 @@ class ClaimTracker:
         if self._since is not None:
             self._since += gap_s
 
-    def record_last_held(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
-        """Keep the heartbeat's valid `last_held` claims until the window closes."""
+    def record_report(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Keep the heartbeat's highest epoch, lease and valid `last_held` claims."""
         ceiling = epoch_ceiling(heartbeat.at_ms)
-        running = (shard.epoch for shard in (heartbeat.shards or {}).values())
-        epochs = (self.highest, *running, *heartbeat.last_held.values())
+        epochs = (self.highest, *heartbeat.running_epochs().values(), *heartbeat.last_held.values())
         self.highest = max((epoch for epoch in epochs if epoch <= ceiling), default=0)
-        for claim, resolution in _resolve_all(
-            namespace, heartbeat.executor, heartbeat.last_held, is_held=False
-        ):
+        if _accepts_claims(namespace) and not heartbeat.joining:
+            self.longest_lease_s = max(self.longest_lease_s, heartbeat.lease_s)
+        claims = self._without_retired(namespace, heartbeat.last_held)
+        for claim, resolution in _resolve_all(namespace, heartbeat.executor, claims, is_held=False):
             if claim.epoch > ceiling or not _changes(resolution):
                 continue
             known = self.last_held.get(claim.key)
@@ -95,13 +104,46 @@ class ClaimTracker:
             return []  # a successor cannot claim its predecessor's shards
         return [
             claim
-            for claim, resolution in _held(namespace, heartbeat)
+            for claim, resolution in self._held(namespace, heartbeat)
             if (
                 self._is_unreported(heartbeat.executor, claim)
                 if resolution in _REJECTED
                 else _changes(resolution)
             )
         ]
+
+    def required_action(
+        self, namespace: NamespaceState, heartbeat: Heartbeat
+    ) -> RequiredAction | None:
+        """What the claims of a registered incarnation need before its lease is renewed."""
+        if not _accepts_claims(namespace):
+            return None
+        if namespace.executors[heartbeat.executor].predecessor is not None:
+            # It received a shard only after its predecessor could no longer act.
+            has_won = any(_changes(result) for _, result in self._held(namespace, heartbeat))
+            return RequiredAction.INHERIT if has_won else None
+        is_due = _has_longer_lease(namespace, heartbeat) or self.uncommitted(namespace, heartbeat)
+        return RequiredAction.CLAIM if is_due else None
+
+    def _held(
+        self, namespace: NamespaceState, heartbeat: Heartbeat
+    ) -> Iterator[tuple[Claim, ClaimResult]]:
+        claims = self._without_retired(namespace, heartbeat.running_epochs())
+        return _resolve_all(namespace, heartbeat.executor, claims, is_held=True)
+
+    def _without_retired(
+        self, namespace: NamespaceState, claims: Mapping[str, int]
+    ) -> dict[str, int]:
+        """Drop the claims that would create a shard again for a run that ended in retirement."""
+        if self._ended is None:
+            self._ended = namespace.tenures.ended_epochs()
+            # These may be deleted during the window.
+            self._ended |= {key: namespace.shards[key].epoch for key in namespace.in_flight}
+        return {
+            key: epoch
+            for key, epoch in claims.items()
+            if epoch > self._ended.get(key, -1) or key in namespace.shards
+        }
 
     def _is_unreported(self, executor: str, claim: Claim) -> bool:
         is_reported = (executor, claim.key, claim.epoch) in self._reported
@@ -140,33 +182,28 @@ class ClaimTracker:
 
 
 def rejected_claims(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str]:
-    """The keys that the executor reports but does not own, for `not_renewed`.
+    """The keys that a renewal in a claim window must list under `not_renewed`.
 
     Executors get no assignments during the window, so this is their only notice. Their right to
     run these shards ends with their previous lease.
     """
-    if namespace.info.window is None:
-        return []
-    if namespace.info.window.is_sealed:
-        return sorted((heartbeat.shards or {}).keys() - namespace.owned(heartbeat.executor).keys())
-    return sorted(
-        claim.key for claim, resolution in _held(namespace, heartbeat) if resolution in _REJECTED
-    )
+    return [] if namespace.info.window is None else unowned_keys(namespace, heartbeat)
 
 
-def has_longer_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+def unowned_keys(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str]:
+    """The keys that a registered incarnation reports but does not own."""
+    is_waiting = namespace.executors[heartbeat.executor].predecessor is not None
+    owned = () if is_waiting else namespace.owned(heartbeat.executor)
+    return sorted(key for key in heartbeat.shards or () if key not in owned)
+
+
+def _has_longer_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
     """Whether the executor's previous lease was longer than the window assumes.
 
     An unreachable executor may hold an equally long lease, so the window must be extended.
     """
-    window, record = namespace.info.window, namespace.executors.get(heartbeat.executor)
-    is_own = record is not None and record.predecessor is None and not heartbeat.joining
-    return (
-        window is not None
-        and not window.is_sealed
-        and is_own
-        and heartbeat.lease_s > window.lease_s
-    )
+    window = namespace.info.window
+    return window is not None and not heartbeat.joining and heartbeat.lease_s > window.lease_s
 
 
 def is_claim(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -181,8 +218,21 @@ def highest_claim(heartbeat: Heartbeat) -> int | None:
     """The highest epoch in the heartbeat; None for a newly started process."""
     if heartbeat.joining:
         return None
-    held = max((shard.epoch for shard in (heartbeat.shards or {}).values()), default=0)
-    return max(held, *heartbeat.last_held.values(), 0)
+    return max((0, *heartbeat.running_epochs().values(), *heartbeat.last_held.values()))
+
+
+def replaces_stale_record(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+    """Whether a survivor should join as a restart of a registered incarnation that is silent.
+
+    The restart may be in the lost entries. A survivor whose epochs show that it is the earlier or
+    the later of the two joins with its claim instead, and the rule decides.
+    """
+    record = namespace.executors[heartbeat.executor]
+    window, owned = namespace.info.window, namespace.owned(record.id)
+    newest = max((effective_epoch(window, namespace.shards[key]) for key in owned), default=0)
+    is_earlier = max(heartbeat.running_epochs().values(), default=inf) <= newest
+    is_later = record.predecessor is None and 0 < newest < (highest_claim(heartbeat) or 0)
+    return _accepts_claims(namespace) and not is_earlier and not is_later
 
 
 def epoch_error(namespace: NamespaceState, heartbeat: Heartbeat) -> Refused | None:
@@ -209,14 +259,6 @@ def _accepts_claims(namespace: NamespaceState) -> bool:
 
 def _changes(resolution: ClaimResult) -> bool:
     return resolution in (ClaimResult.ADOPTED, ClaimResult.LIFTED)
-
-
-def _held(namespace: NamespaceState, heartbeat: Heartbeat) -> Iterator[tuple[Claim, ClaimResult]]:
-    """Resolve the claims to running shards. Yields nothing outside a window."""
-    if namespace.info.window is None or not heartbeat.shards:
-        return iter(())
-    held = {key: shard.epoch for key, shard in heartbeat.shards.items()}
-    return _resolve_all(namespace, heartbeat.executor, held, is_held=True)
 
 
 def _resolve_all(

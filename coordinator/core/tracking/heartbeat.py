@@ -55,12 +55,18 @@ class Heartbeat:
     at_ms: int
     """The leader's wall clock at receipt, which bounds the epochs of claims."""
 
+    def running_epochs(self) -> dict[str, int]:
+        """The epochs of the listed shards, which include those that are still stopping."""
+        return {key: shard.epoch for key, shard in (self.shards or {}).items()}
+
 
 class RequiredAction(StrEnum):
     """What must be committed before a heartbeat can be acknowledged."""
 
     JOIN = "join"
     UPDATE = "update"
+    INHERIT = "inherit"
+    """The incarnation is recorded as waiting, but its shards show that the wait has ended."""
     CLAIM = "claim"
     """The executor runs shards that are not assigned to it."""
     WAIT = "wait"

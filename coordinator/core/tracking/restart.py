@@ -1,6 +1,8 @@
 """Protects a cluster whose nodes all restarted from journals, which may be old copies.
 
 No assignments are delivered for one lease, and requests are checked for signs of a later history.
+Only what the current journals cannot explain is such a sign. An executor that was paused, or whose
+stop hangs, also reports shards that have moved or ended, but under epochs that the journals issued.
 """
 
 from collections.abc import Mapping
@@ -8,8 +10,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
-from coordinator.core.state.claims import epoch_ceiling
+from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -19,7 +22,7 @@ CHECK_S: Final = 600.0
 """How long after the hold a request can still start a recovery. Clients reconnect in seconds."""
 
 IGNORED_HEARTBEATS: Final = 10
-"""Heartbeats after which an assignment that has not started counts as ignored."""
+"""Heartbeats after which an assignment that has not started gets a new epoch."""
 
 
 @dataclass(slots=True)
@@ -40,10 +43,13 @@ class RestartGuard:
         """By namespace, when every lease from before the restart has expired."""
         self._last_end = -inf
         self._cluster_id: str | None = None
-        self._first_epoch = 0
+        self.first_epoch = 0
+        """The epoch counter at the restart. Lost entries issued the epochs from here on."""
         self._first_revision = 0
         self._evidence = ""
         self._unstarted: dict[tuple[str, str], _Unstarted] = {}
+        self.ignored: dict[str, dict[str, int]] = {}
+        """By namespace, the assignments that need new epochs. The leader takes them."""
 
     def trust(self) -> None:
         """Accept the state as current."""
@@ -57,7 +63,7 @@ class RestartGuard:
             for name, namespace in state.namespaces.items()
         }
         self._last_end = max(self.hold_ends.values(), default=-inf)
-        self._cluster_id, self._first_epoch = state.cluster_id, state.next_epoch
+        self._cluster_id, self.first_epoch = state.cluster_id, state.next_epoch
         self._first_revision = state.next_revision
 
     def holds(self, namespace: str, now: float) -> bool:
@@ -92,55 +98,70 @@ class RestartGuard:
         is_first = name not in self._unstarted
         if heartbeat.shards is None and not heartbeat.joining:
             return not (is_held and is_first)  # it could be running anything
-        found = _newer_epoch(namespace, heartbeat) if is_first else ""
+        found = self._unknown_epoch(namespace, heartbeat) if is_first or is_held else ""
         if is_held and namespace.info.window is None:
-            found = found or _unknown_lease(namespace, heartbeat)
-        found = found or self._ignored_assignment(namespace, heartbeat, is_held=is_held)
+            found = found or self._unknown_lease(namespace, heartbeat)
+        self._track_unstarted(namespace, heartbeat, is_held=is_held)
         if found:
             self._evidence = f"executor {heartbeat.executor} of {name[0]} {found}"
         return not (is_held and found)
 
-    def _ignored_assignment(
-        self, namespace: NamespaceState, heartbeat: Heartbeat, *, is_held: bool
-    ) -> str:
-        """Find an epoch that the executor released in lost entries, and so never starts again."""
-        if heartbeat.executor not in namespace.executors:
+    def _unknown_epoch(self, namespace: NamespaceState, heartbeat: Heartbeat) -> str:
+        """Describe a reported assignment that this state has never made."""
+        has_window, highest = namespace.info.window is not None, epoch_ceiling(heartbeat.at_ms)
+        if has_window:  # much higher epochs are claims from another cluster
+            highest = min(highest, self.first_epoch + EPOCH_MARGIN)
+        owned, suspects = namespace.owned(heartbeat.executor), {}
+        for key, epoch in (heartbeat.last_held | heartbeat.running_epochs()).items():
+            if epoch > highest or owned.get(key) == epoch:
+                continue
+            # A node that caught up late has seen new entries reuse some of the lost epochs.
+            shard = None if has_window else namespace.shards.get(key)
+            is_newer = shard is not None and shard.executor is not None and epoch > shard.epoch
+            if is_newer or epoch >= self.first_epoch:
+                suspects[key] = epoch
+        unknown = suspects and namespace.tenures.unknown_grants(heartbeat.executor, suspects)
+        return f"reports epoch {unknown[min(unknown)]} of shard {min(unknown)!r}" if unknown else ""
+
+    def _unknown_lease(self, namespace: NamespaceState, heartbeat: Heartbeat) -> str:
+        """Describe a lease that the executor has, but that this state does not account for."""
+        if heartbeat.joining or (heartbeat.executor, heartbeat.incarnation) in namespace.closed:
             return ""
+        info, record = namespace.info, namespace.executors.get(heartbeat.executor)
+        if record is None or record.incarnation != heartbeat.incarnation:
+            # One with earlier epochs is from a deleted namespace, or was closed long ago.
+            epochs = (heartbeat.last_held | heartbeat.running_epochs()).values()
+            is_earlier = any(epoch < self.first_epoch for epoch in epochs)
+            return "" if is_earlier else "has an unknown incarnation"
+        # An executor that lost its lease may have missed that the policy shortened it.
+        may_be_expired = info.policy_version > 1 and heartbeat.last_held and not heartbeat.shards
+        if heartbeat.lease_s > info.lease_bound_s and not may_be_expired:
+            return f"has a lease of {heartbeat.lease_s:g} s"
+        return ""
+
+    def _track_unstarted(
+        self, namespace: NamespaceState, heartbeat: Heartbeat, *, is_held: bool
+    ) -> None:
+        """Find epochs that the executor may have released in lost entries, and so never starts.
+
+        That is no evidence: its polls or an earlier stop may hang instead.
+        """
+        if heartbeat.executor not in namespace.executors:
+            return
         name, owned = (namespace.info.name, heartbeat.executor), namespace.owned(heartbeat.executor)
         if name not in self._unstarted:
-            old = {key: epoch for key, epoch in owned.items() if epoch < self._first_epoch}
+            old = {key: epoch for key, epoch in owned.items() if epoch < self.first_epoch}
             self._unstarted[name] = _Unstarted(old)
         unstarted, running = self._unstarted[name], heartbeat.shards or {}
         unstarted.epochs = {
             key: epoch
             for key, epoch in unstarted.epochs.items()
-            if key not in running and owned.get(key) == epoch
+            if key not in running
+            and owned.get(key) == epoch
+            and namespace.shards[key].state is not ShardState.RELEASING
         }
         is_active = heartbeat.profile.status is ExecutorStatus.ACTIVE
         unstarted.heartbeats += is_active and not is_held and namespace.info.window is None
         if unstarted.epochs and unstarted.heartbeats >= IGNORED_HEARTBEATS:
-            return f"does not start shard {min(unstarted.epochs)!r}"
-        return ""
-
-
-def _newer_epoch(namespace: NamespaceState, heartbeat: Heartbeat) -> str:
-    ceiling = epoch_ceiling(heartbeat.at_ms)
-    running = {key: held.epoch for key, held in (heartbeat.shards or {}).items()}
-    for key, epoch in {**heartbeat.last_held, **running}.items():
-        shard = namespace.shards.get(key)
-        if (0 if shard is None else shard.epoch) < epoch <= ceiling:
-            return f"reports epoch {epoch} of shard {key!r}"
-    return ""
-
-
-def _unknown_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> str:
-    """Describe a lease that the executor has, but that this state does not account for."""
-    if heartbeat.joining or (heartbeat.executor, heartbeat.incarnation) in namespace.closed:
-        return ""
-    record = namespace.executors.get(heartbeat.executor)
-    if record is None or record.incarnation != heartbeat.incarnation:
-        return "has an unknown incarnation"
-    if heartbeat.lease_s > namespace.info.lease_bound_s:
-        return f"has a lease of {heartbeat.lease_s:g} s"
-    unowned = (heartbeat.shards or {}).keys() - namespace.owned(record.id).keys()
-    return f"runs shard {min(unowned)!r} without owning it" if unowned else ""
+            self.ignored.setdefault(name[0], {}).update(unstarted.epochs)
+            unstarted.epochs = {}

@@ -15,7 +15,7 @@ from coordinator.core.model.types import CloseCause, Incarnation
 from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
-from coordinator.core.tracking.claims import ClaimTracker, epoch_error, has_longer_lease, is_claim
+from coordinator.core.tracking.claims import ClaimTracker, epoch_error, is_claim
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
 from coordinator.core.tracking.failures.crashes import CrashTracker
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
@@ -210,10 +210,7 @@ class SoftState:
             )
         if record.profile != heartbeat.profile or record.silence is not None:
             return RequiredAction.UPDATE
-        has_claims = has_longer_lease(namespace, heartbeat) or self.claims.uncommitted(
-            namespace, heartbeat
-        )
-        return RequiredAction.CLAIM if has_claims else None
+        return self.claims.required_action(namespace, heartbeat)
 
     def record_heartbeat(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
         """Renew the lease and record the report. Return False if renewal is blocked."""
@@ -222,7 +219,7 @@ class SoftState:
         if not self.leases.renew(*name, ttl_s, heartbeat.received_at):
             return False
         if namespace.info.window is not None:
-            self.claims.record_last_held(namespace, heartbeat)
+            self.claims.record_report(namespace, heartbeat)
         self._record_starts(namespace, heartbeat)
         self.reports.record(namespace, heartbeat)
         if heartbeat.memory:

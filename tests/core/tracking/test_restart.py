@@ -6,11 +6,34 @@ import pytest
 
 from coordinator.core import commands as c
 from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.restart import plan_ignored_assignments
+from coordinator.core.model import ownership_history
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.restart import CHECK_S, IGNORED_HEARTBEATS, RestartGuard
-from tests.core.builders import NS, applied, epoch, fleet, join, profile, refused, space
+from tests.core.builders import (
+    NS,
+    applied,
+    assign,
+    close_window,
+    create,
+    declare,
+    empty,
+    epoch,
+    fleet,
+    join,
+    move,
+    park,
+    profile,
+    refused,
+    release,
+    retire,
+    set_policy,
+    space,
+)
 from tests.core.controller_world import WALL_MS, Held, World, settled
 from tests.core.rules.test_force_new_cluster import claim
 
@@ -57,9 +80,10 @@ def test_assignments_and_planning_wait_for_one_lease():
         ({"executor": "new", "joining": True, "shards": None}, ""),
         ({"last_held": {"1": 2**53 - 1}}, ""),
         ({"last_held": {"1": 9_999}}, "reports epoch 9999 of shard '1'"),
-        ({"shards": {"new": Held(5, None)}}, "reports epoch 5 of shard 'new'"),
-        ({"shards": {"1": Held(5, None)}}, "runs shard '1' without owning it"),
-        ({"incarnation": "later"}, "has an unknown incarnation"),
+        ({"shards": {"new": Held(1_002, None)}}, "reports epoch 1002 of shard 'new'"),
+        ({"shards": {"1": Held(1_002, None)}}, "reports epoch 1002 of shard '1'"),
+        ({"incarnation": "later", "shards": {}}, "has an unknown incarnation"),
+        ({"lease_s": 60.0, "shards": {}, "last_held": {"0": 1_000}}, "has a lease of 60 s"),
         ({"lease_s": 60.0}, "has a lease of 60 s"),
     ],
 )
@@ -70,18 +94,122 @@ def test_a_heartbeat_from_a_later_history_is_not_renewed(changes, evidence):
     assert guard.evidence(state).removeprefix(f"executor e1 of {NS} ") == evidence
 
 
+def moved(state):
+    applied(state, move("0", "e2"))
+    release(state)
+
+
+def retired(state):
+    applied(state, retire("0"))
+    release(state)
+
+
+def retired_and_declared_again(state):
+    retired(state)
+    applied(state, declare("0"))
+
+
+def parked(state):
+    applied(state, park("0"))
+    release(state)
+
+
+def namespace_recreated(state):
+    applied(state, c.DeleteNamespace(namespace=NS, force=True))
+    applied(state, create(NamespaceKind.FIXED, 2))
+    close_window(state)
+
+
+@pytest.mark.parametrize("is_stopping", [True, False])
+@pytest.mark.parametrize(
+    "ended", [moved, retired, retired_and_declared_again, parked, namespace_recreated]
+)
+def test_a_run_that_ended_before_the_restart_is_no_evidence(ended, is_stopping):
+    state, guard = fleet(2, 2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
+    late = beat(state) if is_stopping else beat(state, shards={}, last_held={"0": epoch(state)})
+    ended(state)
+    guard.begin(state, 0.0)
+    assert guard.check_heartbeat(space(state), late)
+    assert not guard.evidence(state)
+
+
+@pytest.mark.parametrize(
+    ("executor", "kept", "is_evidence"),
+    [("e1", 100, False), ("e2", 100, True), ("e1", 2, False), ("e1", 1, False)],
+)
+def test_a_run_that_began_and_ended_since_the_restart_is_no_evidence(
+    executor, kept, is_evidence, monkeypatch
+):
+    monkeypatch.setattr(ownership_history, "HISTORY_MAX", kept)
+    state, guard = empty(2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
+    guard.begin(state, 0.0)
+    for name in ("e1", "e2"):
+        applied(state, join(name))
+    assign(state, ("0", "e1"), ("1", "e2"))
+    late = beat(state, executor=executor, incarnation=f"{executor}-1")
+    retired(state)
+    guard.check_heartbeat(space(state), late)
+    assert bool(guard.evidence(state)) == is_evidence
+
+
+def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
+    state, guard = restarted()
+    lost = beat(state, shards={"1": Held(state.next_epoch, None)})
+    applied(state, join("e2", "e2-2", dead="e2-1"))
+    assert epoch(state, "1") == lost.shards["1"].epoch
+    assert not guard.check_heartbeat(space(state), lost)
+
+
+def test_a_node_that_caught_up_late_sees_an_epoch_above_the_owners():
+    state, guard = fleet(2, 2), RestartGuard(has_journal=True)
+    lost = beat(state, shards={"1": Held(state.next_epoch, None)})
+    applied(state, join("e1", "e1-2", dead="e1-1"))
+    guard.begin(state, 0.0)
+    assert not guard.check_heartbeat(space(state), replace(lost, incarnation="e1-2"))
+
+
+@pytest.mark.parametrize(("ahead", "is_evidence"), [(-5, False), (5, True), (1 << 30, False)])
+def test_claims_from_another_cluster_are_no_evidence(ahead, is_evidence):
+    state, guard = empty(2, is_recovering=True), RestartGuard(has_journal=True)
+    guard.begin(state, 0.0)
+    guard.check_heartbeat(space(state), beat(state, last_held={"1": state.next_epoch + ahead}))
+    assert bool(guard.evidence(state)) == is_evidence
+
+
+def test_an_expired_lease_from_before_a_policy_change_is_no_evidence():
+    state, guard = restarted()
+    applied(state, set_policy(Policy(lease_ttl_s=8.0)))
+    expired = beat(state, lease_s=60.0, shards={}, last_held={"0": epoch(state)})
+    assert guard.check_heartbeat(space(state), expired)
+    assert not guard.check_heartbeat(space(state), beat(state, lease_s=60.0))
+
+
 def test_an_executor_must_list_its_shards_once():
     state, guard = restarted()
     beats = [beat(state, shards=None), beat(state), beat(state, shards=None)]
     assert [guard.check_heartbeat(space(state), one) for one in beats] == [False, True, True]
 
 
-def test_an_assignment_that_never_starts_is_evidence():
+def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     state, guard = restarted()
+    other = epoch(state, "1")
     for _ in range(IGNORED_HEARTBEATS):
-        assert not guard.evidence(state)
+        assert not plan_ignored_assignments(guard, WALL_MS)
         assert guard.check_heartbeat(space(state), beat(state, shards={}, received_at=11.0))
-    assert "does not start shard '0'" in guard.evidence(state)
+    assert not guard.evidence(state)
+    for command in plan_ignored_assignments(guard, WALL_MS):
+        applied(state, command)
+    assert epoch(state) > WALL_MS // 1000 << 20
+    assert epoch(state, "1") == other
+
+
+def test_an_assignment_that_is_being_released_need_not_start():
+    state, guard = restarted()
+    applied(state, move("0", "e2"))
+    for _ in range(IGNORED_HEARTBEATS):
+        assert guard.check_heartbeat(space(state), beat(state, shards={}, received_at=11.0))
+    assert not guard.evidence(state)
+    assert not guard.ignored
 
 
 def test_a_restart_allows_only_one_recovery_and_only_for_a_while():

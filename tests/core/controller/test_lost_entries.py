@@ -1,0 +1,224 @@
+"""A recovery from a state that lacks the latest entries, as on a member that was far behind."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller import claim_window
+from coordinator.core.controller.membership import join_command
+from coordinator.core.model.types import NamespaceKind
+from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.claims import rejected_claims
+from coordinator.core.tracking.heartbeat import RequiredAction
+from tests.core.builders import (
+    AT_MS,
+    EPOCH_BASE,
+    applied,
+    epoch,
+    evict,
+    fleet,
+    join,
+    move,
+    owners,
+    refused,
+    release,
+    retire,
+    space,
+)
+from tests.core.controller.test_claim_window import (
+    LEASE_S,
+    NOW,
+    beat,
+    begun,
+    holding,
+    is_recovered,
+    running,
+)
+from tests.core.controller_world import EPOCHS_PER_CLUSTER, settled
+
+FLOOR = EPOCH_BASE + EPOCHS_PER_CLUSTER
+FORCE = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=FLOOR, at_ms=0)
+RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=FLOOR, at_ms=0)
+OLD_JOURNALS = replace(RECOVER, outdated_id="cluster")
+every_recovery = pytest.mark.parametrize("recovery", [FORCE, RECOVER, OLD_JOURNALS])
+
+
+def copy(world):
+    return ClusterState.from_image(world.state.image())
+
+
+def recover(world, kept, recovery=FORCE):
+    world.state = kept
+    world.order(recovery)
+    world.elect()
+
+
+def restart(world, name):
+    """Restart an executor, and run until the new incarnation has joined."""
+    world.members[name].restart()
+    world.run(0.2)
+
+
+def take_from(world, giver, taker):
+    key = min(world.space.owned(giver))
+    world.order(move(key, taker))
+    world.run_until(lambda w: w.runs(key) == [taker], 5)
+    return key
+
+
+def assert_nothing_stops(world):
+    before = {key: world.runs(key) for key in world.space.shards}
+    for _ in range(round(25 * LEASE_S)):
+        world.tick()
+        assert all(world.runs(key) == names for key, names in before.items() if names)
+    assert is_recovered(world)
+
+
+@every_recovery
+def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
+    world = running(2, 6)
+    restart(world, "e1")
+    kept = copy(world)
+    settled(world)
+    key = take_from(world, "e2", "e1")
+    recover(world, kept, recovery)
+    assert_nothing_stops(world)
+    assert world.owners[key] == "e1"
+
+
+def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
+    state = fleet(2, 500)
+    applied(state, FORCE)
+    soft, survivor = begun(state), beat(incarnation="e1-2", shards=holding(s1=9_999))
+    applied(state, join_command(space(state), soft, survivor, AT_MS))
+    assert space(state).executors["e1"].ending
+    assert soft.validate_heartbeat(space(state), survivor) is RequiredAction.INHERIT
+
+
+def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
+    state = fleet(2, 2)
+    applied(state, join("e1", "e1-2"))
+    applied(state, FORCE)
+    soft = begun(state)
+    waiting = beat(incarnation="e1-2", shards=holding(s0=epoch(state)), lease_s=60.0)
+    assert soft.validate_heartbeat(space(state), waiting) is None
+    assert rejected_claims(space(state), waiting) == ["0"]
+    soft.record_heartbeat(space(state), waiting)
+    assert claim_window.window_ends_at(space(state), soft, NOW) == pytest.approx(NOW + 60.6)
+
+
+def owned_nothing(world):
+    world.add("e3")
+    world.run(0.2)
+    return "e3"
+
+
+def was_waiting(world):
+    restart(world, "e1")
+    return "e1"
+
+
+def was_evicted(world):
+    world.order(evict("e1"))
+    return "e1"
+
+
+@every_recovery
+@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("stored", [owned_nothing, was_waiting, was_evicted, lambda _: "e1"])
+def test_an_executor_whose_restart_was_lost_keeps_running(stored, has_started, recovery):
+    world = running(2, 6)
+    name = stored(world)
+    kept = copy(world)
+    restart(world, name)
+    if has_started:
+        take_from(settled(world), "e2", name)
+    incarnation = world.members[name].incarnation
+    recover(world, kept, recovery)
+    assert_nothing_stops(world)
+    assert (world.members[name].incarnation, world.members[name].last_word) == (incarnation, "")
+
+
+@pytest.mark.parametrize("is_heard", [True, False])
+def test_an_earlier_twin_is_still_superseded(is_heard):
+    state = fleet(2, 2)
+    applied(state, FORCE)
+    soft = begun(state)
+    if is_heard:
+        soft.record_heartbeat(space(state), beat())
+    twin = beat(incarnation="e1-0", shards={} if is_heard else holding(s1=epoch(state) - 1))
+    assert refused(state, join_command(space(state), soft, twin, AT_MS)).cause == "superseded"
+
+
+def unchanged(world):
+    pass
+
+
+def restarts_in_the_window(world):
+    world.run(LEASE_S / 2)
+    restart(world, "e1")
+
+
+def is_evicted_in_the_window(world):
+    world.run(LEASE_S / 2)
+    world.order(evict("e1"))
+
+
+def has_a_hung_release(world):
+    key = min(world.space.owned("e1"))
+    world.members["e1"].hangs_on = {key}
+    world.order(move(key, "e2"))
+
+
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        (unchanged, unchanged),
+        (has_a_hung_release, unchanged),
+        (unchanged, restarts_in_the_window),
+        (unchanged, is_evicted_in_the_window),
+    ],
+)
+def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypatch):
+    monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)
+    world = running(2, 6)
+    before(world)
+    recover(world, copy(world))
+    began = world.now
+    during(world)
+    world.run_until(lambda w: w.space.info.window is None, 2 * LEASE_S)
+    assert world.now - began < 1.1 * LEASE_S
+    assert min(shard.epoch for shard in world.space.shards.values()) >= FLOOR
+
+
+@pytest.mark.parametrize("is_deleted_before", [True, False])
+@pytest.mark.parametrize("is_stopping", [True, False])
+def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
+    state = fleet(2, 2, kind=NamespaceKind.OPEN)
+    was = epoch(state)
+    late = beat(shards=holding(s0=was)) if is_stopping else beat(last_held={"0": was})
+    applied(state, retire("0"))
+    if is_deleted_before:
+        release(state)
+    applied(state, FORCE)
+    soft = begun(state)
+    soft.record_heartbeat(space(state), beat("e2"))
+    if not is_deleted_before:
+        release(state)
+    assert soft.validate_heartbeat(space(state), late) is None
+    soft.record_heartbeat(space(state), late)
+    assert rejected_claims(space(state), late) == ["0"] * is_stopping
+    assert soft.claims.waiting(space(state)) == {}
+
+
+def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
+    world = running(2, 6, kind=NamespaceKind.OPEN)
+    world.order(retire("0"))
+    kept = copy(world.run(1.0))
+    assert "0" not in owners(kept)
+    world.order(c.DeclareShards(namespace=world.space.info.name, keys=("0",)))
+    owner = settled(world).owners["0"]
+    recover(world, kept)
+    world.run(2.5)
+    assert world.owners["0"] == owner
