@@ -1,10 +1,13 @@
-"""Unpacks the last release from git history, to compare or run it with the current code."""
+"""Unpacks a release from git history, to compare or run it with the current code."""
 
 import subprocess
 from pathlib import Path
 from typing import Final
 
-COMMIT: Final = "0f3641fd0f929ee8e7504a02b756cf990acedfc3"
+COMMITS: Final = {
+    "0.1.0": "0f3641fd0f929ee8e7504a02b756cf990acedfc3",
+    "0.2.0": "78666a02ef7a4a495e274d61a4ed71f321e734f2",
+}
 ROOT: Final = Path(__file__).parents[1]
 
 
@@ -12,10 +15,10 @@ class ReleaseUnavailableError(Exception):
     """The source tree has no git history that contains the release."""
 
 
-def unpack_release(folder: Path) -> Path:
+def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
     """Write the release's source tree into the folder, and return the folder."""
     archive = subprocess.run(
-        ["/usr/bin/env", "git", "archive", COMMIT],
+        ["/usr/bin/env", "git", "archive", COMMITS[version]],
         cwd=ROOT,
         capture_output=True,
         check=False,
@@ -23,7 +26,7 @@ def unpack_release(folder: Path) -> Path:
     )
     if archive.returncode:
         raise ReleaseUnavailableError(
-            f"cannot read commit {COMMIT[:7]}; use a full clone: {archive.stderr.decode().strip()}"
+            f"cannot read release {version}; use a full clone: {archive.stderr.decode().strip()}"
         )
     folder.mkdir(exist_ok=True)
     subprocess.run(
@@ -34,8 +37,9 @@ def unpack_release(folder: Path) -> Path:
 
 def module_arguments(release: Path, module: str) -> tuple[str, str]:
     """Python arguments that run a module with the release first on the import path."""
+    paths = [str(release), *(str(kit.parent) for kit in release.glob("client/shard_coordinator"))]
     script = (
-        f"import runpy, sys; sys.path.insert(0, {str(release)!r}); "
+        f"import runpy, sys; sys.path[:0] = {paths!r}; "
         f"runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"
     )
     return ("-c", script)

@@ -118,10 +118,10 @@ def click_interface(command):
     }
 
 
-def server_options():
+def server_options(commands):
     """List the options in the usage lines of `python -m coordinator`."""
     options = {}
-    for arguments in ("--help", "token new --help"):
+    for arguments in commands:
         text = subprocess.check_output(
             [sys.executable, "-m", "coordinator", *arguments.split()], text=True, timeout=30
         )

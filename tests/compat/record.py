@@ -1,4 +1,4 @@
-"""Rewrites the fixtures from the release: `python -m tests.compat.record`."""
+"""Rewrites the fixtures of the newest release: `python -m tests.compat.record`."""
 
 import shutil
 import subprocess
@@ -6,16 +6,16 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.release import unpack_release
+from bench.release import COMMITS, module_arguments, unpack_release
 from tests.compat.release import FIXTURES
 
 if __name__ == "__main__":
+    *_, version = COMMITS
+    (FIXTURES / version).mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
-        release = unpack_release(Path(folder))
-        shutil.copytree(Path(__file__).parent, release / "tests" / "compat")
+        release = unpack_release(Path(folder), version)
+        shutil.copytree(Path(__file__).parent, release / "tests" / "compat", dirs_exist_ok=True)
+        recorder = module_arguments(release, "tests.compat.recorder")
         subprocess.run(
-            [sys.executable, "-m", "tests.compat.recorder", FIXTURES],
-            cwd=release,
-            check=True,
-            timeout=300,
+            [sys.executable, *recorder, FIXTURES / version], cwd=release, check=True, timeout=900
         )

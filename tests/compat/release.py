@@ -1,4 +1,4 @@
-"""Reads the release's fixtures."""
+"""Reads the fixtures of the releases."""
 
 import gzip
 import json
@@ -7,11 +7,22 @@ from pathlib import Path
 import msgspec
 
 FIXTURES = Path(__file__).with_name("fixtures")
+VERSIONS = sorted(folder.name for folder in FIXTURES.glob("*.*.*"))
 
 
-def read_fixture(name):
-    data = (FIXTURES / name).read_bytes()
+def read_fixture(name, version=VERSIONS[0]):
+    data = (FIXTURES / version / name).read_bytes()
     if name.endswith(".json"):
         return json.loads(data)
     data = gzip.decompress(data)
     return msgspec.msgpack.decode(data) if name.endswith(".msgpack.gz") else data
+
+
+def read_all(name):
+    """Return a fixture of every release, by version."""
+    return {version: read_fixture(name, version) for version in VERSIONS}
+
+
+def cases(by_version):
+    """List a (version, key) pair for each key of each release's fixture."""
+    return [(version, key) for version, fixture in by_version.items() for key in fixture]

@@ -1,4 +1,4 @@
-"""Names and signatures published by the release still exist."""
+"""Names and signatures published by a release still exist."""
 
 import importlib
 import pkgutil
@@ -13,10 +13,14 @@ from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, OTHERS
 from shard_coordinator.cli.commands.root import shardctl
 from tests.compat import describe
 from tests.compat.compare import interface_breaks
-from tests.compat.release import read_fixture
+from tests.compat.release import VERSIONS, cases, read_all, read_fixture
 
-RECORDED = read_fixture("interfaces.json")
-KIT = read_fixture("kit.json")
+KITS = read_all("kit.json")
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def recorded(request):
+    return read_fixture("interfaces.json", request.param)
 
 
 @pytest.fixture(scope="module")
@@ -24,53 +28,54 @@ def modules():
     return describe.import_modules("coordinator", "shard_coordinator")
 
 
-@pytest.mark.parametrize("path", KIT)
-def test_kit_names_and_signatures(path):
+@pytest.mark.parametrize(("version", "path"), cases(KITS))
+def test_kit_names_and_signatures(version, path):
     module = importlib.import_module(path)
     current = {
         name: describe.python_interface(getattr(module, name))
-        for name in KIT[path]
+        for name in KITS[version][path]
         if hasattr(module, name)
     }
-    assert interface_breaks(KIT[path], current) == []
+    assert interface_breaks(KITS[version][path], current) == []
 
 
-def test_shardctl_commands_and_options():
-    assert interface_breaks(RECORDED["shardctl"], describe.click_interface(shardctl)) == []
+def test_shardctl_commands_and_options(recorded):
+    assert interface_breaks(recorded["shardctl"], describe.click_interface(shardctl)) == []
 
 
-def test_server_options():
-    assert interface_breaks(RECORDED["server_options"], describe.server_options()) == []
+def test_server_options(recorded):
+    options = recorded["server_options"]
+    assert interface_breaks(options, describe.server_options(options)) == []
 
 
-def test_settings_keys():
-    assert interface_breaks(RECORDED["settings"], describe.settings_keys(Settings)) == []
+def test_settings_keys(recorded):
+    assert interface_breaks(recorded["settings"], describe.settings_keys(Settings)) == []
 
 
-def test_token_file_keys():
-    assert interface_breaks(RECORDED["tokens"], describe.settings_keys(TokenEntry)) == []
+def test_token_file_keys(recorded):
+    assert interface_breaks(recorded["tokens"], describe.settings_keys(TokenEntry)) == []
 
 
-def test_metric_names_types_and_labels():
+def test_metric_names_types_and_labels(recorded):
     current = describe.metric_labels(
         PREFIX, counter=COUNTERS, gauge=GAUGES, histogram=HISTOGRAMS, info=OTHERS
     )
-    assert interface_breaks(RECORDED["metrics"], current) == []
+    assert interface_breaks(recorded["metrics"], current) == []
 
 
-def test_logger_names(modules):
-    assert interface_breaks(RECORDED["loggers"], describe.logger_names(modules)) == []
+def test_logger_names(recorded, modules):
+    assert interface_breaks(recorded["loggers"], describe.logger_names(modules)) == []
 
 
-def test_log_events_and_their_keys_are_still_in_the_source(modules):
+def test_log_events_and_their_keys_are_still_in_the_source(recorded, modules):
     current = {fact for node in describe.syntax_nodes(modules) for fact in describe.log_facts(node)}
-    assert set(RECORDED["log_events"]) - current == set()
+    assert set(recorded["log_events"]) - current == set()
 
 
-def test_entry_points_and_their_released_targets_resolve():
+def test_entry_points_and_their_released_targets_resolve(recorded):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     current = {"scripts": project["scripts"], **project["entry-points"]}
-    for group, entries in RECORDED["entry_points"].items():
+    for group, entries in recorded["entry_points"].items():
         for name, released in entries.items():
             for target in map(pkgutil.resolve_name, (released, current[group][name])):
                 assert callable(target if group == "scripts" else target.shard_cluster)

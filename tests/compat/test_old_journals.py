@@ -11,7 +11,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-release, processes = upgrade.release, upgrade.processes
+version, release, processes = upgrade.version, upgrade.release, upgrade.processes
 
 
 async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processes, release):

@@ -1,4 +1,4 @@
-"""Clients generated from the release's OpenAPI document keep working."""
+"""Clients generated from a release's OpenAPI document keep working."""
 
 import json
 import re
@@ -9,9 +9,12 @@ from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
 from tests.compat.compare import interface_breaks
 from tests.compat.describe import without_prose
-from tests.compat.release import read_fixture
+from tests.compat.release import VERSIONS, read_fixture
 
-RECORDED = read_fixture("openapi.json")
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def recorded(request):
+    return read_fixture("openapi.json", request.param)
 
 
 @pytest.fixture(scope="module")
@@ -39,12 +42,12 @@ def comparable(value):
     return result
 
 
-def schemas_used_in(section):
-    pending = [one.get(section) for path in RECORDED["paths"].values() for one in path.values()]
+def schemas_used_in(recorded, section):
+    pending = [one.get(section) for path in recorded["paths"].values() for one in path.values()]
     names = set()
     while pending:
         found = set(re.findall(r"#/components/schemas/(\w+)", json.dumps(pending))) - names
-        pending = [RECORDED["components"]["schemas"][name] for name in found]
+        pending = [recorded["components"]["schemas"][name] for name in found]
         names |= found
     assert names
     return sorted(names)
@@ -54,18 +57,18 @@ def required_fields(openapi, name):
     return set(openapi["components"]["schemas"][name].get("required", ()))
 
 
-def test_operations_and_schemas_are_kept(current):
-    assert interface_breaks(comparable(RECORDED), comparable(current)) == []
+def test_operations_and_schemas_are_kept(recorded, current):
+    assert interface_breaks(comparable(recorded), comparable(current)) == []
 
 
-def test_requests_need_no_new_field(current):
-    for name in schemas_used_in("requestBody"):
-        assert required_fields(current, name) <= required_fields(RECORDED, name), name
+def test_requests_need_no_new_field(recorded, current):
+    for name in schemas_used_in(recorded, "requestBody"):
+        assert required_fields(current, name) <= required_fields(recorded, name), name
 
 
-def test_responses_keep_their_required_fields(current):
-    for name in schemas_used_in("responses"):
-        assert required_fields(current, name) >= required_fields(RECORDED, name), name
+def test_responses_keep_their_required_fields(recorded, current):
+    for name in schemas_used_in(recorded, "responses"):
+        assert required_fields(current, name) >= required_fields(recorded, name), name
 
 
 def test_operation_ids_are_unique():

@@ -11,7 +11,7 @@ import pytest
 
 from bench.cluster import Nodes
 from bench.processes import Processes
-from bench.release import ReleaseUnavailableError, module_arguments, unpack_release
+from bench.release import COMMITS, ReleaseUnavailableError, module_arguments, unpack_release
 from shard_coordinator import Conflict, Operator, Router
 from tests.fencing_store import FencingStore
 from tests.system.cluster import agree
@@ -26,13 +26,19 @@ SETTINGS = """
 kind = "open"
 policy = { heartbeat_interval_s = 0.5, balancer = { mode = "off" } }
 """
+NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2}
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 
 
+@pytest.fixture(scope="module", params=COMMITS)
+def version(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
+def release(tmp_path_factory, version):
     try:
-        folder = unpack_release(tmp_path_factory.mktemp("release"))
+        folder = unpack_release(tmp_path_factory.mktemp("release"), version)
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
     shutil.copy(Path(__file__).with_name("released_traffic.py"), folder)
@@ -142,7 +148,7 @@ async def write_until_snapshot(nodes, operator):
 
 
 async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
-    tmp_path, processes, nodes, release
+    tmp_path, processes, nodes, release, version
 ):
     released_server, last = nodes.program, nodes.names[-1]
     load = Load(tmp_path, processes)
@@ -151,6 +157,8 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             await write_until_snapshot(nodes, operator)
             await load.start(release, nodes.urls)
             await load.wait_for_progress()
+            if version != "0.1.0":  # makes the cluster use format 2
+                await operator.change_policy("jobs", {"mass_failure_hold_s": 90})
             cluster_id = (await operator.cluster()).cluster_id
 
             for name in nodes.names[:-1]:
@@ -164,7 +172,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
                 await make_leader(nodes, operator, last)
                 await write_until_snapshot(nodes, operator)
                 await load.wait_for_progress()
-                assert (await operator.cluster()).format == 1
+                assert (await operator.cluster()).format == NEWEST_FORMAT[version]
 
             # From here on the cluster may raise its format.
             await restart(nodes, last, CURRENT_SERVER)

@@ -1,4 +1,4 @@
-"""Finishing and idle timeouts between this version and the release."""
+"""Finishing and idle timeouts between this version and 0.1.0, which has neither."""
 
 import asyncio
 import json
@@ -22,6 +22,11 @@ SETTINGS = """
 kind = "open"
 policy = { lease_ttl_s = 5, heartbeat_interval_s = 0.5, initial_hold_s = 0 }
 """
+
+
+@pytest.fixture(scope="module")
+def version():
+    return "0.1.0"
 
 
 async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(

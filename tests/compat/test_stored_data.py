@@ -1,4 +1,4 @@
-"""Data stored by the release is read without loss and replays to the same state."""
+"""Data stored by a release is read without loss and replays to the same state."""
 
 import random
 import socket
@@ -15,14 +15,16 @@ from coordinator.store.store import StateMachine
 from shard_coordinator import Owner, Router
 from shard_coordinator.table_file import read_table
 from tests.compat.compare import data_changes, snapshot_tables
-from tests.compat.release import read_fixture
+from tests.compat.release import VERSIONS, cases, read_all, read_fixture
 from tests.store.encoding import decode_snapshot
 from tests.waiting import until
 
-COMMANDS = read_fixture("commands.msgpack.gz")
-SNAPSHOT = read_fixture("snapshot.msgpack.gz")
-REPLAYS = read_fixture("replays.msgpack.gz")
-JOURNAL = read_fixture("journal.msgpack.gz")
+COMMANDS = read_all("commands.msgpack.gz")
+SNAPSHOTS = read_all("snapshot.msgpack.gz")
+REPLAYS = read_all("replays.msgpack.gz")
+JOURNALS = read_all("journal.msgpack.gz")
+
+each_release = pytest.mark.parametrize("version", VERSIONS)
 
 
 def plain(value):
@@ -34,64 +36,81 @@ def without_message(outcome):
     return {key: value for key, value in outcome.items() if key != "detail"}
 
 
-def assert_replayed_state(recorded, machine):
+def assert_replayed_state(version, recorded, machine):
     expected, actual = snapshot_tables(recorded), snapshot_tables(machine.parts())
     for row in expected.get(":once", ()):
         row["refused"] = row["refused"] and without_message(row["refused"])
     # Empty tables are not written, and must stay empty.
-    released_tags = {name.rpartition(":")[2] for name in snapshot_tables(SNAPSHOT["parts"])}
+    released_tags = {
+        name.rpartition(":")[2] for name in snapshot_tables(SNAPSHOTS[version]["parts"])
+    }
     empty = {name: [] for name in actual if name.rpartition(":")[2] in released_tags}
     assert data_changes(empty | expected, actual) == []
 
 
-@pytest.mark.parametrize("tag", COMMANDS)
-def test_command_keeps_its_format_tag_and_fields(tag):
-    for payload in COMMANDS[tag]:
-        version, entry = FORMATS.decode(payload)
-        written = FORMATS.encode(entry, version)
+@pytest.mark.parametrize(("version", "tag"), cases(COMMANDS))
+def test_command_keeps_its_format_tag_and_fields(version, tag):
+    for payload in COMMANDS[version][tag]:
+        number, entry = FORMATS.decode(payload)
+        written = FORMATS.encode(entry, number)
         assert data_changes(msgspec.msgpack.decode(payload), msgspec.msgpack.decode(written)) == []
 
 
-def test_snapshot_keeps_every_field():
-    written = encode_snapshot(decode_snapshot(SNAPSHOT["parts"]).image())
-    assert data_changes(snapshot_tables(SNAPSHOT["parts"]), snapshot_tables(written)) == []
+@each_release
+def test_snapshot_keeps_every_field(version):
+    written = encode_snapshot(decode_snapshot(SNAPSHOTS[version]["parts"]).image())
+    assert (
+        data_changes(snapshot_tables(SNAPSHOTS[version]["parts"]), snapshot_tables(written)) == []
+    )
 
 
-def test_positional_columns_are_read_into_the_same_fields():
-    namespaces = decode_snapshot(SNAPSHOT["parts"]).image().namespaces
+@each_release
+def test_positional_columns_are_read_into_the_same_fields(version):
+    namespaces = decode_snapshot(SNAPSHOTS[version]["parts"]).image().namespaces
     for recorded, rows in (
-        (SNAPSHOT["shards"], [row for namespace in namespaces for row in namespace.shards]),
-        (SNAPSHOT["tenures"], [row for namespace in namespaces for row in namespace.tenures]),
+        (
+            SNAPSHOTS[version]["shards"],
+            [row for namespace in namespaces for row in namespace.shards],
+        ),
+        (
+            SNAPSHOTS[version]["tenures"],
+            [row for namespace in namespaces for row in namespace.tenures],
+        ),
     ):
         actual = [{name: getattr(row, name) for name in recorded[0]} for row in rows]
         assert data_changes(recorded, plain(actual)) == []
 
 
-def test_load_checkpoint_is_readable():
-    assert plain(unpack_chunk(SNAPSHOT["loads"]["chunk"])) == SNAPSHOT["loads"]["entries"]
+@each_release
+def test_load_checkpoint_is_readable(version):
+    assert (
+        plain(unpack_chunk(SNAPSHOTS[version]["loads"]["chunk"]))
+        == SNAPSHOTS[version]["loads"]["entries"]
+    )
 
 
-@pytest.mark.parametrize("name", REPLAYS)
-def test_entries_replay_to_the_recorded_outcomes_and_state(name):
+@pytest.mark.parametrize(("version", "name"), cases(REPLAYS))
+def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
     machine = StateMachine()
-    for index, step in enumerate(REPLAYS[name], 1):
+    for index, step in enumerate(REPLAYS[version][name], 1):
         outcome = plain(machine.apply(index, step["entry"]))
         changes = data_changes(without_message(step["outcome"]), outcome)
         assert changes == [], f"entry {index}: {msgspec.msgpack.decode(step['entry'])}"
         if "state" in step:
-            assert_replayed_state(step["state"], machine)
+            assert_replayed_state(version, step["state"], machine)
 
 
-def restore_journal(folder, ending):
+def restore_journal(version, folder, ending):
     folder.mkdir(mode=0o700, exist_ok=True)
-    for name, data in JOURNAL["files"][ending].items():
+    for name, data in JOURNALS[version]["files"][ending].items():
         (folder / name).touch(0o600)
         (folder / name).write_bytes(data)
 
 
-@pytest.mark.parametrize("ending", JOURNAL["files"])
-async def test_journal_restores_the_recorded_state(tmp_path, ending):
-    restore_journal(tmp_path, ending)
+@each_release
+@pytest.mark.parametrize("ending", ["stopped", "crashed"])
+async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
+    restore_journal(version, tmp_path, ending)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     config = ConsensusConfig(
         name="n1", peers={"n1": address}, api_url=f"http://{address}", storage_dir=str(tmp_path)
@@ -100,30 +119,32 @@ async def test_journal_restores_the_recorded_state(tmp_path, ending):
     node = ConsensusNode(config, machine, rng=random.Random())
     await node.start()
     try:
-        await until(lambda: node.status().applied_index > JOURNAL["applied_index"])
-        assert node.status().term > JOURNAL["term"]
-        assert_replayed_state(JOURNAL["state"], machine)
+        await until(lambda: node.status().applied_index > JOURNALS[version]["applied_index"])
+        assert node.status().term > JOURNALS[version]["term"]
+        assert_replayed_state(version, JOURNALS[version]["state"], machine)
     finally:
         await node.stop()
 
 
-async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path):
+@each_release
+async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version):
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes, 1, has_journal=True)
-        restore_journal(nodes.journal("n1"), "stopped")
+        restore_journal(version, nodes.journal("n1"), "stopped")
         try:
             # The journal notes that this was already done, so the option must change nothing.
-            await nodes.start("n1", "--force-new-cluster", JOURNAL["notes"]["forced"])
+            await nodes.start("n1", "--force-new-cluster", JOURNALS[version]["notes"]["forced"])
             await nodes.first_write("after-upgrade", timeout_s=30)
             status = await until(lambda: nodes.sight("n1"))
-            assert status.cluster_id == JOURNAL["notes"]["cluster_id"]
+            assert status.cluster_id == JOURNALS[version]["notes"]["cluster_id"]
         finally:
             await nodes.close()
 
 
-async def test_router_serves_the_table_file_during_an_outage(tmp_path):
+@each_release
+async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
     path = tmp_path / "table.json"
-    path.write_bytes(read_fixture("table_file.json.gz"))
+    path.write_bytes(read_fixture("table_file.json.gz", version))
     recorded = msgspec.json.decode(path.read_bytes())["table"]
     assert data_changes(recorded, plain(read_table(path, "jobs"))) == []
     with socket.socket() as unreachable:

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from tests.compat.recorder import interfaces, journal, records, replays
+from tests.compat.link_script import EXCHANGES, exchange_frames
+from tests.compat.recorder import interfaces, journal, records, replays, transfer
 
 
 def write(name, value):
@@ -30,3 +31,5 @@ if __name__ == "__main__":
     write("table_file.json.gz", records.record_table_file())
     write("replays.msgpack.gz", replays.record_replays())
     write("journal.msgpack.gz", asyncio.run(journal.record_journal()))
+    write("transfer.msgpack.gz", asyncio.run(transfer.record_transfer()))
+    write("link.msgpack.gz", {name: asyncio.run(exchange_frames(name)) for name in EXCHANGES})

@@ -7,23 +7,25 @@ import re
 import tomllib
 from pathlib import Path
 
-from client.cli.root import shardctl
+from coordinator.api.auth.tokens import TokenEntry
 from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
-from coordinator.api.tokens import TokenLine
-from coordinator.metrics.tables import COUNTERS, GAUGES, HISTOGRAMS, OTHERS, PREFIX
-from coordinator.settings import Settings
+from coordinator.config.settings import Settings
+from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, OTHERS, PREFIX
+from shard_coordinator.cli.commands.root import shardctl
 from tests.compat import describe
 
-LOG_CALLS = {"debug", "info", "warning", "error", "exception", "critical", "tell"}
+LOG_CALLS = {"debug", "info", "warning", "error", "exception", "critical"}
 PUBLIC_MODULE = re.compile(
-    r"client(\.(blocking|connection|errors|fencing.*|hashing|lease|load|outlooks|protocol|table"
-    r"|testing|testing\.cluster|transport|views))?"
+    r"shard_coordinator(\.(asgi|blocking|connection|errors|examples.*|executor|fencing.*|hashing"
+    r"|lease|load|operator|protocol|router|shard|switchboard|table|testing|testing\.cluster"
+    r"|transfer\.records|transport|views))?"
 )
+SERVER_COMMANDS = ("--help", "token new --help", "dev --help", "demo --help", "init --help")
 
 
 def record_interfaces():
-    modules = describe.import_modules("client", "coordinator")
+    modules = describe.import_modules("coordinator", "shard_coordinator")
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     events = {
         fact
@@ -33,9 +35,9 @@ def record_interfaces():
     }
     return {
         "shardctl": describe.click_interface(shardctl),
-        "server_options": describe.server_options(),
+        "server_options": describe.server_options(SERVER_COMMANDS),
         "settings": describe.settings_keys(Settings),
-        "tokens": describe.settings_keys(TokenLine),
+        "tokens": describe.settings_keys(TokenEntry),
         "metrics": describe.metric_labels(
             PREFIX, counter=COUNTERS, gauge=GAUGES, histogram=HISTOGRAMS, info=OTHERS
         ),
@@ -51,22 +53,22 @@ def record_openapi():
 
 
 def record_kit():
-    return {module.__name__: _exports(module) for module in describe.import_modules("client")}
+    modules = describe.import_modules("shard_coordinator")
+    return {one.__name__: _exports(one) for one in modules if PUBLIC_MODULE.fullmatch(one.__name__)}
 
 
 def _exports(module):
-    if module.__name__.startswith(("client.cli", "client.examples")):
+    if ".examples" in module.__name__:
         return {}
-    is_public = PUBLIC_MODULE.fullmatch(module.__name__)
     names = list(getattr(module, "__all__", ()))
     for node in ast.parse(inspect.getsource(module)).body:
         match node:
             case ast.ClassDef() | ast.FunctionDef() | ast.AsyncFunctionDef():
                 names.append(node.name)
-            case ast.AnnAssign(target=ast.Name(name)) | ast.Assign([ast.Name(name)]) if is_public:
+            case ast.AnnAssign(target=ast.Name(name)) | ast.Assign([ast.Name(name)]):
                 names.append(name)
     return {
-        name: describe.python_interface(getattr(module, name)) if is_public else {}
+        name: describe.python_interface(getattr(module, name))
         for name in names
         if not name.startswith("_")
     }

@@ -1,6 +1,7 @@
 """Records a journal with a vote, every note, a snapshot and every command after the snapshot.
 
 Three members found a cluster and one is moved. Then n1 is forced to continue as a single node.
+n4 is added before the snapshot. After it, n4 is removed, and n5 is added and removed.
 """
 
 import contextlib
@@ -9,14 +10,14 @@ import sqlite3
 from pathlib import Path
 
 from bench.processes import free_ports
-from coordinator.clock import SystemClock
-from coordinator.codec import FORMATS
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.core import commands as c
-from coordinator.core.types import NamespaceKind
-from coordinator.replica import Replica, StateMachine
-from coordinator.survivor import go_on_alone
-from coordinator.watches import Watches
+from coordinator.core.model.types import NamespaceKind
+from coordinator.force_new_cluster import recover_from_journal
+from coordinator.runtime.clock import SystemClock
+from coordinator.store.codec import FORMATS
+from coordinator.store.store import ReplicatedStore, StateMachine
+from coordinator.store.watches import Watches
 from tests.compat.recorder.replays import random_commands
 from tests.core.any_commands import NAMESPACE_KINDS, aimed, any_command
 from tests.core.builders import PLAIN, create
@@ -29,36 +30,61 @@ NOTES = {
     "forced",
     "founders",
     "is_open",
+    "members",
     "moved",
     "node",
     "nonce",
     "nonces",
+    "peers",
     "sole",
 }
 
 
 def _config(name, peers):
     return ConsensusConfig(
-        name=name, peers=peers, api_url=f"http://{peers[name]}", storage_dir=name
+        name=name,
+        peers=peers,
+        api_url=f"http://{peers[name]}",
+        storage_dir=name,
+        compaction_min_entries=400,
+        formats=(FORMATS.oldest, FORMATS.newest),
     )
 
 
 @contextlib.asynccontextmanager
+async def _member(name, peers):
+    """Yield a running node's store and state machine."""
+    machine = StateMachine()
+    node = ConsensusNode(_config(name, peers), machine, rng=random.Random())
+    store = ReplicatedStore(machine, node, Watches())
+    await node.start()
+    try:
+        yield store, machine
+    finally:
+        await node.stop()
+
+
+@contextlib.asynccontextmanager
 async def _cluster(peers):
-    """Yield the leader's replica and state machine."""
+    """Yield the leader's store and state machine."""
     async with contextlib.AsyncExitStack() as stack:
-        members = []
-        for name in peers:
-            machine = StateMachine()
-            node = ConsensusNode(_config(name, peers), machine, rng=random.Random())
-            members.append((Replica(machine, node, Watches()), machine))
-            await node.start()
-            stack.push_async_callback(node.stop)
+        members = [await stack.enter_async_context(_member(name, peers)) for name in peers]
         leaders = await until(
-            lambda: [one for one in members if one[0].consensus._replica.is_ready_leader]
+            lambda: [one for one in members if one[0].consensus._raft.is_ready_leader], 60
         )
         yield leaders[0]
-        await until(lambda: len({machine.digest() for _, machine in members}) == 1)
+        await until(lambda: len({machine.digest() for _, machine in members}) == 1, 60)
+
+
+@contextlib.asynccontextmanager
+async def _extra_member(leader, peers, name):
+    """Add a member, wait until it votes, and remove it at the end."""
+    consensus, address = leader.consensus, f"127.0.0.1:{free_ports(1)[0]}"
+    await leader.change_members(consensus.plan_add(name, address), c.ChangeMembers(node=name))
+    async with _member(name, peers | {name: address}):
+        await until(lambda: name in consensus._raft.quorum.committed.voters, 60)
+        yield
+        await leader.change_members(consensus.plan_remove(name), c.ChangeMembers(node=name))
 
 
 async def record_journal():
@@ -72,8 +98,16 @@ async def record_journal():
         for entry in random_commands(leader.state, rng, 300):
             await leader.execute(entry)
     alone = {"n1": peers["n1"]}
-    go_on_alone(_config("n1", alone), FORMATS, "cluster", SystemClock(), rng)
+    recover_from_journal(_config("n1", alone), FORMATS, "cluster", SystemClock(), rng)
     async with _cluster(alone) as (leader, machine):
+        async with _extra_member(leader, alone, "n4"):
+            index = leader.consensus.status().applied_index
+            for entry in random_commands(leader.state, rng, 5000):
+                await leader.execute(entry)
+                if leader.consensus.status().snapshot_index > index:
+                    break
+        async with _extra_member(leader, alone, "n5"):
+            pass
         for entry in (
             bootstrap,
             move,
@@ -82,7 +116,7 @@ async def record_journal():
                 namespace="gone", kind=NamespaceKind.OPEN, shard_count=0, policy=PLAIN, at_ms=1
             ),
             c.Once(key="delete", digest="d", command=c.DeleteNamespace(namespace="gone")),
-            *(any_command(rng.choice, [kind]) for kind in NAMESPACE_KINDS * 3),
+            *(any_command(rng.choice, [kind]) for kind in NAMESPACE_KINDS * 2),
         ):
             await leader.execute(aimed(entry, leader.state))
         # Copied while the node runs, as after a crash: the newest entries are in the WAL only.
@@ -92,7 +126,7 @@ async def record_journal():
     with contextlib.closing(sqlite3.connect("n1/journal.sqlite")) as database:
         notes = dict(database.execute("select name, value from note"))
     assert set(notes) == NOTES, notes
-    assert 0 < status.snapshot_index < status.applied_index
+    assert index < status.snapshot_index < status.applied_index
     return {
         "files": {"stopped": stopped, "crashed": crashed},
         "notes": notes,

@@ -7,13 +7,14 @@ from typing import get_args
 import msgspec
 from msgspec import inspect as types
 
-from client.protocol import RoutedExecutor, RoutingAnswer
-from client.table_file import write_table
-from coordinator import codec
 from coordinator.core.commands import Command, Once
-from coordinator.core.events import EventKind
-from coordinator.core.saved_loads import packed
-from coordinator.core.shard import SHARD_FIELDS
+from coordinator.core.model.events import EventKind
+from coordinator.core.model.load_checkpoint import pack_chunk
+from coordinator.core.model.shard import SHARD_FIELDS
+from coordinator.store import codec
+from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
+from shard_coordinator.table_file import write_table
+from tests.store.encoding import decode_snapshot, encode_entry
 
 VARIANTS = len(EventKind)
 """The size of the largest enum."""
@@ -30,11 +31,15 @@ def sample(kind, variant):
                 return bool(variant >> next(bits) & 1)
             case types.EnumType():
                 return list(info.cls)[variant % len(info.cls)]
+            case types.LiteralType():
+                return info.values[variant % len(info.values)]
             case types.UnionType():
                 (present,) = (one for one in info.types if not isinstance(one, types.NoneType))
                 return build(present)
             case types.VarTupleType() | types.ListType():
                 return (build(info.item_type), build(info.item_type))
+            case types.DictType():
+                return {build(info.key_type): build(info.value_type)}
             case types.TupleType():
                 return tuple(map(build, info.item_types))
             case types.DataclassType() | types.StructType() | types.NamedTupleType():
@@ -55,12 +60,12 @@ def record_commands():
     for kind in get_args(Command):
         entries = [sample(kind, variant) for variant in range(16)]
         entries.append(Once(key="key", digest="digest", command=entries[-1]))
-        recorded[kind.__name__] = [codec.encode_entry(entry) for entry in entries]
+        recorded[codec.COMMAND_TAGS[kind]] = [encode_entry(entry) for entry in entries]
     return recorded
 
 
 def record_snapshot():
-    parts = [("head", msgspec.structs.replace(sample(codec._Head, 0), format=1))]
+    parts = [("head", msgspec.structs.replace(sample(codec._Header, 0), format=2))]
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
             body = sample(kind, variant)
@@ -69,7 +74,7 @@ def record_snapshot():
             if tag not in {"head", "end"}:
                 parts.append((tag, body))
     parts.append(("end", codec._End(len(parts))))
-    image = codec.decode_snapshot(map(msgspec.msgpack.encode, parts)).image()
+    image = decode_snapshot(map(msgspec.msgpack.encode, parts)).image()
     loads = [("orders", 2.5, 1.0), ("zürich", 0.125, 0.2)]
     return {
         "parts": list(codec.encode_snapshot(image)),
@@ -79,7 +84,7 @@ def record_snapshot():
             for shard in namespace.shards
         ],
         "tenures": [row._asdict() for namespace in image.namespaces for row in namespace.tenures],
-        "loads": {"chunk": packed(loads), "entries": loads},
+        "loads": {"chunk": pack_chunk(loads), "entries": loads},
     }
 
 

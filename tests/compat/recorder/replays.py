@@ -4,13 +4,17 @@ import random
 from dataclasses import replace
 from typing import get_args
 
-from coordinator.codec import encode_entry, encode_snapshot
 from coordinator.core import commands as c
-from coordinator.core.shard import Cause
-from coordinator.core.state import ClusterState
-from coordinator.core.types import CloseCause, ExecutorStatus, NamespaceKind, Placement
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, Placement
+from coordinator.store.codec import compress_entry
+from coordinator.store.store import StateMachine
 from tests.core.any_commands import CLUSTER_KINDS, NAMESPACE_KINDS, aimed, any_command
 from tests.core.builders import AT_MS, NS, PLAIN, WARM, create, join
+from tests.store.encoding import encode_entry
+
+WITHOUT_EFFECT = {c.PrepareShards}
+"""Changes nothing that a snapshot contains."""
 
 
 def random_commands(state, rng, count):
@@ -46,7 +50,7 @@ def _scripted_history(state):
     placements = tuple(Placement(str(key), "a") for key in range(count))
     yield c.AssignShards(placements=placements, cause=Cause.PLACED, **common)
     yield c.CloseIncarnation(cause=CloseCause.EXPIRED, **lost)
-    yield c.ContinueEnding(**lost)
+    yield c.ContinueRemoval(**lost)
     yield c.CreateNamespace(
         namespace="small", kind=NamespaceKind.FIXED, shard_count=1, policy=PLAIN, at_ms=AT_MS
     )
@@ -60,16 +64,41 @@ def _scripted_history(state):
         yield c.UpdateExecutor(profile=leaving, **executor)
         yield c.CloseIncarnation(cause=CloseCause.LEFT, placements=(), reserve_s=5.0, **executor)
     yield c.EndReservation(**executor)
+    yield from _format_2_history(state)
 
 
-def _record(state, entries):
+def _format_2_history(state):
+    """Cover a prepared namespace, a reservation in batches, and member changes."""
+    count, common = 2500, {"namespace": "batched", "at_ms": AT_MS}
+    yield c.PrepareShards(count=count)
+    yield c.CreateNamespace(kind=NamespaceKind.FIXED, shard_count=count, policy=PLAIN, **common)
+    revision = state.namespaces["batched"].info.created_revision
+    yield c.CloseWindow(created_revision=revision, **common)
+    executor = {"executor": "a", "incarnation": "first", **common}
+    leaving = replace(join("a").profile, status=ExecutorStatus.LEAVING, back_within_s=5.0)
+    yield c.JoinExecutor(profile=join("a").profile, **executor)
+    placements = tuple(Placement(str(key), "a") for key in range(count))
+    yield c.AssignShards(placements=placements, cause=Cause.PLACED, **common)
+    yield c.UpdateExecutor(profile=leaving, **executor)
+    yield c.CloseIncarnation(
+        cause=CloseCause.LEFT, placements=(), reserve_s=5.0, is_batched=True, **executor
+    )
+    for _ in range(count // 200 + 1):
+        yield c.ContinueRemoval(placements=(), **executor)
+    yield c.JoinExecutor(profile=join("a").profile, **executor | {"incarnation": "second"})
+    yield c.SettleReserved(executor="a", keys=("0", "1"), **common)
+    yield c.MoveMember(node="n2", raft="10.0.0.2:1", api="http://10.0.0.2")
+    yield c.ChangeMembers(node="n2")
+
+
+def _record(machine, entries):
     """Return the steps, and the command types that changed the state."""
     steps, effective, before = [], set(), None
     for entry in entries:
-        outcome = state.apply(entry)
-        steps.append({"entry": encode_entry(entry), "outcome": outcome})
-        parts = list(encode_snapshot(state.image()))
-        if parts != before:
+        payload, stored_format = compress_entry(encode_entry(entry), 2), machine.state.format
+        steps.append({"entry": payload, "outcome": machine.apply(len(steps) + 1, payload)})
+        parts = list(machine.parts())
+        if parts != before and machine.state.format == stored_format:
             effective.add(type(entry))
         before = parts
         if len(steps) % 250 == 0:
@@ -80,16 +109,16 @@ def _record(state, entries):
 
 def record_replays():
     """Add histories until every command type has changed the state in one of them."""
-    state = ClusterState()
-    steps, covered = _record(state, _scripted_history(state))
+    machine = StateMachine()
+    steps, covered = _record(machine, _scripted_history(machine.state))
     replays = {"scripted": steps}
     for seed in range(200):
-        state = ClusterState()
-        steps, effective = _record(state, _random_history(state, seed))
+        machine = StateMachine()
+        steps, effective = _record(machine, _random_history(machine.state, seed))
         if seed < 8 or effective - covered:
             replays[f"seed {seed}"] = steps
         covered |= effective
-        missing = set(get_args(c.Command)) - covered
+        missing = set(get_args(c.Command)) - covered - WITHOUT_EFFECT
         if seed >= 7 and not missing:
             return replays
     raise AssertionError(f"commands that never changed the state: {missing}")

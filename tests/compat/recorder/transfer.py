@@ -1,0 +1,55 @@
+"""Records a backup and the export files of a namespace that uses every kind of record."""
+
+from pathlib import Path
+
+from shard_coordinator import Executor, Operator, Router, views
+from shard_coordinator.transfer.records import ShardRecord
+from shard_coordinator.transfer.shard_file import parse_shards, to_csv, to_json_lines
+from tests.client.conftest import NAMESPACE, Cluster
+
+YEAR_2100_MS = 4_102_444_800_000
+SHARDS = (
+    ShardRecord("zürich", executor="a", load=2.5),
+    ShardRecord("=1+1", pin="a", pin_reason='a "cache", warm', pin_until_ms=YEAR_2100_MS),
+    ShardRecord("007", parked="poison; see\tthe log"),
+    ShardRecord("pinned elsewhere", pin="b"),
+)
+POLICY = {"idle_shard_ttl_s": 86400, "lease_ttl_s": 30, "mass_failure_hold_s": 90}
+
+
+async def _nothing(_):
+    pass
+
+
+async def record_transfer():
+    cluster = Cluster(1)
+    await cluster.start()
+    options = {"namespace": NAMESPACE, "on_start": _nothing, "on_stop": _nothing}
+    async with (
+        Operator(cluster.endpoints) as operator,
+        Router(cluster.endpoints, namespace=NAMESPACE) as router,
+        Executor(cluster.endpoints, name="a", **options),
+        Executor(cluster.endpoints, name="b", **options),
+    ):
+        await operator.change_policy(NAMESPACE, POLICY)
+        await operator.import_shards(NAMESPACE, SHARDS)
+        for key in ("zürich", "=1+1", "pinned elsewhere", "temporary"):
+            await router.lookup(key, timeout_s=30)
+        await operator.set_pool(
+            NAMESPACE, views.Pool(name="gold", prefixes=["gold-"], labels={"tier": "gold"})
+        )
+        await operator.drain_host(NAMESPACE, "old", reason="retired")
+        await operator.cordon_zone(NAMESPACE, "east", reason="maintenance")
+        await operator.pause_balance(NAMESPACE, reason="incident")
+        await operator.create_namespace("fixed", kind="fixed", shard_count=3)
+        await operator.save_backup("backup")
+        shards = await operator.export_shards(NAMESPACE)
+    await cluster.stop()
+    files = {"shards.csv": to_csv(shards), "shards.jsonl": to_json_lines(shards)}
+    return {
+        "backup": Path("backup").read_bytes(),  # noqa: ASYNC240 - nothing else runs
+        "exports": {
+            name: {"data": data, "shards": parse_shards(data.decode("utf-8-sig"), name)[0]}
+            for name, data in files.items()
+        },
+    }

@@ -1,0 +1,54 @@
+"""Backups, export files and the link between web workers, as recorded from 0.2.0."""
+
+import json
+
+import msgspec
+import pytest
+
+from shard_coordinator import Operator
+from shard_coordinator.transfer.shard_file import parse_shards
+from tests.client.conftest import Cluster
+from tests.compat.compare import data_changes
+from tests.compat.link_script import EXCHANGES, exchange_frames
+from tests.compat.release import read_fixture
+
+TRANSFER = read_fixture("transfer.msgpack.gz", "0.2.0")
+
+
+def backup_contents(data):
+    """Return the parts of a backup, without the time of saving and the measured loads."""
+    _, *parts, _ = map(json.loads, data.splitlines())
+    for records in (part["records"] for part in parts if "records" in part):
+        del records["saved_at_ms"]
+        for shard in records.get("shards", ()):
+            shard.pop("load", None)
+    return parts
+
+
+async def test_backup_is_restored_whole(tmp_path):
+    (tmp_path / "released").write_bytes(TRANSFER["backup"])
+    cluster = Cluster(1)
+    await cluster.start("unrelated")
+    try:
+        async with Operator(cluster.endpoints) as operator:
+            await operator.delete_namespace("unrelated")
+            await operator.restore_backup(tmp_path / "released")
+            await operator.save_backup(tmp_path / "current")
+    finally:
+        await cluster.stop()
+    current = backup_contents((tmp_path / "current").read_bytes())
+    assert data_changes(backup_contents(TRANSFER["backup"]), current) == []
+
+
+@pytest.mark.parametrize("name", TRANSFER["exports"])
+def test_export_file_is_read_whole(name):
+    recorded = TRANSFER["exports"][name]
+    shards, notes = parse_shards(recorded["data"].decode("utf-8-sig"), name)
+    assert notes == []
+    assert data_changes(recorded["shards"], msgspec.to_builtins(shards)) == []
+
+
+@pytest.mark.parametrize("name", EXCHANGES)
+async def test_workers_send_the_recorded_frames(name):
+    recorded = read_fixture("link.msgpack.gz", "0.2.0")[name]
+    assert data_changes(recorded, await exchange_frames(name)) == []
