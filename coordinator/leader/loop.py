@@ -5,6 +5,7 @@ Each term gets a new controller, and with it new soft state.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -114,7 +115,9 @@ class LeaderLoop:
             self._task = None
         self._drop_controller()
         self.term = term
-        if is_leader:
+        if is_leader and self._store.comparison.is_outvoted:
+            self._task = asyncio.create_task(self._hand_over(), context=Context())
+        elif is_leader:
             self._store.stats.leaderships += 1
             self.before_term()
             self.admission.begin_term()
@@ -128,6 +131,24 @@ class LeaderLoop:
             self._task = asyncio.get_running_loop().create_task(
                 self._lead(self._controller), context=Context()
             )
+
+    def resign(self) -> None:
+        """Stop the controller of a node that was just outvoted, and pass leadership on."""
+        if self.is_leading:
+            self._leadership_changed(is_leader=True, term=self.term)
+
+    async def _hand_over(self) -> None:
+        """Offer leadership to each peer in turn, until cancelled.
+
+        An outvoted node may still win an election, because its log can be the only complete one.
+        Starting at the term keeps two outvoted nodes from always choosing each other.
+        """
+        consensus = self._store.consensus
+        for attempt in itertools.count(self.term):
+            if peers := consensus.status().peers:
+                with contextlib.suppress(ConsensusError):
+                    await consensus.transfer_leadership(peers[attempt % len(peers)].name)
+            await asyncio.sleep(TICK_S)
 
     async def stop(self) -> None:
         """Cancel the loop's tasks and wait for them."""
