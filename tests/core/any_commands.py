@@ -239,6 +239,9 @@ def aimed(entry: c.Entry, state: ClusterState) -> c.Entry:
             return replace(
                 entry, given_up=tuple(_aim_incarnation(state, one) for one in entry.given_up)
             )
+        case c.MarkSilent():
+            named = tuple(_aim_incarnation(state, one) for one in entry.incarnations)
+            return replace(entry, incarnations=named)
         case c.UndoAction(event=event) if event == NEWEST:
             return replace(entry, event=_newest_order(state))
         case c.Acknowledge():

@@ -1,0 +1,197 @@
+"""A replica that is reloaded from snapshots stays equal to one that replays the whole log."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.pools import Pool, WhenEmpty
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import Claim, Placement
+from coordinator.core.rules.removal import next_keys
+from coordinator.core.state_machine import ClusterState
+from coordinator.store.codec import encode_snapshot
+from tests.core.any_commands import (
+    CLUSTER_KINDS,
+    EXECUTORS,
+    KEYS,
+    NAMESPACE_KINDS,
+    NOW,
+    PRESENT,
+    aimed,
+    any_command,
+)
+from tests.core.builders import NS, close, create, declare, join, leaving
+from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
+
+pytestmark = pytest.mark.long
+
+SEEDS_MIN, SEEDS_MAX = 50, 500
+STEPS = 200
+KINDS = CLUSTER_KINDS + NAMESPACE_KINDS
+FLEET_KINDS = (
+    *(c.DeclareShards, c.MoveShard, c.MarkOverdue),
+    *(c.AssignShards, c.StartHandoffs, c.Acknowledge),
+)
+
+LIMITS = {
+    "core.model.balance_series.PAST_MAX": 1,
+    "core.model.events.EVENTS_MAX": 6,
+    "core.model.events.EVENTS_PER_KIND_MAX": 2,
+    "core.model.ownership_history.HISTORY_MAX": 5,
+    "core.rules.admin.TARGETS_MAX": 3,
+    "core.rules.expiry.EXPIRED_MAX": 2,
+    "core.rules.poison.STRIKES_MAX": 3,
+    "core.rules.removal.BATCH_SHARDS": 1,
+    "core.rules.reservations.RESERVATIONS_MAX": 2,
+    "core.state.indexes.SORTED_MAX": 2,
+    "core.state.namespace.CLOSED_MAX": 3,
+    "core.state.prepared.SLICE_SHARDS": 1,
+    "core.state_machine.NAMESPACES_MAX": 2,
+    "core.state_machine.ONCE_MAX": 2,
+    "store.codec.SLICE_RECORDS": 2,
+}
+
+POLICIES = (
+    Policy(max_shards_per_executor=2),
+    Policy(max_memory_per_executor=42, default_shard_memory=2),
+    Policy(pools=(Pool(name="p", keys=KEYS[:2], zones=("h1",)),)),
+    Policy(pools=(Pool(name="p", keys=KEYS[1:], zones=("h2",), when_empty=WhenEmpty.ANYWHERE),)),
+)
+
+
+@pytest.fixture(autouse=True)
+def _tiny_limits(monkeypatch):
+    for name, value in LIMITS.items():
+        monkeypatch.setattr(f"coordinator.{name}", value)
+
+
+def varied(command, rng):
+    """Add the full batches, limits, zones and expiring imports that `any_command` lacks."""
+    if rng.random() < 0.5:
+        return command
+    for name in ("claims", "released", "prepared"):
+        if hasattr(command, name):
+            claims = tuple(Claim(key, PRESENT) for key in rng.sample(KEYS, 3))
+            command = replace(command, **{name: claims})
+    if isinstance(command, c.SettleReserved | c.ReissueEpochs | c.ForgetStrikes):
+        return replace(command, keys=tuple(rng.sample(KEYS, 3)))
+    if isinstance(command, c.SetPolicy):
+        return replace(command, policy=rng.choice(POLICIES))
+    if isinstance(command, c.JoinExecutor):
+        ceiling = rng.choice((None, 1, 3))
+        profile = replace(command.profile, zone=command.profile.host, max_shards=ceiling)
+        return replace(command, profile=profile)
+    if isinstance(command, c.ImportShards | c.RestoreRecords):
+        rows = (c.ImportedShard(key=key, pin="a", pin_until_ms=1) for key in rng.sample(KEYS, 3))
+        return replace(command, shards=tuple(rows))
+    return command
+
+
+def announced_restart(rng):
+    """Return the commands that reserve shards, which rarely follow each other by chance."""
+    executor = rng.choice(EXECUTORS)
+    leave = close(executor, incarnation=NOW, reserve_s=5.0)
+    return (
+        c.AssignShards(
+            namespace=NS,
+            placements=tuple(Placement(key, executor) for key in KEYS),
+            cause=Cause.PLACED,
+            at_ms=0,
+        ),
+        replace(leaving(executor, 9.0), incarnation=NOW),
+        replace(leave, is_batched=rng.random() < 0.7),
+    )
+
+
+def back_in_service(state, rng):
+    """Yield the commands that let shards be assigned and moved again."""
+    yield from (create(), declare(*rng.sample(KEYS, 3)), c.EndRestore(namespace=NS, by="", at_ms=0))
+    namespace = state.namespaces.get(NS)
+    if namespace is None:
+        return
+    created = namespace.info.created_revision
+    for only_seals in (True, False):
+        yield c.CloseWindow(namespace=NS, created_revision=created, only_seals=only_seals, at_ms=0)
+    for executor in EXECUTORS:
+        record = namespace.executors.get(executor)
+        if record is None or not namespace.is_eligible(record):
+            dead = "" if record is None else record.predecessor or record.incarnation
+            yield join(executor, f"at-{state.next_revision}", dead=dead)
+
+
+def history(seed, state):
+    """Yield entries that refer to `state`. Each seed has its own mix of commands."""
+    rng = random.Random(seed)
+    yield c.Bootstrap(cluster_id="cluster", epoch_base=1_000)
+    kinds = 3 * FLEET_KINDS + tuple(rng.sample(KINDS, 30)) + 3 * tuple(rng.sample(KINDS, 10))
+    for step in range(STEPS):
+        if step % 40 == 0:
+            yield from back_in_service(state, rng)
+        if rng.random() < 0.03:
+            yield from (aimed(command, state) for command in announced_restart(rng))
+        entry = aimed(varied(any_command(rng.choice, kinds), rng), state)
+        if isinstance(entry, c.SettleLease) and NS in state.namespaces:
+            entry = replace(entry, policy_version=state.namespaces[NS].info.policy_version)
+        if rng.random() < 0.1:
+            entry = c.Once(key=rng.choice("klmn"), digest=rng.choice("ddde"), command=entry)
+        yield entry
+
+
+def stored(state):
+    return [*encode_snapshot(state.image())]
+
+
+def use_caches(state, rng):
+    """Do what only a leader does: dry runs, and planning the batches of a removal."""
+    state.check(aimed(any_command(rng.choice, KINDS), state))
+    for namespace in state.namespaces.values():
+        next_keys(namespace, rng.choice(EXECUTORS), rng.choice(("", *KEYS)))
+
+
+def compare_replicas(seed, rewrite=lambda entry: entry):
+    """Assert equal outcomes and states after each entry. Return the kinds that had an effect."""
+    rng = random.Random(-seed - 1)
+    replayed, reloaded = ClusterState(), ClusterState()
+    effective, expected = set(), stored(replayed)
+    view, skipped = None, []
+    for step, written in enumerate(history(seed, replayed)):
+        entry = decode_entry(encode_entry(rewrite(written)))
+        use_caches(replayed, rng)
+        before = (expected, replayed.prepared.count)
+        outcome = replayed.apply(entry)
+        expected = stored(replayed)
+        if not isinstance(entry, c.Once) and before != (expected, replayed.prepared.count):
+            effective.add(type(entry))
+        context = f"replicas differ: seed {seed}, step {step}, {entry}"
+        assert reloaded.apply(entry) == outcome, context
+        skipped.append(entry)
+        # As on a node, a snapshot is read while later entries are applied, which are then replayed.
+        if view is None and rng.random() < 0.3:
+            view, skipped = reloaded.view(), []
+        if view is not None and rng.random() < 0.5:
+            view, reloaded = None, decode_snapshot(encode_snapshot(view))
+            for later in skipped:
+                reloaded.apply(later)
+        assert stored(reloaded) == expected, context
+    assert replayed.check_invariants() == reloaded.check_invariants() == [], seed
+    return effective
+
+
+def test_replicas_stay_equal_and_every_command_takes_effect():
+    idle = set(KINDS)
+    for seed in range(SEEDS_MAX):
+        idle -= compare_replicas(seed)
+        if seed >= SEEDS_MIN and not idle:
+            break
+    assert not idle, "give these commands values that make them apply, in any_commands.py"
+
+
+def test_an_expiry_that_names_no_pins_is_found():
+    def as_released(entry):
+        return replace(entry, pins=None) if isinstance(entry, c.ExpireActions) else entry
+
+    with pytest.raises(AssertionError, match=r"replicas differ.*ExpireActions"):
+        [compare_replicas(seed, as_released) for seed in range(SEEDS_MAX)]
