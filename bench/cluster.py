@@ -1,26 +1,18 @@
 """Runs coordinator nodes as loopback processes for benchmarks and system tests."""
 
-import os
 import ssl
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from bench.processes import Processes
 from coordinator.api.auth.tokens import generate_token, hash_token
 from coordinator.demo.nodes import LocalNodes
+from coordinator.provision.authority import issue_for_members
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
-    """Issue new certificates with the project's script, reusing the CA if it exists."""
-    script = Path(__file__).parents[1] / "configs" / "certs.sh"
-    subprocess.run(
-        [script, folder, *names],
-        check=True,
-        timeout=30,
-        env={**os.environ, "DAYS": str(days)},
-        stdout=subprocess.DEVNULL,
-    )
+    """Issue new certificates, reusing the CA if it exists."""
+    issue_for_members(folder, names, days)
     return folder
 
 

@@ -71,6 +71,13 @@ def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
     ("hosts", "message"),
     [
         ("a b", "three or five hosts"),
+        ("", "three or five hosts"),
+        ("a --name b,c", "not a DNS name"),
+        ("a --image x", "--image needs --kubernetes"),
+        ("--kubernetes shards", "needs --image"),
+        ("--kubernetes shards --image a#b", "needs --image"),
+        ("--kubernetes Shards --image x", "not a Kubernetes namespace"),
+        ("a --kubernetes shards --image x", "takes no hosts"),
         ("a b A:7071", "at least 2 apart"),
         ("a b c$d", "not a DNS name"),
         ("a b 192.0.2.300", "not a DNS name"),

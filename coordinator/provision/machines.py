@@ -1,0 +1,161 @@
+"""The folder of a cluster on machines: one subfolder with all the files of each node."""
+
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import orjson
+
+from coordinator.config.settings import Settings, SettingsError, load_settings
+from coordinator.provision.authority import CERTIFICATE_DAYS, ProvisionError
+from coordinator.provision.folder import (
+    Certificate,
+    current_names,
+    write_certificate,
+    write_shared_files,
+)
+from coordinator.provision.hosts import Host
+from shard_coordinator._support.toml import parse_toml
+
+
+def write_cluster(
+    folder: Path, hosts: Mapping[str, Host], names: Sequence[str], config_dir: Path, data_dir: Path
+) -> None:
+    """Write a new cluster into an empty folder. `names` are added to each API certificate."""
+    tokens = write_shared_files(folder)
+    for node in hosts:
+        (folder / node).mkdir()
+        (folder / node / "tokens.toml").write_text(tokens)
+        text = _settings(node, hosts, config_dir, data_dir)
+        (folder / node / "node.toml").write_text(text, encoding="utf-8")
+        for certificate in certificates_of(folder, node, names):
+            write_certificate(folder, folder, certificate, CERTIFICATE_DAYS)
+
+
+def nodes_in(folder: Path) -> list[str]:
+    """Return the names of the nodes that have a subfolder."""
+    return sorted(path.parent.name for path in folder.glob("*/node.toml"))
+
+
+def api_url_of(folder: Path, node: str) -> str:
+    """Return the URL in a node's settings."""
+    return _load(folder, node).api_url
+
+
+def certificates_of(folder: Path, node: str, names: Sequence[str]) -> list[Certificate]:
+    """Return a node's certificates. The API's keeps its names, and gains `names`."""
+    settings = _load(folder, node)
+    api = Path(node, "api.pem")
+    return [
+        Certificate(
+            Path(node, f"{node}.pem"), [settings.security.peer_names.get(node, node)], is_api=False
+        ),
+        Certificate(api, [_api_host(settings), *current_names(folder, api), *names], is_api=True),
+    ]
+
+
+def place_node(folder: Path, staging: Path, node: str, host: Host) -> list[str]:
+    """Stage the settings of a new or moved node, and its address in the others' `node.peers`.
+
+    A new node gets the other settings and the tokens of the first node. Returns the further names
+    of the API certificate that it replaces or was copied from.
+    """
+    nodes = nodes_in(folder)
+    source = node if node in nodes else nodes[0]
+    settings = _load(folder, source)
+    peers = {**settings.node.peers, node: host.raft}
+    neighbours = {f"{host.name}:{host.port + step}" for step in (0, 1, 2)}
+    for other, address in peers.items():
+        if other != node and address in neighbours:
+            raise ProvisionError(f"{other} uses {address}; choose another host or port")
+    own: dict[str, object] = {
+        "node.name": node,
+        "node.peers": peers,
+        "node.raft_bind": f"{host.bind}:{host.port + 1}",
+        "api.bind": f"{host.bind}:{host.port}",
+        "api.advertised_url": host.url,
+        "security.peer_certificate": _beside(settings.security.peer_certificate, f"{node}.pem"),
+        "security.peer_key": _beside(settings.security.peer_key, f"{node}.key"),
+    }
+    _write_edited(folder / source / "node.toml", staging / node / "node.toml", own)
+    if source != node:
+        for name in ("tokens.toml", "ca.pem", "api-ca.pem"):
+            shutil.copy(folder / source / name, staging / node)
+    for other in set(nodes) - {node}:
+        listed = {"node.peers": {**_load(folder, other).node.peers, node: host.raft}}
+        _write_edited(folder / other / "node.toml", staging / other / "node.toml", listed)
+    names = current_names(folder, Path(source, "api.pem"))
+    return [name for name in names if name != _api_host(settings)]
+
+
+def _load(folder: Path, node: str) -> Settings:
+    path = folder / node / "node.toml"
+    try:
+        settings = load_settings(path, {})
+    except SettingsError as error:
+        raise ProvisionError(f"{path}: {'; '.join(error.errors)}") from None
+    if settings.node.name != node:
+        raise ProvisionError(f"{path} is for {settings.node.name}; move that folder away")
+    return settings
+
+
+def _api_host(settings: Settings) -> str:
+    return (urlsplit(settings.api_url).hostname or "").rstrip(".")
+
+
+def _beside(path: str, name: str) -> str:
+    return str(Path(path).parent / name)
+
+
+def _write_edited(source: Path, target: Path, values: Mapping[str, object]) -> None:
+    """Copy a settings file with some values replaced, keeping the operator's other edits."""
+    text = source.read_text(encoding="utf-8")
+    expected = parse_toml(text)
+    for path, value in values.items():
+        section, key = path.split(".")
+        expected.setdefault(section, {})[key] = value
+        line = f"{key} = {_toml(value)}".replace("\\", r"\\")
+        text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=.*$", line, text, count=1)
+        try:
+            is_edited = parse_toml(text) == expected
+        except ValueError:
+            is_edited = False
+        if not is_edited:
+            raise ProvisionError(f"{source}: write {path} as one line `{key} = ...` in [{section}]")
+    target.parent.mkdir(exist_ok=True)
+    target.write_text(text, encoding="utf-8")
+
+
+def _settings(name: str, hosts: Mapping[str, Host], config_dir: Path, data_dir: Path) -> str:
+    host = hosts[name]
+    return f"""[node]
+name = "{name}"
+peers = {_toml({peer: other.raft for peer, other in hosts.items()})}
+raft_bind = "{host.bind}:{host.port + 1}"
+
+[api]
+bind = "{host.bind}:{host.port}"
+advertised_url = "{host.url}"
+
+[storage]
+dir = {_toml(data_dir)}
+
+[security]
+peer_ca = {_toml(config_dir / "ca.pem")}
+peer_certificate = {_toml(config_dir / f"{name}.pem")}
+peer_key = {_toml(config_dir / f"{name}.key")}
+api_ca = {_toml(config_dir / "api-ca.pem")}
+api_certificate = {_toml(config_dir / "api.pem")}
+api_key = {_toml(config_dir / "api.key")}
+tokens_file = {_toml(config_dir / "tokens.toml")}
+"""
+
+
+def _toml(value: object) -> str:
+    """Format a table of members, or anything else as a string."""
+    if isinstance(value, dict):
+        pairs = (f"{_toml(key) if '.' in key else key} = {_toml(value[key])}" for key in value)
+        return f"{{ {', '.join(pairs)} }}"
+    return orjson.dumps(str(value)).decode()  # TOML accepts JSON's escapes
