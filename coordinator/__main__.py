@@ -1,7 +1,7 @@
 """The `shard-coordinator` command: runs one node until SIGTERM or SIGINT.
 
-Exit status: 0 after a clean stop, 1 if the node or `--ping` failed, 2 for invalid usage or
-settings.
+Exit status: 0 after a clean stop, 1 if the node or `--ping` failed, 2 for invalid usage,
+settings, tokens or certificates.
 """
 
 import argparse
@@ -15,14 +15,13 @@ from typing import Final
 import uvloop
 from msgspec.structs import replace
 
-from coordinator import __version__, dev, init_command, token_command
-from coordinator.api import TlsFileError, TokenFileError
-from coordinator.api.auth.credentials import Credentials
+from coordinator import __version__, cert_command, dev, init_command, token_command
 from coordinator.config.environment import misspelled_variables
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
 from coordinator.healthcheck import is_alive
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
+from coordinator.validation import validate
 from shard_coordinator._support.values import (
     normalize_choice,
 )
@@ -35,6 +34,7 @@ commands:
   dev        run one local node, without a settings file
   demo       run a cluster through balancing, a drain and crashes
   init       write the settings, certificates and tokens of a new cluster
+  cert       renew or issue certificates in the folder that init wrote
   token new  create an API token
 """
 
@@ -51,6 +51,7 @@ def _demo(argv: Sequence[str]) -> int:
 
 
 _COMMANDS: Final[dict[str, Callable[[Sequence[str]], int]]] = {
+    "cert": cert_command.main,
     "demo": _demo,
     "dev": dev.main,
     "init": init_command.main,
@@ -69,7 +70,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--check",
         action="store_true",
-        help="validate the settings, tokens and API certificates, then exit (0 valid, 2 invalid)",
+        help="validate the settings and the files they name, then exit (0 valid, 2 invalid)",
     )
     parser.add_argument(
         "--ping",
@@ -123,7 +124,7 @@ def main() -> None:
     set_up_logs(settings.log.level, settings.log.format)
     _warn_about_variables()
     if arguments.check:
-        sys.exit(_check_credentials(settings))
+        sys.exit(_check(settings))
     if arguments.ping:
         sys.exit(0 if is_alive(settings) else 1)
     options = StartOptions(
@@ -140,14 +141,12 @@ def _warn_about_variables() -> None:
         log.warning("variable_ignored name=%s rename_to=%s", name, correct)
 
 
-def _check_credentials(settings: Settings) -> int:
-    """Load the token file and API certificates, print any error, and return the exit status."""
-    try:
-        Credentials(settings.security)
-    except (TokenFileError, TlsFileError) as error:
-        sys.stderr.write(f"shard-coordinator: {error}\n")
-        return 2
-    return 0
+def _check(settings: Settings) -> int:
+    """Print what is wrong with the files that the settings name, and return the exit status."""
+    findings = validate(settings)
+    for message in (*findings.errors, *(f"warning: {text}" for text in findings.warnings)):
+        sys.stderr.write(f"shard-coordinator: {message}\n")
+    return 2 if findings.errors else 0
 
 
 if __name__ == "__main__":

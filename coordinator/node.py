@@ -14,18 +14,10 @@ from coordinator.api import (
     AccessControl,
     ApiTls,
     Listener,
-    TlsFileError,
-    TokenFileError,
     make_app,
 )
-from coordinator.api.auth.credentials import Credentials
-from coordinator.config.settings import Settings
-from coordinator.consensus import (
-    ConsensusConfig,
-    ConsensusError,
-    ConsensusNode,
-    PeerCertificates,
-)
+from coordinator.config.settings import Settings, SettingsError
+from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
@@ -36,12 +28,17 @@ from coordinator.store.codec import FORMATS, Formats
 from coordinator.store.stats import NodeStats
 from coordinator.store.store import ReplicatedStore, StateMachine
 from coordinator.store.watches import Watches
+from coordinator.validation import load_credentials, peer_certificates
 
 log = logging.getLogger("coordinator.node")
 
 
 class StartError(Exception):
     """The node cannot start. The message says why."""
+
+
+class InvalidFilesError(StartError):
+    """A file that the settings name is invalid, so another attempt would fail too."""
 
 
 class Node:
@@ -77,13 +74,13 @@ class Node:
             bootstrap=bootstrap,
             storage_dir=settings.storage.dir or None,
             formats=(machine.formats.oldest, machine.formats.newest),
-            certificates=_certificates(settings),
+            certificates=peer_certificates(settings),
             insecure=settings.security.insecure,
         )
         try:
-            self._credentials = Credentials(settings.security)
-        except (TlsFileError, TokenFileError) as error:
-            raise StartError(f"cannot start: {error}") from error
+            self._credentials = load_credentials(settings)
+        except SettingsError as error:
+            raise InvalidFilesError(f"cannot start: {'; '.join(error.errors)}") from error
         try:
             if former_id is not None:
                 recover_from_journal(config, formats, former_id, clock, rng)
@@ -117,6 +114,10 @@ class Node:
         stats.throttled = lambda: self._listener.held_back
         self.gc_tuner = machine.gc_tuner
         stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
+        stats.config_faults = self._config_faults
+        stats.tokens_id = lambda: self._credentials.tokens_id
+        self.settings_errors: tuple[str, ...] = ()
+        """Why the latest reload of the settings was refused."""
         self._credentials_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -133,12 +134,21 @@ class Node:
             await self.stop()
             raise StartError(f"cannot start: {error}") from error
         log.info("node_started node=%s api=%s", self.settings.node.name, self.settings.api_url)
+        for fault in self._credentials.faults:
+            log.error("credentials_unusable why=%r", fault)
         is_local = len(self.settings.node.peers) == 1 and is_loopback(self.settings.api_address[0])
         if not self.settings.storage.dir and not is_local:
             log.warning(
                 "state_in_memory advice=%s",
                 "set storage.dir, or a restart of all nodes loses namespaces, pins and drains",
             )
+
+    def _config_faults(self) -> list[str]:
+        return [
+            *(f"reload of the settings refused: {error}" for error in self.settings_errors),
+            *self._credentials.faults,
+            *self.consensus.certificate_faults,
+        ]
 
     def _fail(self, reason: str) -> None:
         log.critical("node_failed why=%s", reason)
@@ -172,15 +182,3 @@ class Node:
         await self._listener.stop()
         await self.consensus.stop()
         log.info("node_stopped node=%s", self.settings.node.name)
-
-
-def _certificates(settings: Settings) -> PeerCertificates | None:
-    security = settings.security
-    if not security.peer_ca:
-        return None
-    return PeerCertificates(
-        ca=security.peer_ca,
-        certificate=security.peer_certificate,
-        private_key=security.peer_key,
-        names=security.peer_names,
-    )

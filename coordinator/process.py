@@ -18,9 +18,10 @@ import msgspec
 
 from coordinator.config.settings import Settings, SettingsError
 from coordinator.logs import RATE_LIMITER, set_up_logs
-from coordinator.node import Node, StartError
+from coordinator.node import InvalidFilesError, Node, StartError
 from coordinator.runtime.fd_limits import raise_limit
 from coordinator.runtime.systemd import Notifier
+from coordinator.validation import Findings, validate
 from coordinator.watchdog import Watchdog
 
 log = logging.getLogger("coordinator.process")
@@ -48,6 +49,8 @@ async def run(options: StartOptions) -> int:
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
+    reload_requested = asyncio.Event()
+    loop.add_signal_handler(signal.SIGHUP, reload_requested.set)
     notifier = Notifier(os.environ)
     raise_limit(options.settings.limits.connections)
     try:
@@ -60,10 +63,9 @@ async def run(options: StartOptions) -> int:
         await node.start()
     except StartError as error:
         sys.stderr.write(f"shard-coordinator: {error}\n")
-        return 1
+        return 2 if isinstance(error, InvalidFilesError) else 1
     options.on_start(node)
-    reloader = Reloader(node, options, notifier)
-    loop.add_signal_handler(signal.SIGHUP, reloader.reload)
+    reloading = loop.create_task(Reloader(node, options, notifier).serve(reload_requested))
     store, name = node.store, options.settings.node.name
     watchdog = Watchdog(store.stats, notifier, store.consensus.status, name)
     watchdog.start()
@@ -73,6 +75,7 @@ async def run(options: StartOptions) -> int:
     if failed is None:  # set by start()
         raise AssertionError
     await asyncio.wait((stop_requested, failed), return_when=asyncio.FIRST_COMPLETED)
+    reloading.cancel()
     notifier.stopping()
     if not failed.done():
         await node.transfer_leadership()
@@ -98,22 +101,37 @@ class Reloader:
         self._options = options
         self._notifier = notifier
 
-    def reload(self) -> None:
-        """Reload, and log which changes need a restart. An invalid settings file is not applied."""
-        self._notifier.reloading()
-        settings, errors = self._read()
-        for message in errors:
-            log.error("reload_refused fault=%r", message)
-        if settings is not None:
-            self._apply(settings)
-        self._node.reload()
-        self._notifier.ready()
+    async def serve(self, requested: asyncio.Event) -> None:
+        """Reload whenever the event is set, until cancelled."""
+        while await requested.wait():
+            requested.clear()
+            self._notifier.reloading()
+            try:
+                await self.reload()
+            except Exception:  # a bug must not stop later reloads
+                log.exception("reload_failed")
+            self._notifier.ready()
 
-    def _read(self) -> tuple[Settings | None, tuple[str, ...]]:
+    async def reload(self) -> None:
+        """Reload, and log which changes need a restart. Invalid settings are not applied."""
+        self._node.reload()
+        settings, findings = await asyncio.to_thread(self._read)
+        self._node.settings_errors = findings.errors
+        for message in findings.warnings:
+            log.warning("reload_warning why=%r", message)
+        for message in findings.errors:
+            log.error("reload_refused fault=%r", message)
+        if not findings.errors:
+            self._apply(settings)
+
+    def _read(self) -> tuple[Settings, Findings]:
         try:
-            return self._options.load(), ()
+            settings = self._options.load()
         except SettingsError as error:
-            return None, error.errors
+            return self._options.settings, Findings(error.errors)
+        if changed_sections(self._options.settings, settings) <= RELOADABLE_SECTIONS:
+            return settings, Findings(())  # the node itself checks the files that it uses
+        return settings, validate(settings)
 
     def _apply(self, settings: Settings) -> None:
         needs_restart = changed_sections(self._options.settings, settings) - RELOADABLE_SECTIONS

@@ -102,6 +102,8 @@ def _format_entry(arguments: argparse.Namespace, token: str, now: datetime) -> s
         if number is not None:
             fields.append(f"{key} = {number}")
     if arguments.days is not None:
+        if arguments.days <= 0:
+            raise ValueError("the token would never be valid")
         ends_at = now + timedelta(days=arguments.days)
         fields.append(f"expires_at = {ends_at.isoformat(timespec='seconds')}")
     return f"{_quote(arguments.label)} = {{ {', '.join(fields)} }}"

@@ -142,7 +142,7 @@ def test_a_check_looks_into_the_file_of_tokens_and_repeats_no_secret(
     assert token not in told
 
 
-@pytest.mark.parametrize("days", ["1e9", "inf", "nan"])
+@pytest.mark.parametrize("days", ["1e9", "inf", "nan", "0", "-1"])
 def test_an_impossible_lifetime_is_a_usage_error(days, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(["new", "--label", "a", "--role", "viewer", "--days", days])

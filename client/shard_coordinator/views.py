@@ -400,6 +400,8 @@ class ClusterView(Struct, frozen=True):
     storage_fault: str | None = None
     missing_namespaces: list[str] = []  # recently requested by executors or routers
     is_outvoted: bool = False  # a majority of the nodes has another state
+    config_faults: list[str] = []  # refused reloads, and credentials in use that do not work
+    tokens_id: str | None = None  # equal on nodes whose tokens have the same labels
 
 
 # Balancing and previews

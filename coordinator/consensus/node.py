@@ -494,6 +494,11 @@ class ConsensusNode:
         peers = [hello.is_restarting for hello in hellos if hello and hello.cluster_id]
         return all(peers) if peers else not self._started_empty
 
+    @property
+    def certificate_faults(self) -> tuple[str, ...]:
+        """A refused reload of the certificates, or their expiry."""
+        return () if self._links is None else self._links.certificate_faults
+
     def refresh_certificates(self) -> None:
         """Reload the certificate files for new links."""
         if self._links is not None:

@@ -15,6 +15,9 @@ WRITABLE_BY_OTHERS: Final = stat.S_IWGRP | stat.S_IRWXO
 """Mode bits forbidden for files of token hashes. The group may read them."""
 ACCESSIBLE_BY_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 """Mode bits forbidden for private keys. See `forbidden_bits` for an exception."""
+RETRY_REFUSED_S: Final = 10.0
+"""How often a refused file is read again. It can become usable without changing, when its validity
+period begins or its folder's permissions are corrected."""
 
 
 class SecureFileError(Exception):

@@ -36,6 +36,10 @@ class NodeStats:
     """Connections that are queued because their address had many rejected requests."""
     api_certificate_left_s: Callable[[], float | None] = lambda: None
     """Seconds until the API certificate expires, or None without TLS."""
+    config_faults: Callable[[], list[str]] = list
+    """Refused reloads, and credentials in use that clients or peers reject."""
+    tokens_id: Callable[[], str | None] = lambda: None
+    """Identifies the tokens file in use, or None without one."""
 
     def record_duration(self, route: str, seconds: float) -> None:
         """Record the duration of a request."""

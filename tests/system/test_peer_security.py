@@ -74,5 +74,5 @@ async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path):
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes, 1)
         await nodes.start("n1")
-        assert await processes.finish("n1", 20.0) == 1
+        assert await processes.finish("n1", 20.0) == 2
         assert "can be read by others (mode 0644): chmod 600" in (tmp_path / "n1.log").read_text()

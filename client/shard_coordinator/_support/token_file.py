@@ -1,10 +1,12 @@
 """Reads a bearer token from a file and reloads it when the file changes.
 
-If the file becomes unusable, the previous token stays in use and a warning is logged. The token
-never appears in a log, error or `repr`.
+If the file becomes unusable or the nodes reject its new token, the previous token stays in use and
+a warning is logged. The token never appears in a log, error or `repr`.
 """
 
+import codecs
 import logging
+import math
 import os
 import stat
 from collections.abc import Callable
@@ -19,7 +21,11 @@ from shard_coordinator._support.values import (
 _log: Final = logging.getLogger("client.token_file")
 
 CHECK_INTERVAL_S: Final = 1.0  # one `stat` call per second
+RETRY_REJECTED_S: Final = 10.0  # how long the previous token replaces a rejected one
 BYTES_MAX: Final = 4096
+_UNAUTHORIZED: Final = 401
+# These count against a token only until it was accepted once. 429 replaces 401 after many failures.
+_DOUBTFUL: Final = frozenset({403, 429})
 # Others must not be able to replace the token. They may read it, because Kubernetes mounts secrets
 # with mode 0644 and Docker with 0444.
 _FORBIDDEN: Final = stat.S_IWGRP | stat.S_IWOTH
@@ -40,6 +46,9 @@ class TokenFile:
         self._token = _read(self._path)
         self._stamp = _stamp(self._path)
         self._checked_at = monotonic()
+        self._was_accepted = False
+        self._previous: str | None = None  # the last accepted token before the file's current one
+        self._use_previous_until = -math.inf
 
     def __repr__(self) -> str:
         return f"TokenFile({str(self._path)!r})"
@@ -51,7 +60,27 @@ class TokenFile:
             self._checked_at = now
             if _stamp(self._path) != self._stamp:
                 self.renew()
+        if self._previous is not None and now < self._use_previous_until:
+            return self._previous
         return self._token
+
+    def should_repeat(self, token: str | None, status: int) -> bool:
+        """Record the response to a request with `token`. Return whether to try another token."""
+        if status != _UNAUTHORIZED and status not in _DOUBTFUL:
+            self._was_accepted |= token == self._token and status < 500
+            return False
+        if status in _DOUBTFUL and token == self._token and self._was_accepted:
+            return False
+        self.renew()
+        if token == self._previous:
+            self._use_previous_until = -math.inf
+            if status == _UNAUTHORIZED:
+                self._previous = None
+        elif token == self._token and self._previous is not None:
+            if self.current() == token:
+                _log.warning("token_kept why=the token in %s is not accepted", self._path)
+            self._use_previous_until = self._monotonic() + RETRY_REJECTED_S
+        return self.current() != token
 
     def renew(self) -> bool:
         """Reload the file and return whether the token changed."""
@@ -61,7 +90,14 @@ class TokenFile:
             self._token = _read(self._path)
         except TokenFileError as error:
             _log.warning("token_kept why=%s", error)
-        return self._token != previous
+        if self._token == previous:
+            return False
+        if self._was_accepted:
+            self._previous = previous
+        if self._previous == self._token:
+            self._previous = None
+        self._was_accepted, self._use_previous_until = False, -math.inf
+        return True
 
 
 def _read(path: Path) -> str:
@@ -75,7 +111,7 @@ def _read(path: Path) -> str:
         raise TokenFileError(
             f"the token file {path} has unsafe permissions (mode {mode:04o}); run: chmod 600 {path}"
         )
-    token = data.decode("ascii", "replace").strip()
+    token = data.removeprefix(codecs.BOM_UTF8).decode("ascii", "replace").strip()
     # The token must be a valid header value. Do not put the file's content in the error.
     if len(data) > BYTES_MAX or not token or not token.isascii() or not token.isprintable():
         raise TokenFileError(

@@ -64,6 +64,14 @@ class Survey:
                 warnings.append(f"{name} cannot write its journal: {view.storage_fault}")
             elif not view.has_quorum or view.leader is None:
                 warnings.append(f"node {name} reports no quorum")
+            warnings += [f"{name}: {fault}" for fault in view.config_faults]
+        by_tokens: dict[str, list[str]] = {}
+        for name, view in sorted(self.views.items()):
+            if view.tokens_id is not None:
+                by_tokens.setdefault(view.tokens_id, []).append(name)
+        if len(by_tokens) > 1:
+            groups = " versus ".join(", ".join(names) for names in by_tokens.values())
+            warnings.append(f"the tokens files list different tokens: {groups}")
         return warnings
 
     def divergence(self) -> list[str]:
@@ -84,6 +92,11 @@ class Survey:
         """Return the members that have not responded."""
         members = {node.node: node for view in self.views.values() for node in view.nodes}
         return [node for name, node in sorted(members.items()) if name not in self.views]
+
+    def describe_silence(self, node: NodeView) -> str:
+        """Say why a member gave no status."""
+        cause = str(self.failures.get(node.api or "", "")).removeprefix(f"coordinator {node.api}: ")
+        return f"no status from {node.node} at {node.api}" + (f" ({cause})" if cause else "")
 
     def _may_recover(self) -> bool:
         return not any(isinstance(error, errors.Refused) for error in self.failures.values())

@@ -25,6 +25,8 @@ from coordinator.runtime.addresses import split_address
 from coordinator.store.digests import Comparison
 
 routes: Final = RouteTable()
+_FAULTS_MAX: Final = 10
+_FAULT_CHARACTERS_MAX: Final = 500
 _DIGEST: Final = Parameter("digest", "Include a state hash. As costly as a snapshot.", "boolean")
 
 
@@ -154,6 +156,8 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         storage="journal" if status.storage == "journal" else "memory",
         storage_fault=status.disk_fault,
         is_outvoted=comparison.is_outvoted,
+        config_faults=_config_faults(ctx),
+        tokens_id=ctx.app.store.stats.tokens_id(),
         log_entries=status.log_entries,
         log_bytes=status.log_bytes,
         snapshot_index=status.snapshot_index,
@@ -175,6 +179,13 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         nodes=sorted([this_node, *peers], key=lambda view: view.node),
     )
     return ctx.respond(response)
+
+
+def _config_faults(ctx: RequestContext[Any]) -> list[str]:
+    faults = ctx.app.store.stats.config_faults()
+    if faults and ctx.caller.namespaces:  # the details can name other namespaces
+        return ["its settings or credentials have a fault; see its log"]
+    return [fault[:_FAULT_CHARACTERS_MAX] for fault in faults[:_FAULTS_MAX]]
 
 
 def _peer_view(

@@ -1,10 +1,12 @@
 """Loads the API's tokens and TLS files, and reloads them when they change.
 
-If a changed file is invalid, the error is logged and the previous version stays in use.
+A changed file is refused if it is invalid, or has a fault that the version in use does not have.
+At start-up there is no version to keep, so a fault is only reported: the node can still vote.
 """
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -12,8 +14,8 @@ from typing import Final
 
 from coordinator.api.auth.tls import ApiTls, TlsFileError, read_tls, stamps
 from coordinator.api.auth.tokens import TokenFileError, TokenStore, read_tokens
-from coordinator.config.settings import SecuritySettings
-from coordinator.runtime.secure_files import file_stamp
+from coordinator.config.settings import Settings, SettingsError
+from coordinator.runtime.secure_files import RETRY_REFUSED_S, file_stamp
 
 log = logging.getLogger("coordinator.credentials")
 
@@ -22,25 +24,52 @@ CHECK_EVERY_S: Final = 1.0
 WARN_BEFORE_S: Final = 7 * 86_400.0
 WARN_EVERY_S: Final = 86_400.0
 """A certificate's expiry is logged daily, starting a week before."""
+_NO_ENTRY: Final = "has no unexpired entry, so nobody can use the API; add a token"
 
 
 class Credentials:
-    """A node's tokens and TLS contexts. Construction raises `TokenFileError` or `TlsFileError`."""
+    """A node's tokens and TLS contexts. Construction raises `SettingsError`."""
 
-    def __init__(self, security: SecuritySettings) -> None:
-        self._security = security
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._security = security = settings.security
         self._stamps = self._stat_files()
-        self.tokens = read_tokens(security.tokens_file) if security.tokens_file else None
-        self.tls = read_tls(security)
+        errors: list[str] = []
+        try:
+            self.tokens = read_tokens(security.tokens_file) if security.tokens_file else None
+        except TokenFileError as error:
+            errors += error.errors
+        try:
+            self.tls = read_tls(settings)
+        except TlsFileError as error:
+            errors.append(str(error))
+        if errors:
+            raise SettingsError(tuple(errors))
         self.on_tokens: Callable[[TokenStore], None] = lambda _: None
         self.on_tls: Callable[[ApiTls], Awaitable[None]] = _ignore
         self._reload_requested = asyncio.Event()
         self._next_warning_at = 0.0
+        self._refusals: dict[str, str] = {}
+        """Why the files on disk are not in use, by the event that was logged."""
+        self._faults_in_use = self._find_faults()
 
     @property
     def certificate_left_s(self) -> float | None:
         """Seconds until the API certificate expires, or None without one."""
         return None if self.tls.ends_at_s is None else self.tls.ends_at_s - time.time()
+
+    @property
+    def tokens_id(self) -> str | None:
+        """A hash of the labels in use, which reveals a node with an outdated tokens file."""
+        if self.tokens is None:
+            return None
+        return hashlib.sha256(" ".join(sorted(self.tokens.labels)).encode()).hexdigest()[:12]
+
+    @property
+    def faults(self) -> list[str]:
+        """The refused reloads, and what is wrong with the credentials in use."""
+        refusals = [f"reload refused: {reason}" for reason in self._refusals.values()]
+        return refusals + self._faults_in_use
 
     def refresh(self) -> None:
         """Request a reload, even if the files look unchanged."""
@@ -48,6 +77,7 @@ class Credentials:
 
     async def watch(self) -> None:
         """Reload changed files until cancelled. Returns at once if no file is configured."""
+        retry_at = time.monotonic() + RETRY_REFUSED_S
         while self._has_files:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_EVERY_S):
@@ -56,11 +86,17 @@ class Credentials:
             is_forced = self._reload_requested.is_set()
             self._reload_requested.clear()
             previous, self._stamps = self._stamps, self._stat_files()
+            is_due = time.monotonic() >= retry_at
+            if not (is_forced or is_due or previous != self._stamps):
+                continue
+            retry_at = time.monotonic() + RETRY_REFUSED_S
             try:
-                if is_forced or previous[0] != self._stamps[0]:
+                if is_forced or previous[0] != self._stamps[0] or "tokens_kept" in self._refusals:
                     await self._reload_tokens()
-                if is_forced or previous[1] != self._stamps[1]:
+                is_refused = "api_certificates_kept" in self._refusals
+                if is_forced or previous[1] != self._stamps[1] or is_refused:
                     await self._reload_tls()
+                self._faults_in_use = await asyncio.to_thread(self._find_faults)
             except Exception:  # a bug must not stop later reloads
                 log.exception("credentials_not_read")
 
@@ -68,6 +104,12 @@ class Credentials:
     def _has_files(self) -> bool:
         security = self._security
         return bool(security.tokens_file or security.api_certificate or security.api_ca)
+
+    def _find_faults(self) -> list[str]:
+        faults = list(self.tls.faults().values())
+        if self.tokens is not None and not _has_entries(self.tokens):
+            faults.append(f"{self._security.tokens_file} {_NO_ENTRY}")
+        return faults
 
     def _warn_of_expiry(self) -> None:
         left_s, now = self.certificate_left_s, time.monotonic()
@@ -82,13 +124,20 @@ class Credentials:
 
     async def _reload_tokens(self) -> None:
         path = self._security.tokens_file
-        if not path:
+        if self.tokens is None:
             return
         try:
             tokens = await asyncio.to_thread(read_tokens, path)  # parsing 1 MB takes a second
+            refusal = None
+            if _has_entries(self.tokens) and not _has_entries(tokens):
+                refusal = f"{path} {_NO_ENTRY}"
         except TokenFileError as error:
-            log.error("tokens_kept why=%r", str(error))  # noqa: TRY400 - bad input
+            refusal = str(error)
+        if refusal is not None:
+            if self._is_new_refusal("tokens_kept", refusal):
+                log.error("tokens_kept why=%r", refusal)
             return
+        self._refusals.pop("tokens_kept", None)
         self.tokens = tokens
         self.on_tokens(tokens)
         log.info("tokens_read file=%s known=%d", path, len(tokens.labels))
@@ -97,13 +146,23 @@ class Credentials:
         if not self._security.api_certificate and not self._security.api_ca:
             return
         try:
-            tls = await asyncio.to_thread(read_tls, self._security)
+            tls = await asyncio.to_thread(read_tls, self._settings, replaces=self.tls)
         except TlsFileError as error:
-            log.error("api_certificates_kept why=%r", str(error))  # noqa: TRY400 - bad input
+            if self._is_new_refusal("api_certificates_kept", str(error)):
+                log.error("api_certificates_kept why=%r", str(error))  # noqa: TRY400 - bad input
             return
+        self._refusals.pop("api_certificates_kept", None)
         self.tls = tls
         await self.on_tls(tls)
         log.info("api_certificates_read file=%s", self._security.api_certificate)
+
+    def _is_new_refusal(self, event: str, reason: str) -> bool:
+        previous, self._refusals[event] = self._refusals.get(event), reason
+        return reason != previous
+
+
+def _has_entries(tokens: TokenStore) -> bool:
+    return tokens.has_unexpired_entry(int(time.time() * 1000))
 
 
 async def _ignore(_: ApiTls) -> None:

@@ -7,8 +7,9 @@ import contextlib
 import ssl
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-from coordinator.config.settings import SecuritySettings
+from coordinator.config.settings import SecuritySettings, Settings
 from coordinator.runtime.secure_files import (
     ACCESSIBLE_BY_OTHERS,
     SecureFileError,
@@ -17,6 +18,27 @@ from coordinator.runtime.secure_files import (
 )
 
 _FILE_BYTES_MAX: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class _Verifier:
+    """Verifies a server certificate as a client does."""
+
+    context: ssl.SSLContext
+    host: str | None
+    advice: str
+
+    def rejection(self, server: ssl.SSLContext) -> str | None:
+        """Return why the certificate is rejected now, or None."""
+        try:
+            _handshake(self.context, server, self.host)
+        except ssl.SSLCertVerificationError as error:
+            return error.verify_message.rstrip(".")
+        except ssl.SSLError as error:
+            return _describe(error)
+        except ValueError:
+            return f"{self.host!r} is not a valid host name"
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,17 +51,63 @@ class ApiTls:
     """Verifies the leader when forwarding. None uses the system's CAs."""
     ends_at_s: float | None = None
     """Unix time at which the server certificate expires, or 0 if it is already invalid."""
+    path: str = ""
+    verifiers: tuple[_Verifier, ...] = ()
+
+    def faults(self) -> dict[str, str]:
+        """Map each reason for which clients reject the certificate now to a message."""
+        faults: dict[str, str] = {}
+        for verifier in self.verifiers:
+            if self.server is not None and (reason := verifier.rejection(self.server)):
+                faults.setdefault(reason, f"{self.path}: {reason}; {verifier.advice}")
+        return faults
 
 
 class TlsFileError(Exception):
     """A certificate, key or CA file cannot be used."""
 
 
-def read_tls(security: SecuritySettings) -> ApiTls:
-    """Load the configured files, or raise `TlsFileError`."""
-    server = _server_context(security)
-    ends_at_s = None if server is None else _read_expiry_s(server, security.api_certificate)
-    return ApiTls(server, _client_context(security), ends_at_s)
+def read_tls(settings: Settings, *, replaces: ApiTls | None = None) -> ApiTls:
+    """Load the configured files, or raise `TlsFileError`.
+
+    Files that clients would reject for a new reason cannot replace those in use.
+    """
+    security, path = settings.security, settings.security.api_certificate
+    server, client = _server_context(security), _client_context(security)
+    if server is None:
+        return ApiTls(None, client)
+    host = (urlsplit(settings.api_url).hostname or "").rstrip(".")
+    # A handshake reports only its first error, so each property has its own verifier.
+    validity = _verifier(path, None, "renew it, or correct the clock")
+    verifiers = [validity, _verifier(path, host, "it must cover the host of api.advertised_url")]
+    if security.api_ca:
+        advice = f"{security.api_ca} must contain its CA, and the file any intermediate CAs"
+        verifiers.append(_verifier(security.api_ca, None, advice))
+    tls = ApiTls(server, client, _read_expiry_s(validity.context, server), path, tuple(verifiers))
+    if replaces is not None and replaces.server is not None:
+        known = replaces.faults()
+        if added := [fault for reason, fault in tls.faults().items() if reason not in known]:
+            raise TlsFileError("; ".join(added))
+        _check_same_trust(security, replaces.server, server, was_valid=not known)
+    return tls
+
+
+def _check_same_trust(
+    security: SecuritySettings, old: ssl.SSLContext, new: ssl.SSLContext, *, was_valid: bool
+) -> None:
+    """Refuse a change of CA in one step, because clients still trust only the old one."""
+    trust = _verifier(security.api_ca, None, "")
+    if security.api_ca:
+        if was_valid and trust.rejection(old):
+            raise TlsFileError(
+                f"{security.api_ca} lacks the CA of the certificate in use; to replace a CA, "
+                "first put both in that file"
+            )
+    elif (reason := trust.rejection(new)) and not trust.rejection(old):
+        raise TlsFileError(
+            f"{security.api_certificate}: {reason}, but the system's CAs trust the certificate in "
+            "use; add the intermediate CAs to the file, or set security.api_ca and restart"
+        )
 
 
 def stamps(security: SecuritySettings) -> tuple[object, ...]:
@@ -72,7 +140,7 @@ def _server_context(security: SecuritySettings) -> ssl.SSLContext | None:
         context.load_cert_chain(
             security.api_certificate, security.api_key, password=_reject_password
         )
-    except (OSError, ssl.SSLError) as error:
+    except OSError as error:
         raise TlsFileError(
             f"{security.api_certificate} with {security.api_key}: {_describe(error)}"
         ) from None
@@ -92,23 +160,34 @@ def _client_context(security: SecuritySettings) -> ssl.SSLContext | None:
     return context
 
 
-def _read_expiry_s(server: ssl.SSLContext, certificate: str) -> float:
-    """Read the server certificate's expiry through an in-memory handshake."""
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname = False
-    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
-    client.load_verify_locations(certificate)
+def _verifier(trusted: str, host: str | None, advice: str) -> _Verifier:
+    """Trust every certificate in the file `trusted`, or the system's CAs if it is empty."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = host is not None
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if trusted:
+        _load_ca(context, trusted)
+    else:
+        context.load_default_certs()
+    return _Verifier(context, host, advice)
+
+
+def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None) -> dict[str, Any]:
+    """Run a handshake in memory and return the server's certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client_end = client.wrap_bio(to_client, to_server)
+    client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    for end in (client_end, server_end, client_end):  # the three steps of a TLS 1.3 handshake
+        with contextlib.suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    return client_end.getpeercert() or {}
+
+
+def _read_expiry_s(client: ssl.SSLContext, server: ssl.SSLContext) -> float:
     try:
-        for end in (client_end, server_end, client_end):  # the three steps of a TLS 1.3 handshake
-            with contextlib.suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-    except ssl.SSLCertVerificationError:
+        return ssl.cert_time_to_seconds(_handshake(client, server, None)["notAfter"])
+    except ssl.SSLError:
         return 0.0
-    details: dict[str, Any] = client_end.getpeercert() or {}
-    return ssl.cert_time_to_seconds(details["notAfter"])
 
 
 def _load_ca(context: ssl.SSLContext, path: str) -> None:
@@ -122,7 +201,7 @@ def _load_ca(context: ssl.SSLContext, path: str) -> None:
 
 def _reject_password() -> str:
     # Without this callback, OpenSSL would prompt for the password on the terminal.
-    raise TlsFileError("the private key has a password; provide an unencrypted key")
+    raise OSError("the private key has a password; provide an unencrypted key")
 
 
 def _describe(error: OSError) -> str:

@@ -38,9 +38,9 @@ class _Entry(Struct, frozen=True, kw_only=True):
     """The role and limits of one token or certificate in the tokens file."""
 
     role: Role
-    namespaces: _Patterns = field(default_factory=list)
-    executors: _Patterns = field(default_factory=list)
-    hosts: _Patterns = field(default_factory=list)
+    namespaces: _Patterns | None = None
+    executors: _Patterns | None = None
+    hosts: _Patterns | None = None
     capacity_max: Annotated[float, Meta(gt=0)] | None = None
     requests_per_s: Annotated[float, Meta(gt=0, le=1_000_000)] | None = None
     expires_at: datetime | None = None
@@ -93,6 +93,11 @@ class TokenStore:
         """The labels of all credentials."""
         known = (*self._by_digest.values(), *self._by_name.values())
         return frozenset(credential.caller.label for credential in known)
+
+    def has_unexpired_entry(self, now_ms: int) -> bool:
+        """Whether any client can authenticate."""
+        known = (*self._by_digest.values(), *self._by_name.values())
+        return any(_unless_expired(credential, now_ms) for credential in known)
 
     def find_token(self, token: str, now_ms: int) -> Credential | None:
         """Return a token's credential, unless it is unknown or expired.
@@ -148,6 +153,8 @@ def parse_tokens(text: str) -> TokenStore:
         tree = parse_toml(text)
     except ValueError as error:
         raise TokenFileError((str(error),)) from None
+    if not tree:
+        raise TokenFileError(("is empty; restore it, or list tokens under [tokens]",))
     errors = ErrorCollector()
     file: _File = build(_File, tree, "", errors)
     tokens: dict[bytes, Credential] = {}
@@ -180,6 +187,9 @@ def _check_entry(path: str, label: str, entry: _Entry, errors: ErrorCollector) -
         errors.add(path, f"does not match {LABEL.pattern}")
     if entry.expires_at is not None and entry.expires_at.tzinfo is None:
         errors.add(f"{path}.expires_at", "needs an offset, such as Z")
+    for limit in ("namespaces", "executors", "hosts"):
+        if getattr(entry, limit) == []:
+            errors.add(f"{path}.{limit}", "is empty; list names, or omit the key to allow all")
     if entry.role is Role.METRICS and entry.namespaces:
         errors.add(f"{path}.namespaces", "the metrics role cannot be limited to namespaces")
     if entry.role is not Role.EXECUTOR:
@@ -194,9 +204,9 @@ def _credential(label: str, entry: _Entry, digest: bytes = b"") -> Credential:
     caller = Caller(
         label,
         entry.role,
-        Scope(tuple(entry.namespaces)),
-        Scope(tuple(entry.executors)),
-        Scope(tuple(entry.hosts)),
+        Scope(tuple(entry.namespaces or ())),
+        Scope(tuple(entry.executors or ())),
+        Scope(tuple(entry.hosts or ())),
         inf if entry.capacity_max is None else entry.capacity_max,
     )
     expires_at = entry.expires_at

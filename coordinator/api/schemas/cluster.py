@@ -54,6 +54,9 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     storage: Literal["memory", "journal"]  #: Where this node stores its log.
     storage_fault: str | None  #: The storage error that keeps this node out of the cluster.
     is_outvoted: bool  #: Whether a majority has another state. If so, this one is not served.
+    config_faults: list[str]
+    """Reloads that this node refused, and certificates or tokens in use that do not work."""
+    tokens_id: str | None  #: A hash of the labels in this node's tokens file, if it has one.
     log_entries: int  #: Number of entries in the log.
     log_bytes: int  #: Size of the log.
     snapshot_index: int  #: Log index of the latest snapshot.

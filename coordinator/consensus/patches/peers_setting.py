@@ -7,7 +7,7 @@ import orjson
 
 from coordinator.consensus.base.membership import decode_membership
 from coordinator.consensus.storage.disk import JournalRefused
-from coordinator.consensus.storage.sqlite import read_notes
+from coordinator.consensus.storage.sqlite import owner_error, read_notes
 from coordinator.consensus.transport.addresses import Addresses
 
 REMOVED: Final = (
@@ -24,10 +24,10 @@ def check_peers(name: str, peers: Mapping[str, str], storage_dir: str | None) ->
     if not storage_dir:
         return []
     try:
-        notes = read_notes(storage_dir, name)
+        notes = read_notes(storage_dir)
     except JournalRefused as error:
         return [f"node.peers was not compared with the members: {error}"]
-    if error_text := peers_error(name, peers, notes):
+    if notes and (error_text := owner_error(notes, name) or peers_error(name, peers, notes)):
         raise JournalRefused(f"{storage_dir}: {error_text}")
     return peers_warnings(name, peers, notes)
 

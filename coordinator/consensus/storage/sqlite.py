@@ -9,6 +9,7 @@ import fcntl
 import os
 import sqlite3
 import zlib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -93,7 +94,7 @@ def open_journal(folder: str, node: str) -> "JournalFile":
         raise
 
 
-def read_notes(folder: str, node: str) -> dict[str, str]:
+def read_notes(folder: str) -> dict[str, str]:
     """Return the notes as of the last checkpoint, without locking or writing anything.
 
     The result is empty if there is no journal. Raises JournalRefused if it cannot be read.
@@ -107,9 +108,16 @@ def read_notes(folder: str, node: str) -> dict[str, str]:
     except (OSError, sqlite3.Error) as error:
         raise JournalRefused(f"{path}: cannot be read ({error})") from error
     notes = {name: value for name, value, crc in rows if crc == _note_crc(name, value)}
-    if len(notes) != len(rows) or notes.get("node") != node:
-        raise JournalRefused(f"{path}: is damaged, or belongs to another node")
+    if len(notes) != len(rows):
+        raise JournalRefused(f"{path}: is damaged")
     return notes
+
+
+def owner_error(notes: Mapping[str, str], node: str) -> str | None:
+    """Return an error message if the journal with these notes is another node's."""
+    if notes.get("node") == node:
+        return None
+    return f"belongs to node {notes.get('node')!r}, not {node!r}; correct node.name or storage.dir"
 
 
 def _lock(folder: Path) -> int:
@@ -263,11 +271,8 @@ class JournalFile:
                 "newer version that wrote it, or move the directory aside to rejoin empty"
             )
         notes = self._notes(db)
-        if notes.get("node") != self._node:
-            raise JournalRefused(
-                f"{self.path}: belongs to node {notes.get('node')!r}, not {self._node!r}; correct "
-                "node.name or storage.dir"
-            )
+        if error := owner_error(notes, self._node):
+            raise JournalRefused(f"{self.path}: {error}")
         if notes.get("is_open") == "1" and not has_wal:
             raise self._damaged("its write-ahead file is missing, so the newest entries are lost")
 

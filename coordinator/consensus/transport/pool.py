@@ -429,6 +429,11 @@ class LinkPool:
         """Time until this node's certificate expires. None without TLS."""
         return None if self._certificates is None else self._certificates.left_s
 
+    @property
+    def certificate_faults(self) -> tuple[str, ...]:
+        """A refused reload of the certificates, or their expiry."""
+        return () if self._certificates is None else self._certificates.faults
+
     def refresh_certificates(self) -> None:
         """Reload the certificates. Established links are not affected."""
         if self._certificates is not None:

@@ -14,7 +14,12 @@ from typing import Any, Final
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.interface import ConsensusError, PeerCertificates
-from coordinator.runtime.secure_files import ACCESSIBLE_BY_OTHERS, file_stamp, has_safe_mode
+from coordinator.runtime.secure_files import (
+    ACCESSIBLE_BY_OTHERS,
+    RETRY_REFUSED_S,
+    file_stamp,
+    has_safe_mode,
+)
 
 READ_BYTES: Final = 16 << 10
 """The size of one TLS record, which is the most that one read returns."""
@@ -122,14 +127,23 @@ class Certificates:
         self._own_name = own_name
         self._wall = wall
         self._warned_at_s = -WARN_EVERY_S
-        self._stamp: tuple[object, ...] = ()
-        self.expires_at_s = 0.0
-        self._load(self._stamps())
+        self._stamp = self._stamps()
+        self._refusal: str | None = None
+        self._retry_at_s = 0.0
+        self._client, self._server, self.expires_at_s = self._load()
 
     @property
     def left_s(self) -> float:
         """Time until this node's certificate expires. Negative once it has."""
         return self.expires_at_s - self._wall()
+
+    @property
+    def faults(self) -> tuple[str, ...]:
+        """A refused reload, and the expiry of the certificate in use."""
+        faults = [] if self._refusal is None else [f"reload refused: {self._refusal}"]
+        if self.left_s <= 0:
+            faults.append(f"{self._files.certificate}: certificate has expired; renew it")
+        return tuple(faults)
 
     def session(self, *, is_server: bool) -> TlsSession:
         """Create a session with the current certificates."""
@@ -143,14 +157,20 @@ class Certificates:
         """Reload if the files changed or `force` is set. On error, keep the old certificates."""
         self._warn()
         stamp = self._stamps()
-        if stamp == self._stamp and not force:
+        is_retry = self._refusal is not None and self._wall() >= self._retry_at_s
+        if stamp == self._stamp and not force and not is_retry:
             return False
+        self._stamp = stamp
         try:
-            self._load(stamp)
+            client, server, expires_at_s = self._load()
+            self._check_same_trust(client)
         except CertificatesRefused as error:
-            self._stamp = stamp  # log once, and retry on the next change
-            logger.error("certificates_kept node=%s why=%r", self._own_name, str(error))
+            if str(error) != self._refusal:
+                logger.error("certificates_kept node=%s why=%r", self._own_name, str(error))
+            self._refusal, self._retry_at_s = str(error), self._wall() + RETRY_REFUSED_S
             return False
+        self._client, self._server, self.expires_at_s = client, server, expires_at_s
+        self._refusal = None
         logger.info("certificates_read node=%s file=%s", self._own_name, self._files.certificate)
         return True
 
@@ -171,7 +191,16 @@ class Certificates:
             map(file_stamp, (self._files.ca, self._files.certificate, self._files.private_key))
         )
 
-    def _load(self, stamp: tuple[object, ...]) -> None:
+    def _check_same_trust(self, client: ssl.SSLContext) -> None:
+        """Refuse a change of CA in one step, because the peers' certificates are from the old."""
+        if _trusts(self._client, self._server) and not _trusts(client, self._server):
+            raise CertificatesRefused(
+                f"{self._files.ca} lacks the CA of the certificate in use; to replace a CA, first "
+                "put both in that file"
+            )
+
+    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, float]:
+        """Return the client and server contexts and the certificate's expiry."""
         _check_key_permissions(self._files.private_key)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
@@ -190,8 +219,7 @@ class Certificates:
                 f"its subjectAltName needs DNS:{self.name_of(self._own_name)} (or set "
                 "security.peer_names)"
             )
-        self._client, self._server = client, server
-        self._stamp, self.expires_at_s = stamp, expires_at_s
+        return client, server, expires_at_s
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -219,7 +247,7 @@ class Certificates:
 
 def _no_password() -> str:
     # Without this callback, OpenSSL would prompt on the terminal.
-    raise CertificatesRefused("the private key has a password; use an unencrypted key")
+    raise OSError("the private key has a password; use an unencrypted key")
 
 
 def _self_test(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[frozenset[str], float]:
@@ -232,6 +260,16 @@ def _self_test(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[frozense
     if acceptor.names is None or dialler.expires_at_s is None:
         raise Untrusted("the handshake did not complete")
     return acceptor.names, dialler.expires_at_s
+
+
+def _trusts(client: ssl.SSLContext, server: ssl.SSLContext) -> bool:
+    """Whether the client accepts the server's certificate. The reverse is not checked."""
+    dialler, acceptor = TlsSession(client, is_server=False), TlsSession(server, is_server=True)
+    try:
+        dialler.receive(acceptor.receive(dialler.begin())[1])
+    except Untrusted:
+        return False
+    return True
 
 
 def _check_key_permissions(path: str) -> None:

@@ -333,7 +333,7 @@ async def test_certificate_lifetime_is_reported(
 def test_expired_certificate_is_reported(folder: Path):
     make_certs(folder, "localhost", days=0)
     (settings,) = secured(folder)
-    ends_at_s = read_tls(settings.security).ends_at_s
+    ends_at_s = read_tls(settings).ends_at_s
     assert ends_at_s is not None
     assert ends_at_s <= time.time()
 

@@ -119,6 +119,14 @@ def test_certificate_must_match_exactly_one_entry():
             "certificates.a.b: appears twice",
         ),
         ("[certificates]\na = { role = 'viewer', sha256 = '' }", "certificates.a.sha256: unknown"),
+        ("", "is empty"),
+        ("\ufeff# rendered by a tool\n\n", "is empty"),
+        *(
+            (f"[tokens]\na = {line('x', f', {limit} = []')}", f"tokens.a.{limit}: is empty")
+            for limit in ("namespaces", "executors", "hosts")
+        ),
+        (f"[tokens]\na = {line('x', ', namespaces = ' + 2 * chr(34))}", "tokens.a.namespaces: "),
+        ("[certificates]\na = { role = 'viewer', namespaces = [] }", "certificates.a.namespaces"),
         ("tokens = []", "tokens: must be a table, not a list"),
     ],
 )
@@ -173,7 +181,7 @@ def test_deep_nesting_is_rejected():
 @pytest.mark.parametrize("mode", [0o660, 0o644, 0o602, 0o601])
 def test_a_file_that_others_can_read_or_change_is_refused(tmp_path: Path, mode: int):
     path = tmp_path / "tokens.toml"
-    path.write_text("")
+    path.write_text("[tokens]")
     path.chmod(mode)
     with pytest.raises(TokenFileError, match=f"mode {mode:04o}"):
         read_tokens(str(path))

@@ -184,3 +184,39 @@ async def test_no_token_is_logged(path, caplog):
             await operator.namespaces()
     assert "first" not in caplog.text + repr(refused.value) + str(refused.value)
     assert os.environ.get("SHARDCTL_TOKEN") is None
+
+
+def test_a_byte_order_mark_is_not_part_of_the_token(path):
+    path.write_bytes(b"\xef\xbb\xbfsecret\r\n")
+    assert TokenFile(path).current() == "secret"
+
+
+@pytest.mark.parametrize("status", [401, 403, 429])
+def test_the_last_accepted_token_replaces_rejected_ones_until_one_is_accepted(path, status):
+    clock = Clock()
+    file = TokenFile(path, monotonic=clock)
+    good = file.current()
+    assert not file.should_repeat(good, 200)
+    for new in ("<no value>", "not yet listed"):
+        write(path, new)
+        clock.now += 1.0
+        assert file.current() == new
+        assert file.should_repeat(new, status)
+        assert file.should_repeat(new, status), "a concurrent request is repeated too"
+        assert file.current() == good
+        assert not file.should_repeat(good, 200)
+    clock.now += 10.0
+    assert file.current() == "not yet listed"
+    assert not file.should_repeat("not yet listed", 200)
+    assert not file.should_repeat("not yet listed", 429), "that is the token's rate limit"
+    assert file.current() == "not yet listed"
+
+
+def test_a_revoked_previous_token_is_forgotten(path):
+    file = TokenFile(path, monotonic=Clock())
+    old = file.current()
+    file.should_repeat(old, 200)
+    write(path, "the new one")
+    assert file.should_repeat(old, 401)
+    assert file.current() == "the new one"
+    assert not file.should_repeat("the new one", 401)

@@ -98,9 +98,7 @@ async def check(session: Session) -> int:
     missing = [node.node for node in view.nodes if not node.is_reachable]
     warnings = [f"not reachable: {', '.join(missing)}"] if missing else []
     warnings += [
-        f"no status from {node.node} at {node.api}"
-        for node in survey.unanswered()
-        if node.node not in missing
+        survey.describe_silence(node) for node in survey.unanswered() if node.node not in missing
     ]
     warnings += survey.node_warnings()
     warnings += lost_namespace_warnings(survey.views.values())

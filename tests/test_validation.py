@@ -1,0 +1,302 @@
+"""`--check`, start-up and reload judge a file alike, and a refused reload changes nothing."""
+
+import asyncio
+import contextlib
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from coordinator import __main__ as program
+from coordinator import init_command
+from coordinator.api.auth import credentials
+from coordinator.config.settings import load_settings
+from coordinator.consensus.transport import pool
+from coordinator.consensus.transport import tls as raft_tls
+from coordinator.node import InvalidFilesError, Node
+from coordinator.process import Reloader, StartOptions
+from coordinator.provision import authority
+from coordinator.runtime.systemd import Notifier
+from coordinator.validation import validate
+from tests.api.nodes import running
+from tests.client.cli_run import run
+from tests.client.scripted import ok, serving
+from tests.ports import free_ports
+from tests.system.secured import run_program
+from tests.waiting import until
+
+NODE = Path("n1")
+CONFIG = NODE / "node.toml"
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("clusters")
+    for name in ("own", "other"):
+        options = ["--config-dir", "n1", "--data-dir", "journal", "--out", str(folder / name)]
+        assert init_command.main(["localhost", *options]) == 0
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def cluster(clusters, tmp_path, monkeypatch):
+    """Work in the folder of a one-node cluster. `other/` has the files of another cluster."""
+    shutil.copytree(clusters / "own", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(clusters / "other/n1", tmp_path / "other")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(credentials, "CHECK_EVERY_S", 0.02)
+    monkeypatch.setattr(pool, "RELOAD_INTERVAL_S", 0.02)
+    api, raft = free_ports(2)
+    edit(CONFIG, ":7070", f":{api}")
+    edit(CONFIG, ":7071", f":{raft}")
+    shutil.copytree(NODE, "good")
+
+
+def edit(path, old, new):
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+def read(*parts):
+    return Path(*parts).read_text()
+
+
+def write(name, text):
+    return lambda: (NODE / name).write_text(text)
+
+
+def copy(*names):
+    return lambda: [shutil.copy(f"other/{name}", NODE) for name in names]
+
+
+def issue(stem, name, usage, days):
+    ca = Path("ca/api-ca.pem" if stem == "api" else "ca/ca.pem")
+    return lambda: authority.issue(ca, NODE / f"{stem}.pem", [name], usage, days)
+
+
+def edit_tokens(addition):
+    return lambda: edit(NODE / "tokens.toml", '" }', f'", {addition} }}')
+
+
+def restore():
+    shutil.copytree("good", NODE, dirs_exist_ok=True)
+
+
+def settings():
+    return load_settings(CONFIG, {})
+
+
+@pytest.fixture
+def check(monkeypatch, capsys):
+    def check():
+        monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(CONFIG), "--check"])
+        monkeypatch.setattr(program, "set_up_logs", lambda *_: None)
+        with pytest.raises(SystemExit) as ended:
+            program.main()
+        return ended.value.code, capsys.readouterr().err
+
+    return check
+
+
+async def cluster_check(node):
+    access = ("--ca-file", "clients/api-ca.pem", "--token-file", "clients/operator.token")
+    arguments = ("--endpoints", node.settings.api_url, *access, "cluster", "check")
+    return await asyncio.to_thread(run, *arguments)
+
+
+@contextlib.asynccontextmanager
+async def leading():
+    async with running(settings()) as (node,):
+        await until(lambda: node.leader.is_leading)
+        yield node
+
+
+def faults(node):
+    return "; ".join(node.store.stats.config_faults())
+
+
+UNUSABLE = {
+    "zero-byte tokens": (write("tokens.toml", ""), "tokens.toml: is empty"),
+    "no tokens file": ((NODE / "tokens.toml").unlink, "tokens.toml cannot be read"),
+    "empty limit": (edit_tokens("namespaces = []"), "namespaces: is empty"),
+    "zero-byte API certificate": (write("api.pem", ""), "api.pem with"),
+    "foreign API key": (copy("api.key"), "key values mismatch"),
+    "zero-byte API CA": (write("api-ca.pem", ""), "must contain a CA"),
+    "no Raft key": ((NODE / "n1.key").unlink, "n1.key: No such file"),
+    "zero-byte Raft CA": (write("ca.pem", ""), "must contain the CA"),
+    "foreign Raft certificate": (copy("n1.key", "n1.pem"), "failed verification"),
+    "expired Raft certificate": (issue("n1", "n1", authority.PEER, -1), "has expired"),
+    "Raft certificate of n2": (issue("n1", "n2", authority.PEER, 1), "is for n2"),
+}
+FAULTY = {
+    "no tokens": (write("tokens.toml", "[tokens]\n"), "has no unexpired entry"),
+    "expired tokens": (edit_tokens("expires_at = 2020-01-01T00:00:00Z"), "no unexpired entry"),
+    "expired API certificate": (issue("api", "localhost", authority.SERVER, -1), "has expired"),
+    "wrong host": (issue("api", "n2.example", authority.SERVER, 1), "not valid for 'localhost'"),
+    "client certificate": (issue("api", "localhost", "clientAuth", 1), "certificate purpose"),
+    "foreign API certificate": (copy("api.key", "api.pem"), "must contain its CA"),
+    "foreign API CA": (copy("api-ca.pem"), "must contain its CA"),
+}
+CA_CHANGES = {
+    "API": (copy("api-ca.pem", "api.key", "api.pem"), "api-ca.pem lacks the CA"),
+    "Raft": (copy("ca.pem", "n1.key", "n1.pem"), "/ca.pem lacks the CA"),
+}
+
+
+def cases(table):
+    return pytest.mark.parametrize(("spoil", "message"), table.values(), ids=table)
+
+
+@cases(UNUSABLE | FAULTY)
+def test_check_names_the_fault(check, spoil, message):
+    assert check() == (0, "")
+    spoil()
+    status, output = check()
+    assert status == 2
+    assert message in output
+
+
+def test_check_reports_all_files_at_once(check):
+    for name in ("n1.key", "api.key", "tokens.toml"):
+        (NODE / name).unlink()
+    Path("journal").write_text("")
+    lines = check()[1].splitlines()
+    for name in ("n1.key", "api.key", "tokens.toml", "storage.dir"):
+        assert any(name in line for line in lines)
+
+
+@cases(UNUSABLE)
+async def test_a_node_does_not_start_with_an_unusable_file(spoil, message):
+    spoil()
+    with pytest.raises(InvalidFilesError, match=message):
+        Node(settings())
+    assert not (NODE.parent / "journal").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["n1.key", "api.key", "tokens.toml"])
+def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
+    (NODE / name).unlink()
+    done = run_program("--config", str(CONFIG))
+    assert done.returncode == 2
+    assert name in done.stderr
+
+
+@cases(FAULTY)
+async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(spoil, message, caplog):
+    spoil()
+    async with running(settings()) as (node,):
+        assert message in faults(node)
+        assert "credentials_unusable" in caplog.text
+        restore()
+        await until(lambda: not faults(node))
+
+
+@pytest.mark.long
+async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
+    async with leading() as node:
+        for name, (spoil, message) in (UNUSABLE | FAULTY | CA_CHANGES).items():
+            spoil()
+            await until(lambda message=message: message in faults(node))
+            result = await cluster_check(node)  # a new connection, with the old token and CA
+            assert result.status == 1, name
+            assert "n1: reload refused: " in result.out
+            assert message in result.out
+            restore()
+            await until(lambda: not faults(node))
+        assert (await cluster_check(node)).status == 0
+
+
+async def test_cas_are_replaced_in_two_steps(caplog):
+    async with running(settings()) as (node,):
+        for is_old_trusted in (True, False):
+            caplog.clear()
+            copy("api.key", "api.pem", "n1.key", "n1.pem")()
+            for name in ("ca.pem", "api-ca.pem"):
+                old = read("good", name) if is_old_trusted else ""
+                write(name, old + read("other", name))()
+            with caplog.at_level("INFO"):
+                await until(lambda: caplog.text.count("certificates_read") >= 2)
+            await until(lambda: not faults(node))
+
+
+async def test_a_certificate_for_another_host_can_be_renewed_but_not_by_an_expired_one():
+    issue("api", "proxy.example", authority.SERVER, 1)()
+    async with running(settings()) as (node,):
+        issue("api", "proxy.example", authority.SERVER, 30)()
+        await until(lambda: node.store.stats.api_certificate_left_s() > 86_400)
+        issue("api", "proxy.example", authority.SERVER, -1)()
+        await until(lambda: "reload refused: n1/api.pem: certificate has expired" in faults(node))
+        assert node.store.stats.api_certificate_left_s() > 86_400
+
+
+async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private_one(monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", "clients/api-ca.pem")
+    edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
+    async with running(settings()) as (node,):
+        copy("api.key", "api.pem")()
+        await until(lambda: "the system's CAs trust the certificate in use" in faults(node))
+    assert not validate(settings()).errors
+
+
+async def test_refused_files_are_read_again_although_they_look_unchanged(monkeypatch):
+    for module in (credentials, raft_tls):
+        monkeypatch.setattr(module, "RETRY_REFUSED_S", 0.05)
+        monkeypatch.setattr(module, "file_stamp", lambda _: None)
+    monkeypatch.setattr(credentials, "stamps", lambda _: None)
+    async with running(settings()) as (node,):
+        for name in ("tokens.toml", "api.pem", "n1.pem"):
+            write(name, "")()
+        node.reload()
+        await until(lambda: faults(node).count("reload refused") == 3)
+        restore()
+        await until(lambda: not faults(node))
+
+
+@pytest.mark.long
+async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch):
+    applied = []
+    monkeypatch.setattr("coordinator.process.set_up_logs", lambda level, *_: applied.append(level))
+    async with leading() as node:
+        reloader = Reloader(node, StartOptions(settings=node.settings, load=settings), Notifier({}))
+        for old, new, message in (
+            ("[api]", "[apy]", "apy: unknown key"),
+            ("n1/n1.key", "n1/n2.key", "n2.key: No such file"),
+            ("https://localhost", "https://n1.example", "not valid for 'n1.example'"),
+        ):
+            edit(CONFIG, old, new)
+            await reloader.reload()
+            result = await cluster_check(node)
+            assert (result.status, applied) == (1, [])
+            assert message in result.out
+            restore()
+        await reloader.reload()
+        assert ((await cluster_check(node)).status, applied) == (0, ["info"])
+
+
+@pytest.mark.long
+async def test_check_compares_the_settings_with_the_journal_of_a_running_node(check):
+    async with leading():
+        assert check() == (0, "")
+        edit(CONFIG, "peers = {", 'peers = { n2 = "localhost:1",')
+        status, output = check()
+        assert status == 0
+        assert "warning: node.peers lists nodes that are not members: n2" in output
+    edit(CONFIG, 'name = "n1"', 'name = "n2"')
+    issue("n1", "n2", authority.PEER, 1)()
+    status, output = check()
+    assert status == 2
+    assert "belongs to node 'n1', not 'n2'" in output
+
+
+async def test_cluster_check_says_why_a_node_gave_no_status():
+    issue("api", "localhost", authority.SERVER, -1)()
+    async with running(settings()) as (node,):
+        nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
+        async with serving(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
+            arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
+            result = await asyncio.to_thread(run, *arguments, "cluster", "check")
+    assert result.status == 1
+    assert "no status from n1" in result.out
+    assert "certificate has expired" in result.out
