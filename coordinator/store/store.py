@@ -252,18 +252,19 @@ class ReplicatedStore:
         raise TypeError(f"unexpected result of apply: {outcome!r}")
 
     def check_members(self, planned: Membership) -> None:
-        """Raise ChangeRefused unless every remaining member is known to support a change."""
-        unknown = [
+        """Raise ChangeRefused if a remaining member is known not to support a change.
+
+        One that is down may never return. If it does, it is rejected until it has been upgraded.
+        """
+        old = [
             peer.name
             for peer in self.consensus.status().peers
             if peer.name in planned.addresses
-            and max(self.state.format, *(peer.formats or (0,))) < MEMBERSHIP_FORMAT
+            and peer.formats is not None
+            and peer.formats[1] < MEMBERSHIP_FORMAT
         ]
-        if unknown:
-            raise ChangeRefused(
-                f"these members are down or run an older version: {', '.join(unknown)}; start or "
-                "upgrade them first"
-            )
+        if old:
+            raise ChangeRefused(f"upgrade these members first: {', '.join(old)}")
 
     async def change_members(self, planned: Membership, entry: Entry) -> Outcome:
         """Commit a member list together with `entry`. Raises like `execute`, or ChangeRefused."""

@@ -59,11 +59,14 @@ async def test_a_dry_run_and_a_late_retry_change_nothing(tmp_path):
         assert list(leader.consensus.membership.addresses) == ["n0"]
 
 
-async def test_the_first_change_needs_the_version_of_every_remaining_member(tmp_path):
-    async with cluster(tmp_path, 4) as (leader, (down, up, _), call):
-        await down.consensus.stop()
-        await until(lambda: not all(peer.connected for peer in leader.consensus.status().peers))
+async def test_two_destroyed_nodes_of_five_are_removed_in_format_1(tmp_path):
+    async with cluster(tmp_path, 5) as (leader, (*destroyed, up, _), call):
+        for node in destroyed:
+            await node.consensus.stop()
+        await until(lambda: sum(peer.connected for peer in leader.consensus.status().peers) == 2)
         status, text = await call("DELETE", f"/{up.settings.node.name}")
         assert (status, leader.store.state.format) == (409, 1)
-        assert f"down or run an older version: {down.settings.node.name}" in text
-        assert (await call("DELETE", f"/{down.settings.node.name}"))[0] == 204
+        assert "there would be no quorum" in text
+        for node in destroyed:
+            assert (await call("DELETE", f"/{node.settings.node.name}"))[0] == 204
+        assert len(leader.consensus.membership.voters) == 3
