@@ -1,7 +1,6 @@
 """Sends API requests to a cluster, handling authentication, failover, retries and errors."""
 
 import asyncio
-import contextlib
 import math
 import os
 import random
@@ -20,6 +19,7 @@ from shard_coordinator._support.environment import read_endpoints, read_tls, rea
 from shard_coordinator._support.retry import RetryBudget, full_jitter_s, spread_s
 from shard_coordinator._support.token_file import TokenFile
 from shard_coordinator.calls import Call
+from shard_coordinator.discovery import Discovery
 from shard_coordinator.transport import Response, Transport, TransportFailed, transport_to
 
 T = TypeVar("T")
@@ -29,10 +29,6 @@ NOT_MODIFIED: Final = 304
 _UNAUTHORIZED: Final = 401
 _OK_STATUSES: Final = range(200, 300)
 _GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
-# A probe takes at most this part of an attempt's timeout. A heartbeat that follows a failed probe
-# is then still on time.
-_PROBE_RATIO: Final = 0.2
-_PROBE_MAX_S: Final = 0.5
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
 
 
@@ -55,6 +51,8 @@ class Access(TypedDict, total=False):
 
 class Connection:
     """A client's connection to a cluster. It follows the leader and retries transient errors.
+
+    It learns the cluster's members from responses, and uses them when an endpoint fails.
 
     Connection errors, 429 and 502 to 504 are retried with full jitter, within the caller's deadline
     and a retry budget that all requests share.
@@ -92,13 +90,13 @@ class Connection:
         self._may_use_certificate: Final = tls is not None and not token and token_file is None
         self._transport: Final[Transport] = transport or transport_to(endpoints, tls)
         self._monotonic: Final = monotonic
+        self._discovery: Final = Discovery(self._endpoints, self._transport, monotonic)
         self._sleep: Final = sleep
         self._new_id: Final = mint
         self._attempt_timeout_s: Final = attempt_timeout_s
         self._budget: Final = RetryBudget()
         self.answered_at = -math.inf  # monotonic time of the last response
         self.quorum_at = -math.inf  # the latest time at which a response shows that a node led
-        self.cluster_id = ""  # from the last response
 
     async def __aenter__(self) -> Self:
         return self
@@ -114,6 +112,11 @@ class Connection:
     async def close(self) -> None:
         """Close the transport."""
         await self._transport.close()
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster of the last response."""
+        return self._discovery.cluster_id
 
     @property
     def leader(self) -> str | None:
@@ -165,6 +168,7 @@ class Connection:
         url = self._endpoints.usable_url(node_url)
         if url is None:
             raise errors.Unreachable(f"{node_url!r} is invalid, or lacks the endpoints' TLS")
+        await self._discovery.verify(url, timeout_s)
         return decoded_answer(call, await self._attempt_at(url, call, "", timeout_s))
 
     def _wait_s(self, failure: errors.ShardCoordinatorError, failures: int) -> float | None:
@@ -186,26 +190,8 @@ class Connection:
     async def _attempt(
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
-        url = self._endpoints.pick(needs_leader=call.needs_leader)
-        if not self._endpoints.is_confirmed(url):
-            timeout_s -= await self._probe(url, min(timeout_s * _PROBE_RATIO, _PROBE_MAX_S))
-            if not self._endpoints.is_confirmed(url):
-                url = self._endpoints.pick(needs_leader=False)
+        url, timeout_s = await self._discovery.choose(timeout_s, needs_leader=call.needs_leader)
         return await self._attempt_at(url, call, key, timeout_s, is_cut_short=is_cut_short)
-
-    async def _probe(self, url: str, timeout_s: float) -> float:
-        """Confirm an advertised address if it responds. Return how much of the timeout was used."""
-        began_at = self._monotonic()
-        if self._endpoints.begin_probe(url, began_at):
-            with contextlib.suppress(TransportFailed):
-                response = await self._transport.request(
-                    "GET", f"{url}/livez", headers={}, body=None, timeout_s=timeout_s
-                )
-                if response.status in _OK_STATUSES:
-                    self._endpoints.confirm(url)
-            if not self._endpoints.is_confirmed(url):
-                self._endpoints.observe_failure(url, self._monotonic())
-        return min(self._monotonic() - began_at, timeout_s)
 
     async def _attempt_at(
         self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
@@ -221,7 +207,7 @@ class Connection:
         error = error_of(response)
         if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:
             # Followers cannot forward such a client's requests, however slow the direct path is.
-            self._endpoints.confirm(self.leader)
+            self._endpoints.confirm(self.leader, self._monotonic())
         if isinstance(error, errors.Unauthenticated):
             self._endpoints.move_on(url)  # this node's token file may be out of date
         if isinstance(error, errors.Unavailable | errors.RateLimited) and not isinstance(
@@ -246,10 +232,8 @@ class Connection:
             if not (failure.has_timed_out and is_cut_short):
                 self._endpoints.observe_failure(url, self._monotonic())
             raise _transport_error(url, failure) from failure
+        await self._discovery.accept(url, response, timeout_s)
         self.answered_at = self._monotonic()
-        self.cluster_id = response.headers.get("x-cluster-id", self.cluster_id)
-        if leader := response.headers.get("x-leader"):
-            self._endpoints.observe_leader(leader, self._monotonic())
         return response
 
     def _headers(self, call: Call[T], key: str) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """Chooses the node for each request.
 
-Requests that need the leader go directly to it. Reads stay with one node until it fails.
+Requests that need the leader go directly to it. Reads stay with one node until it fails. They
+begin at a configured URL, and continue at the members that the cluster advertises.
 """
 
 import random
@@ -14,8 +15,15 @@ DEFAULT_PORT: Final = 7070
 AVOID_S: Final = 5.0
 # Limit on remembered unreachable nodes. A typical cluster has three.
 AVOIDED_MAX: Final = 16
-# Time between probes of a leader's address that did not respond. Followers forward meanwhile.
+# Time between probes of an advertised address that did not respond. Other nodes forward meanwhile.
 PROBE_EVERY_S: Final = 30.0
+# The same while no configured URL responds.
+URGENT_PROBE_EVERY_S: Final = 1.0
+# An advertised address is probed again after this long without a response. It may have been reused.
+CONFIRMED_S: Final = 30.0
+# Without a leader for longer than an election, the known members may be outdated or cut off.
+LEADERLESS_S: Final = 3.0
+MEMBERS_MAX: Final = 16
 
 
 def normalize_url(url: str) -> str:
@@ -56,19 +64,26 @@ def _complete_url(address: str, scheme: str) -> str:
 
 
 class Endpoints:
-    """A cluster's node URLs and its last known leader."""
+    """A cluster's configured URLs, its advertised members and its last known leader."""
 
     def __init__(self, urls: Sequence[str], rng: random.Random) -> None:
         normalized = parse_endpoints(urls)
         self._urls: Final = normalized
         # Following a plain HTTP leader hint would send a TLS client's token unencrypted.
         self._is_tls_only: Final = all(url.startswith("https://") for url in normalized)
+        self._rng: Final = rng
         # A random starting node spreads clients over the cluster.
-        self._index = rng.randrange(len(normalized))
+        start = rng.randrange(len(normalized))
+        self._queue = [*normalized[start:], *normalized[:start]]  # reads go to the first
+        self._advertised: Sequence[str] = ()
+        self._members: tuple[str, ...] = ()
         self._leader: str | None = None
+        self._leaderless_since: float | None = None
+        self._prefers_members = True
         self._avoid_until: dict[str, float] = {}
-        self._confirmed: str | None = None
-        self._last_probe: tuple[str, float] | None = None
+        self._answered_at: dict[str, float] = {}
+        self._probed_at: dict[str, float] = {}
+        self._failed: set[str] = set()  # configured URLs, until the cluster responds there again
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -77,8 +92,13 @@ class Endpoints:
 
     @property
     def count(self) -> int:
-        """The number of configured nodes."""
-        return len(self._urls)
+        """The number of configured and advertised nodes."""
+        return len(self._queue)
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The URLs that the cluster last advertised."""
+        return self._members
 
     @property
     def leader(self) -> str | None:
@@ -89,7 +109,14 @@ class Endpoints:
         """Return the URL for the next attempt."""
         if needs_leader and self._leader is not None:
             return self._leader
-        return self._urls[self._index]
+        return self._queue[0]
+
+    def pick_confirmed(self) -> str:
+        """Return the URL for reads: a confirmed one, or else a configured one."""
+        if not self.is_confirmed(self._queue[0]):
+            confirmed = [url for url in self._queue if self.is_confirmed(url)]
+            self._switch(confirmed or [url for url in self._queue if url in self._urls])
+        return self._queue[0]
 
     def usable_url(self, advertised: str) -> str | None:
         """Return a node's advertised URL in normal form, or None if it is invalid or insecure."""
@@ -100,23 +127,73 @@ class Endpoints:
         return None if self._is_tls_only and not url.startswith("https://") else url
 
     def is_confirmed(self, url: str) -> bool:
-        """Whether requests may go to `url`. An advertised address may be behind a firewall."""
-        return url in self._urls or url == self._confirmed
+        """Whether requests may go to `url` without a probe.
 
-    def confirm(self, url: str) -> None:
-        """Allow requests to an advertised address until one fails."""
-        self._confirmed, self._last_probe = url, None
+        An advertised address may be behind a firewall, and one that failed may have been reused.
+        """
+        is_doubted = url in self._failed and bool(self._members) and self._prefers_members
+        return url in self._answered_at or (url in self._urls and not is_doubted)
 
-    def begin_probe(self, url: str, now: float) -> bool:
-        """Record the start of a probe, or return False if `url` was probed recently."""
-        last = self._last_probe
-        if last is not None and last[0] == url and now < last[1] + PROBE_EVERY_S:
-            return False
-        self._last_probe = url, now
-        return True
+    def has_answered(self, url: str) -> bool:
+        """Whether `url` has responded recently, and not failed since."""
+        return url in self._answered_at
+
+    def confirm(self, url: str, now: float) -> None:
+        """Record a response from the cluster at `url`, which allows requests to it."""
+        self._answered_at[url] = now
+        self._probed_at.pop(url, None)
+        self._failed.discard(url)
+
+    def expire(self, now: float) -> None:
+        """Forget old failures, responses and probes."""
+        self._avoid_until = {url: at for url, at in self._avoid_until.items() if now < at}
+        self._answered_at = _since(self._answered_at, now - CONFIRMED_S)
+        self._probed_at = _since(self._probed_at, now - PROBE_EVERY_S)
+        since = self._leaderless_since
+        self._prefers_members = since is None or now < since + LEADERLESS_S
+
+    def begin_probes(self, url: str, now: float) -> list[str]:
+        """Return the addresses to probe before a request to `url`, and record that.
+
+        If reads would go to `url`, these include the other members, in case it fails.
+        """
+        wanted = [url]
+        if url == self._queue[0]:
+            wanted += [other for other in self._queue[1:] if other not in self._avoid_until]
+        recent = self._probed_at
+        if not any(map(self.has_answered, self._urls)):
+            recent = _since(recent, now - URGENT_PROBE_EVERY_S)
+        due = [one for one in wanted if one not in recent and not self.is_confirmed(one)]
+        self._probed_at.update(dict.fromkeys(due, now))
+        return due
+
+    def observe_members(self, advertised: Sequence[str]) -> None:
+        """Replace the members with those in a response, except invalid and insecure ones."""
+        if advertised == self._advertised:
+            return
+        self._advertised = advertised
+        usable = filter(None, map(self.usable_url, advertised[:MEMBERS_MAX]))
+        self._members = tuple(dict.fromkeys(usable))
+        added = [url for url in self._members if url not in self._queue]
+        self._rng.shuffle(added)
+        kept = [url for url in self._queue if url in self._urls or url in self._members]
+        self._queue = [*kept, *added]
+
+    def forget_cluster(self) -> None:
+        """Discard what was advertised by a cluster that no longer exists."""
+        self.observe_members(())
+        self._leader = None
+        self._answered_at.clear()
+        self._failed.clear()
+
+    def observe_no_leader(self, now: float) -> None:
+        """Record a response without a leader hint."""
+        if self._leaderless_since is None:
+            self._leaderless_since = now
 
     def observe_leader(self, url: str, now: float) -> None:
         """Record a leader hint, unless it is invalid, insecure or recently unreachable."""
+        self._leaderless_since = None
         leader = self.usable_url(url)
         if leader is None or now < self._avoid_until.get(leader, now):
             return
@@ -125,8 +202,9 @@ class Endpoints:
 
     def observe_failure(self, url: str, now: float) -> None:
         """Record a connection error or timeout."""
-        if url == self._confirmed:
-            self._confirmed = None
+        self._answered_at.pop(url, None)
+        if url in self._urls:
+            self._failed.add(url)
         if url == self._leader:
             self._leader = None
         if url not in self._avoid_until and len(self._avoid_until) >= AVOIDED_MAX:
@@ -142,5 +220,18 @@ class Endpoints:
 
     def move_on(self, url: str) -> None:
         """Switch reads to the next node if they currently go to `url`."""
-        if url == self._urls[self._index]:
-            self._index = (self._index + 1) % len(self._urls)
+        if url == self._queue[0] and len(self._queue) > 1:
+            self._queue.append(self._queue.pop(0))
+            self._switch(self._queue[:-1])
+
+    def _switch(self, candidates: Sequence[str]) -> None:
+        """Send reads to the first candidate that has not failed recently, preferably a member."""
+        working = [url for url in candidates if url not in self._avoid_until]
+        members = [url for url in working if self._prefers_members and url in self._members]
+        chosen = (members or working or candidates)[0]
+        self._queue.remove(chosen)
+        self._queue.insert(0, chosen)
+
+
+def _since(times: dict[str, float], oldest: float) -> dict[str, float]:
+    return {url: at for url, at in times.items() if at > oldest}

@@ -50,8 +50,12 @@ Body = TypeVar("Body")
 
 
 @lru_cache(maxsize=8)
-def _cluster_headers(cluster_id: str | None, leader_url: str | None) -> Mapping[str, str]:
+def _cluster_headers(
+    cluster_id: str | None, leader_url: str | None, members: str
+) -> Mapping[str, str]:
+    # A node without a leader may have missed a change of the members.
     headers = {"X-Cluster-Id": cluster_id, "X-Leader": leader_url}
+    headers["X-Members"] = members if leader_url else None
     return {name: value for name, value in headers.items() if value is not None}
 
 
@@ -80,6 +84,7 @@ class AppContext:
     missing_namespaces: MissingNamespaces = field(default_factory=MissingNamespaces)
     _status: Status | None = None
     _status_at: float = 0.0
+    _member_urls: str = ""
 
     @property
     def cluster_id(self) -> str:
@@ -96,8 +101,9 @@ class AppContext:
 
     @property
     def cluster_headers(self) -> Mapping[str, str]:
-        """The `X-Cluster-Id` and `X-Leader` headers, for authenticated callers."""
-        return _cluster_headers(self.store.state.cluster_id, self.leader_url)
+        """The `X-Cluster-Id`, `X-Leader` and `X-Members` headers, for authenticated callers."""
+        self.recent_status()
+        return _cluster_headers(self.store.state.cluster_id, self.leader_url, self._member_urls)
 
     @property
     def origins(self) -> tuple[str, ...]:
@@ -111,6 +117,8 @@ class AppContext:
         if self._status is None or now - self._status_at > STATUS_AGE_S:
             self._status = self.store.consensus.status()
             self._status_at = now
+            peers = (peer.api_url for peer in self._status.peers if peer.api_url)
+            self._member_urls = ", ".join(sorted({self.settings.api_url, *peers}))
         return self._status
 
     def freshness(self, namespace: NamespaceState) -> dict[str, str]:

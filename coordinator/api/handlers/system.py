@@ -1,5 +1,6 @@
 """Handlers for health checks, metrics and the API's own documentation."""
 
+import hashlib
 from typing import Any
 
 from aiohttp import web
@@ -77,7 +78,12 @@ def _health_response(ctx: RequestContext[Any], checks: dict[str, bool]) -> web.R
     lines = ["ok" if is_healthy else "not ok"]
     if _is_verbose(ctx):
         lines = [f"[{'+' if ok else '-'}] {check}" for check, ok in checks.items()] + lines
-    return web.Response(text="\n".join(lines) + "\n", status=200 if is_healthy else 503)
+    response = web.Response(text="\n".join(lines) + "\n", status=200 if is_healthy else 503)
+    if cluster_id := ctx.app.store.state.cluster_id:
+        # Lets a client recognize its cluster before it sends a token. Recoveries keep this part.
+        origin = cluster_id.partition(".")[0]
+        response.headers["X-Cluster-Hash"] = hashlib.sha256(origin.encode()).hexdigest()[:32]
+    return response
 
 
 def _is_verbose(ctx: RequestContext[Any]) -> bool:

@@ -1,0 +1,155 @@
+"""Checks which cluster is at an address, so that a client stays with the one that it first reached.
+
+Probes carry no credentials. TLS verifies the host, and the response identifies its cluster.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.endpoints import Endpoints
+from shard_coordinator.transport import Response, Transport, TransportFailed
+
+OTHER_CLUSTER: Final = "other_cluster"
+"""The `reason` of the error for a response that did not come from the client's cluster."""
+_HASH_HEADER: Final = "x-cluster-hash"
+_OK: Final = 200
+_REJECTIONS: Final = frozenset(range(400, 500)) - {429}
+# A probe takes at most this part of an attempt's timeout. A heartbeat that follows a failed probe
+# is then still on time.
+_PROBE_RATIO: Final = 0.2
+_PROBE_MAX_S: Final = 0.5
+# How long a cluster without a ready node still takes precedence over another: one slow election.
+_UNREADY_MAX_S: Final = 3.0
+
+
+def cluster_hash(cluster_id: str) -> str:
+    """Return the value of `X-Cluster-Hash`. It omits the part of the id that a recovery changes."""
+    return hashlib.sha256(cluster_id.partition(".")[0].encode()).hexdigest()[:32]
+
+
+class Discovery:
+    """Verifies advertised addresses before they are used, and responses before they are trusted."""
+
+    def __init__(
+        self, endpoints: Endpoints, transport: Transport, monotonic: Callable[[], float]
+    ) -> None:
+        self._endpoints: Final = endpoints
+        self._transport: Final = transport
+        self._monotonic: Final = monotonic
+        self.cluster_id = ""  # from the last accepted response
+        self._unready_since: float | None = None
+
+    async def choose(self, timeout_s: float, *, needs_leader: bool) -> tuple[str, float]:
+        """Return a configured or verified URL for an attempt, and what is left of its timeout."""
+        endpoints, began_at = self._endpoints, self._monotonic()
+        endpoints.expire(began_at)
+        url = endpoints.pick(needs_leader=needs_leader)
+        if endpoints.is_confirmed(url):
+            return url, timeout_s
+        probe_s = _probe_s(timeout_s)
+        probed = endpoints.begin_probes(url, began_at)
+        await asyncio.gather(*(self._confirm(one, probe_s) for one in probed))
+        if not endpoints.is_confirmed(url):
+            url = endpoints.pick_confirmed()
+        return url, timeout_s - min(self._monotonic() - began_at, probe_s)
+
+    async def _confirm(self, url: str, timeout_s: float) -> None:
+        probe = await self._probe(f"{url}/livez", timeout_s)
+        # Versions up to 0.2.0 advertise only their leader, and send no hash.
+        if self._is_ours(probe) or (_lacks_hash(probe) and not self._endpoints.members):
+            self._endpoints.confirm(url, self._monotonic())
+        else:
+            self._endpoints.observe_failure(url, self._monotonic())
+
+    async def verify(self, url: str, timeout_s: float) -> None:
+        """Raise `Unreachable` unless an advertised address has a node of this cluster."""
+        self._endpoints.expire(self._monotonic())
+        if url in self._endpoints.urls or self._endpoints.is_confirmed(url):
+            return
+        probe = await self._probe(f"{url}/livez", timeout_s)
+        if probe is None:
+            raise errors.Unreachable(f"coordinator {url}: no response, or an untrusted certificate")
+        # An older or empty node sends no hash.
+        if not (self._is_ours(probe) or (_lacks_hash(probe) and probe.body == b"ok\n")):
+            raise _other_cluster(url)
+
+    async def accept(self, url: str, response: Response, timeout_s: float) -> None:
+        """Learn from a response. Raises `Unreachable` if it must not be used.
+
+        Another cluster is accepted only at a configured endpoint, and only if this one is gone.
+        """
+        endpoints, probe_s = self._endpoints, _probe_s(timeout_s)
+        if await self._is_foreign(url, response, probe_s):
+            if url not in endpoints.urls or await self._is_running(probe_s):
+                endpoints.observe_failure(url, self._monotonic())
+                raise _other_cluster(url)
+            if response.cluster_id:
+                endpoints.forget_cluster()
+        now = self._monotonic()
+        self.cluster_id = response.cluster_id or self.cluster_id
+        if leader := response.headers.get("x-leader"):
+            self._unready_since = None
+            endpoints.observe_members(response.headers.get("x-members", "").split(", "))
+            endpoints.observe_leader(leader, now)
+        if response.cluster_id:
+            endpoints.confirm(url, now)
+            if not leader:
+                endpoints.observe_no_leader(now)
+
+    async def _is_foreign(self, url: str, response: Response, probe_s: float) -> bool:
+        if not self.cluster_id or response.cluster_id == self.cluster_id:
+            return False
+        if response.cluster_id:
+            return cluster_hash(response.cluster_id) != cluster_hash(self.cluster_id)
+        # A rejected token gets no cluster id, and the rejection would end an executor's lease.
+        if response.status not in _REJECTIONS or not self._endpoints.members:
+            return False
+        return not self._is_ours(await self._probe(f"{url}/livez", probe_s))
+
+    async def _is_running(self, probe_s: float) -> bool:
+        """Whether a member of this cluster is ready, or may be after an election."""
+        urls = self._endpoints.members
+        probes = await asyncio.gather(*(self._probe(f"{url}/readyz", probe_s) for url in urls))
+        ours = [probe.status for probe in probes if probe is not None and self._is_ours(probe)]
+        if _OK in ours:
+            self._unready_since = None
+            return True
+        now = self._monotonic()
+        if self._unready_since is None:
+            self._unready_since = now
+        is_slow = any(
+            probe is None and self._endpoints.has_answered(url)
+            for url, probe in zip(urls, probes, strict=True)
+        )
+        return (bool(ours) or is_slow) and now < self._unready_since + _UNREADY_MAX_S
+
+    def _is_ours(self, probe: Response | None) -> bool:
+        return probe is not None and probe.headers.get(_HASH_HEADER) == cluster_hash(
+            self.cluster_id
+        )
+
+    async def _probe(self, url: str, timeout_s: float) -> Response | None:
+        try:
+            return await self._transport.request(
+                "GET", url, headers={}, body=None, timeout_s=timeout_s
+            )
+        except TransportFailed:
+            return None
+
+
+def _probe_s(timeout_s: float) -> float:
+    return min(timeout_s * _PROBE_RATIO, _PROBE_MAX_S)
+
+
+def _lacks_hash(probe: Response | None) -> bool:
+    return probe is not None and probe.status == _OK and _HASH_HEADER not in probe.headers
+
+
+def _other_cluster(url: str) -> errors.Unreachable:
+    return errors.Unreachable(
+        f"{url} is not a node of the cluster that this client reached first; check the endpoints",
+        reason=OTHER_CLUSTER,
+    )

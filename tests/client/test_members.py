@@ -1,0 +1,207 @@
+"""Clients fall back to the members that the cluster advertises, and stay with that cluster."""
+
+import asyncio
+import contextlib
+import itertools
+import random
+from urllib.parse import urlsplit
+
+import pytest
+
+from shard_coordinator import Executor, Operator, Router, errors
+from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transport import Response, TransportFailed
+from tests.client.fake_coordinator import refusal
+
+POLICY = {"lease_ttl_s": 10, "heartbeat_interval_s": 2}
+OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]
+
+
+class Hosts:
+    """Serves one node under the names of three members. Other hosts drop all packets."""
+
+    def __init__(self, cluster, members):
+        self.cluster, self.inner = cluster, cluster.transport()
+        self.members, self.leader = members, members[0]
+        self.scheme = "https"
+        self.down = set()
+        self.service = itertools.cycle(members)  # the targets of the host `service`
+        self.others = {}  # by host, a function that responds instead
+        self.tokens_sent = []  # the hosts that received a token
+
+    async def request(self, method, url, *, timeout_s, **options):
+        host = urlsplit(url).hostname
+        target = url.split(host, 1)[1]
+        if "Authorization" in options["headers"]:
+            self.tokens_sent.append(host)
+        if host in self.others:
+            return await self.others[host](method, target, timeout_s=timeout_s, **options)
+        host = next(self.service) if host == "service" else host
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        if self.is_up(host):
+            response = await self.serve(method, target, timeout_s=timeout_s, **options)
+        if not self.is_up(host):
+            await asyncio.sleep(deadline - asyncio.get_running_loop().time())
+            raise TransportFailed("no response", was_sent=True, has_timed_out=True)
+        members = ", ".join(f"{self.scheme}://{name}" for name in self.members)
+        hints = {"x-leader": f"{self.scheme}://{self.leader}", "x-members": members}
+        return Response(response.status, {**response.headers, **hints}, response.body)
+
+    def is_up(self, host):
+        return host in self.members and host not in self.down
+
+    async def serve(self, method, target, **options):
+        return await self.inner.request(method, self.cluster.endpoints[0] + target, **options)
+
+    async def close(self):
+        pass
+
+    def options(self, seed):
+        return {"transport": self, "token": "secret", "rng": random.Random(seed)}
+
+    @contextlib.asynccontextmanager
+    async def fleet(self, hosts, seed=0):
+        """Yield a function that checks that a new shard is started and routed, and none stopped."""
+        urls, stopped = [f"https://{host}" for host in hosts], []
+        options = {"namespace": self.cluster.namespace, **self.options(seed)}
+
+        async def on_stop(shard):
+            stopped.append(shard)
+
+        callbacks = {"on_start": ignore, "on_stop": on_stop}
+        async with (
+            Executor(urls, name="e", leave_timeout_s=1, **callbacks, **options) as executor,
+            Router(urls, **options) as router,
+            self.cluster.router() as direct,
+        ):
+
+            async def follows(key):
+                await asyncio.sleep(15)
+                await direct.lookup(key)
+                await asyncio.sleep(1)
+                assert key in executor.running()
+                assert router.owner(key) is not None
+                assert not router.is_stale
+                assert not stopped
+
+            await follows("first")
+            yield follows
+
+
+async def ignore(_shard):
+    pass
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_clients_with_their_first_urls_follow_the_replacement_of_all_members(seed):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, OLD)
+        async with hosts.fleet(OLD, seed) as follows:
+            for count in (1, 2, 3):
+                hosts.members = OLD[count:] + NEW[:count]
+                hosts.leader = hosts.members[0]
+                await follows(f"replaced-{count}")
+            hosts.down, hosts.leader = {hosts.leader}, NEW[2]
+            await follows("elected")
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_clients_of_a_service_that_still_routes_to_a_lost_leader_keep_their_shards(seed):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, OLD)
+        async with hosts.fleet(["service"], seed) as follows:
+            hosts.down, hosts.leader, hosts.service = {"old1"}, "old2", itertools.repeat("old1")
+            await follows("elected")
+
+
+async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balancers():
+    async def firewall(*_, timeout_s, **__):
+        await asyncio.sleep(timeout_s)
+        raise TransportFailed("no response", was_sent=False)
+
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, OLD)
+        hosts.others = dict.fromkeys(OLD, firewall)
+        async with hosts.fleet(["service"]) as follows:
+            hosts.others["service"] = firewall
+            await asyncio.sleep(3)
+            del hosts.others["service"]
+            await follows("again")
+        assert set(hosts.tokens_sent) == {"service"}
+
+
+async def web_server(*_, **__):
+    return Response(200, {}, b"ok\n")
+
+
+async def other_tokens(_method, target, **_):
+    if target in ("/livez", "/readyz"):
+        return Response(200, {"x-cluster-hash": "other"}, b"ok\n")
+    return refusal(401, "unauthenticated")
+
+
+async def other_cluster(method, target, **options):
+    response = await other_tokens(method, target, **options)
+    hints = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
+    missing = Response(404, hints, refusal(404, "namespace_not_found").body)
+    return response if response.status == 200 else missing
+
+
+@pytest.mark.parametrize("stranger", [web_server, other_tokens, other_cluster])
+async def test_a_reused_address_of_a_member_gets_no_token(stranger):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, [*OLD, *NEW])
+        hosts.service = itertools.repeat("old1")
+        hosts.others = dict.fromkeys(["old2", "old3", "new1", "new2"], stranger)
+        async with hosts.fleet(["service"]) as follows:
+            hosts.down, hosts.leader = {"old1"}, "new3"
+            await follows("elected")
+        assert set(hosts.tokens_sent) == {"service", "old1", "new3"}
+
+
+@pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
+@pytest.mark.parametrize("stranger", [other_tokens, other_cluster])
+async def test_another_cluster_at_an_address_in_use_stops_no_shard(stranger, endpoints):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, OLD)
+        async with hosts.fleet(endpoints) as follows:
+            hosts.others, hosts.leader = dict.fromkeys(["old1", "service"], stranger), "old2"
+            await follows("reused")
+            hosts.tokens_sent.clear()
+            hosts.down, hosts.leader = {"old2"}, "old3"
+            await follows("elected")
+            assert "old1" not in hosts.tokens_sent
+
+
+async def test_a_client_of_tls_does_not_fall_back_to_plain_http():
+    async with LocalCluster() as cluster:
+        hosts = Hosts(cluster, OLD)
+        hosts.scheme = "http"
+        operator = Operator("https://old1", **hosts.options(0))
+        await operator.cluster()
+        hosts.down = {"old1"}
+        with pytest.raises(errors.Unavailable):
+            await operator.cluster()
+        assert set(hosts.tokens_sent) == {"old1"}
+
+
+@pytest.mark.parametrize("has_former_node", [False, True])
+async def test_a_rebuilt_cluster_is_accepted_once_the_former_has_no_leader(has_former_node):
+    async with LocalCluster() as cluster:
+        hosts = Hosts(cluster, OLD)
+        operator = Operator("https://service", **hosts.options(0))
+        former_id = (await operator.cluster()).cluster_id
+        health = (await hosts.serve("GET", "/livez", headers={}, body=None, timeout_s=1)).headers
+
+        async def leaderless(_method, target, **_):
+            if target in ("/livez", "/readyz"):
+                return Response(200 if target == "/livez" else 503, health)
+            return Response(503, {"x-cluster-id": former_id}, refusal(503, "no_leader").body)
+
+        hosts.others = dict.fromkeys(OLD, leaderless if has_former_node else other_cluster)
+        hosts.others["service"] = other_cluster
+        for _ in range(10 if has_former_node else 1):
+            with contextlib.suppress(errors.ShardCoordinatorError):
+                await operator.namespaces()
+            await asyncio.sleep(1)
+        assert operator.connection.cluster_id == "other"
