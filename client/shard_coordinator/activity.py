@@ -19,7 +19,7 @@ class Activity:
         self._used_at = clock()
         self._closed_until: float | None = None
         self.finished_at: float | None = None
-        """When `Shard.finish` was called. The shard is closed while this is set."""
+        """When `Shard.finish` takes effect. The shard is closed from then on."""
 
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
@@ -46,8 +46,10 @@ class Activity:
     @property
     def is_closed(self) -> bool:
         """Whether new requests must wait, because the shard is about to be retired."""
-        until = self._closed_until
-        return self.finished_at is not None or (until is not None and self._clock() < until)
+        since, until = self.finished_at, self._closed_until
+        if since is not None and self._clock() >= since:
+            return True
+        return until is not None and self._clock() < until
 
     def close_if_idle(self, ttl_s: float, for_s: float) -> bool:
         """Close an open shard for `for_s` if it was unused for `ttl_s`. Return whether it was."""

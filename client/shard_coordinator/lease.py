@@ -48,7 +48,7 @@ class Lease:
 
     def renew(self, sent_at: float, ttl_s: float, interval_s: float) -> None:
         """Extend the lease from the send time of an acknowledged heartbeat."""
-        if self._deadlines.stop_at == -math.inf:
+        if self.is_closed:
             return  # a closed incarnation is never renewed
         act_until = sent_at + ttl_s * (1.0 - CLOCK_ERROR)
         stop_at = act_until - min(STOP_MARGIN_MAX_S, ttl_s * STOP_MARGIN_RATIO)
@@ -64,9 +64,15 @@ class Lease:
         """Undo `go_on`, so that the granted expiry applies again."""
         self._deadlines = replace(self._deadlines, is_continued=False)
 
-    def close(self) -> None:
-        """End the lease immediately and permanently."""
-        self._deadlines = _Deadlines(-math.inf, -math.inf, -math.inf)
+    def close(self, *, keeps_expiry: bool = False) -> None:
+        """End the lease permanently. With `keeps_expiry`, stops may still use its remainder."""
+        act_until = self.act_until if keeps_expiry else -math.inf
+        self._deadlines = _Deadlines(-math.inf, -math.inf, act_until)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._deadlines.stop_at == -math.inf
 
     @property
     def act_until(self) -> float:

@@ -77,6 +77,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     last_held: dict[str, int] = {}  # epochs that were held when the lease was lost
     lease_ttl_s: float | UnsetType = UNSET  # from the last response to this incarnation
     starting: list[str] = []  # keys in `shards` whose start has not completed
+    stopping: list[str] = []  # keys whose stop is waiting for its turn, or still within its time
     max_shards: int | None = None
     max_memory: int | None = None
     memory: dict[str, int] = {}  # by key, for the shards that report it
@@ -97,6 +98,18 @@ class FailedStart(Struct, frozen=True):
     error: str
 
 
+StopFailure = Literal["error", "crashed", "late", "unfinished"]
+
+
+class FailedStop(Struct, frozen=True):
+    """A shard whose state may not have been saved."""
+
+    key: str
+    epoch: int
+    cause: StopFailure
+    error: str = ""
+
+
 class Acks(Struct, frozen=True, omit_defaults=True):
     """Completed steps, failed starts and requests to retire. Safe to send late or twice."""
 
@@ -106,6 +119,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     failed: list[FailedStart] = []
     idle: list[EpochRef] = []  # running shards to retire
     finished: list[EpochRef] = []
+    failed_stops: list[FailedStop] = []
 
 
 # Responses to executors
@@ -124,6 +138,9 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_starting: bool = False  # older nodes reject `Heartbeat.starting`
     idle_shard_ttl_s: float | None = None
     report_interval_s: float = 0.0  # how long heartbeats may omit unchanged `shards`
+    # Older nodes omit this, and reject `Heartbeat.stopping` and `Acks.failed_stops`.
+    release_timeout_s: float | None = None
+    can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
 
 
 class Assignment(Struct, frozen=True):

@@ -193,11 +193,13 @@ class Shard:
 
         The shard admits no more requests, and stops once those in progress have ended, at most 5 s
         later. The next lookup creates it again under a higher epoch. A shard that is pinned or in a
-        fixed namespace keeps running. The call has no effect once the shard is stopping.
+        fixed namespace keeps running. The call has no effect once the shard is stopping. After a
+        call during the start, the shard serves for one second, for the requests that started it.
         """
         state = self._state
-        if state.is_granted and not self.is_finished:
-            self.activity.finished_at = self._clock()
+        now, finished_at = self._clock(), self.activity.finished_at
+        if state.is_granted and (finished_at is None or now < finished_at):
+            self.activity.finished_at = now
             if state.on_finish is not None:
                 state.on_finish(self)
 

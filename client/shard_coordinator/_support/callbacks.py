@@ -1,12 +1,14 @@
 """Runs user callbacks: coroutines on the event loop, and plain functions in threads."""
 
 import asyncio
+import contextlib
 import contextvars
 import inspect
 import logging
+import queue
 import threading
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -15,7 +17,8 @@ _log: Final = logging.getLogger("client.callbacks")
 
 # How long a cancelled task may clean up before it is abandoned.
 CANCEL_TIMEOUT_S: Final = 1.0
-THREAD_NAME: Final = "shard-callback"
+THREAD_NAME: Final = "shard-callback"  # while it runs one; virtual time waits for these threads
+_IDLE_THREAD_NAME: Final = "shard-idle"
 THREAD_RETRY_S: Final = 0.5  # delay before retrying when no thread can be started
 
 
@@ -53,7 +56,9 @@ async def run_callback(
     if is_async(function):
         result = function(*args, **kwargs)
     else:
-        result = await _in_thread(function, *args, **kwargs)
+        context = contextvars.copy_context()
+        with contextlib.closing(CallbackThread()) as thread:
+            result = await thread.run(lambda: context.run(function, *args, **kwargs))
     if inspect.isawaitable(result):
         awaited: T = await result
         return awaited
@@ -81,8 +86,15 @@ async def try_callback(
             getattr(shard, "namespace", "-"),
             getattr(shard, "key", "-"),
         )
-        return f"{type(error).__name__}: {error}"
+        return error_text(error)
     return None
+
+
+def error_text(error: BaseException) -> str:
+    """Describe an exception in text that can be encoded as UTF-8. Of a group, name the first."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return f"{type(error).__name__}: {error}".encode(errors="replace").decode()
 
 
 def _try_start(thread: threading.Thread) -> bool:
@@ -94,39 +106,78 @@ def _try_start(thread: threading.Thread) -> bool:
     return True
 
 
-async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run a function in a new daemon thread and return its result.
+class CallbackThread:
+    """A daemon thread that runs one function at a time. Use it from the event loop.
 
-    Unlike with a pool, a hung callback neither blocks others nor keeps the process alive.
+    Unlike in a `ThreadPoolExecutor`, a hung function does not keep the process alive.
     """
-    loop = asyncio.get_running_loop()
-    outcome: asyncio.Future[tuple[T | None, BaseException | None]] = loop.create_future()
-    context = contextvars.copy_context()
 
-    def deliver(result: T | None, error: BaseException | None) -> None:
-        if not outcome.done():
-            outcome.set_result((result, error))
+    def __init__(self) -> None:
+        self.is_hung = False  # until the current function returns
+        self._loop: Final = asyncio.get_running_loop()
+        self._jobs: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._busy_since: float | None = None
 
-    def run() -> None:
-        result: T | None = None
-        failure: BaseException | None = None
+    @property
+    def is_busy(self) -> bool:
+        """Whether a function is running, even if its caller was cancelled."""
+        return self._busy_since is not None
+
+    def mark_if_hung(self, limit_s: float) -> None:
+        """Set `is_hung` if the current function has run for `limit_s`."""
+        if self._busy_since is not None and self._loop.time() - self._busy_since >= limit_s:
+            self.is_hung = True
+
+    def close(self) -> None:
+        """End the thread after its current function."""
+        self._jobs.put(None)
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Return the function's result. The thread must not be busy."""
+        self._busy_since = self._loop.time()
         try:
-            result = context.run(function, *args, **kwargs)
-        except BaseException as error:  # noqa: BLE001 - re-raised on the event loop
-            failure = error
-        try:
-            loop.call_soon_threadsafe(deliver, result, failure)
-        except RuntimeError:  # the event loop is closed
-            _log.debug("callback_outlived_loop callback=%r", function)
+            thread = self._thread = self._thread or await self._start()
+        except asyncio.CancelledError:
+            self._busy_since = None
+            raise
+        outcome: asyncio.Future[tuple[Any, BaseException | None]] = self._loop.create_future()
 
-    # Keep trying: a callback that never ran must not be reported as finished or failed.
-    while not _try_start(  # noqa: ASYNC110 - there is no event for a free thread
-        threading.Thread(target=run, name=THREAD_NAME, daemon=True)
-    ):
-        await asyncio.sleep(THREAD_RETRY_S)
-    result, failure = await outcome
-    if isinstance(failure, Exception):
-        raise failure
-    if failure is not None:  # SystemExit in a thread must not end the process
-        raise RuntimeError(f"{type(failure).__name__} in a callback: {failure}")
-    return result  # type: ignore[return-value] # None only when T admits it
+        def deliver(result: object, error: BaseException | None) -> None:
+            self._busy_since, self.is_hung, thread.name = None, False, _IDLE_THREAD_NAME
+            if not outcome.done():
+                outcome.set_result((result, error))
+
+        def job() -> None:
+            result, failure = None, None
+            try:
+                result = function()
+            except BaseException as error:  # noqa: BLE001 - re-raised on the event loop
+                failure = error
+            try:
+                self._loop.call_soon_threadsafe(deliver, result, failure)
+            except RuntimeError:  # the event loop is closed
+                _log.debug("callback_outlived_loop callback=%r", function)
+
+        thread.name = THREAD_NAME
+        self._jobs.put(job)
+        result: T
+        result, failure = await outcome
+        if isinstance(failure, Exception):
+            raise failure
+        if failure is not None:  # SystemExit in a thread must not end the process
+            raise RuntimeError(f"{type(failure).__name__} in a callback: {failure}")
+        return result
+
+    async def _start(self) -> threading.Thread:
+        # Keep trying: a callback that never ran must not be reported as finished or failed.
+        while not _try_start(  # noqa: ASYNC110 - there is no event for a free thread
+            thread := threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
+        ):
+            await asyncio.sleep(THREAD_RETRY_S)
+        return thread
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+            del job  # an idle thread must not keep a stopped shard's state alive

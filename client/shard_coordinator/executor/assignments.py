@@ -5,6 +5,7 @@ import logging
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from shard_coordinator import calls, errors
@@ -21,7 +22,14 @@ from shard_coordinator.connection import NOT_MODIFIED, Connection, decoded_answe
 from shard_coordinator.executor.events import Acknowledge, AssignmentSet, Outcome, SetArrived
 from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.executor.runner import ShardRunner
-from shard_coordinator.protocol import Acks, AssignmentsAnswer, Cursor, EpochRef, FailedStart
+from shard_coordinator.protocol import (
+    Acks,
+    AssignmentsAnswer,
+    Cursor,
+    EpochRef,
+    FailedStart,
+    FailedStop,
+)
 
 _log: Final = logging.getLogger("client.assignments")
 
@@ -185,7 +193,7 @@ class AssignmentPoller:
 
 
 class AckSender:
-    """Sends acknowledgements in batches, and retries them after transient errors."""
+    """Sends acknowledgements and failed stops in batches, and retries after transient errors."""
 
     def __init__(
         self,
@@ -193,6 +201,7 @@ class AckSender:
         connection: Connection,
         *,
         incarnation: Callable[[], str],
+        accepts_failed_stops: Callable[[], bool],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
@@ -201,18 +210,27 @@ class AckSender:
         self._incarnation: Final = incarnation
         self._rng: Final = rng
         self._on_closed: Final = on_closed
-        # Holds the latest epoch per shard and outcome, so the assigned shards bound its size.
-        self._pending: dict[tuple[Outcome, str], Acknowledge] = {}
+        self._accepts_failed_stops: Final = accepts_failed_stops
+        # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
+        # failed stop precedes its release, so whoever waits for the release sees the failure.
+        self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
         self._has_pending: Final = asyncio.Event()
+        self._has_reported: Final = asyncio.Event()
 
-    def add(self, ack: Acknowledge) -> None:
-        """Queue an acknowledgement."""
-        self._pending[ack.outcome, ack.key] = ack
+    def add(self, ack: Acknowledge | FailedStop) -> None:
+        """Queue an acknowledgement or a failed stop."""
+        self._pending[_slot(ack)] = ack
         self._has_pending.set()
 
     def clear(self) -> None:
-        """Discard the acknowledgements of a closed incarnation."""
-        self._pending.clear()
+        """Discard the acknowledgements of a closed incarnation. Its failed stops are still sent."""
+        self._drop([ack for ack in self._pending.values() if isinstance(ack, Acknowledge)])
+
+    async def flush_failed_stops(self) -> None:
+        """Wait until the queued failed stops have been sent."""
+        while any(isinstance(ack, FailedStop) for ack in self._pending.values()):
+            self._has_reported.clear()
+            await self._has_reported.wait()
 
     async def run(self) -> None:
         """Send queued acknowledgements until cancelled."""
@@ -221,10 +239,11 @@ class AckSender:
             if not self._pending:
                 self._has_pending.clear()
                 await self._has_pending.wait()
-            batch = list(self._pending.values())[:ACKS_MAX]
+            batch = [*islice(self._pending.values(), ACKS_MAX)]
             try:
                 await self._send(batch)
             except errors.IncarnationClosed:
+                self._drop(batch)  # the node has recorded its failed stops
                 self.clear()
                 self._on_closed()
             except (errors.Unavailable, errors.RateLimited) as error:
@@ -240,9 +259,15 @@ class AckSender:
                 failures = 0
                 self._drop(batch)
 
-    async def _send(self, batch: list[Acknowledge]) -> None:
+    async def _send(self, batch: list[Acknowledge | FailedStop]) -> None:
+        steps = [ack for ack in batch if isinstance(ack, Acknowledge)]
+        is_accepted = self._accepts_failed_stops()
+        failed_stops = [ack for ack in batch if isinstance(ack, FailedStop) and is_accepted]
+        if not steps and not failed_stops:
+            return
+
         def refs(outcome: Outcome) -> list[EpochRef]:
-            return [EpochRef(ack.key, ack.epoch) for ack in batch if ack.outcome is outcome]
+            return [EpochRef(ack.key, ack.epoch) for ack in steps if ack.outcome is outcome]
 
         acks = Acks(
             incarnation=self._incarnation(),
@@ -250,14 +275,25 @@ class AckSender:
             prepared=refs(Outcome.PREPARED),
             failed=[
                 FailedStart(ack.key, ack.epoch, ack.error)
-                for ack in batch
+                for ack in steps
                 if ack.outcome is Outcome.FAILED
             ],
+            failed_stops=failed_stops,
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
-        await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+        try:
+            await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+        except errors.Invalid:
+            if not failed_stops:
+                raise
+            await self._send([*steps])  # an older node leads now
 
-    def _drop(self, batch: list[Acknowledge]) -> None:
+    def _drop(self, batch: list[Acknowledge | FailedStop]) -> None:
         for ack in batch:
-            if self._pending.get((ack.outcome, ack.key)) == ack:
-                del self._pending[ack.outcome, ack.key]
+            if self._pending.get(_slot(ack)) == ack:
+                del self._pending[_slot(ack)]
+        self._has_reported.set()
+
+
+def _slot(ack: Acknowledge | FailedStop) -> tuple[Outcome | str, str]:
+    return ack.outcome if isinstance(ack, Acknowledge) else ack.cause, ack.key

@@ -69,7 +69,14 @@ def build_components(
 
     recorder = sources.recorder
     loads = LoadSampler(sources.loads)
-    acks = AckSender(profile, connection, incarnation=incarnation, rng=rng, on_closed=on_closed)
+    acks = AckSender(
+        profile,
+        connection,
+        incarnation=incarnation,
+        accepts_failed_stops=lambda: heartbeats.reports_stops,
+        rng=rng,
+        on_closed=on_closed,
+    )
     runner = ShardRunner(
         profile.namespace,
         callbacks,

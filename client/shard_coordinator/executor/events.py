@@ -123,7 +123,7 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Make `may_act()` false immediately, call `on_stop`, then report `CallbackEnded`."""
+    """When it is the shard's turn, end `may_act()`, call `on_stop` and report `CallbackEnded`."""
 
     key: str
     epoch: int

@@ -76,6 +76,10 @@ class Executor:
         backlog: Returns the amount of queued work. Must not block.
         on_lease: Called on the event loop when the lease state changes, before any other callback.
             Must be a plain function and must not block.
+        max_concurrent_callbacks: How many starts, and how many stops, run at a time. A shard keeps
+            serving while its stop waits for a turn.
+        leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and
+            those that remain are logged and reported to the coordinator.
         back_within_s: On exit, stop the shards and reserve them for this name for so many seconds,
             instead of handing them off. For restarts in place.
         lock_dir: A local folder such as `/run/NAME`. After a crash, a file lock in it proves that
@@ -125,7 +129,9 @@ class Executor:
         mint: Callable[[], str] = lambda: uuid.uuid4().hex,
         **access: Unpack[Access],
     ) -> None:
-        self._generators: Final = GeneratorCallbacks(on_start, on_stop)
+        self._generators: Final = GeneratorCallbacks(
+            on_start, on_stop, concurrency=max_concurrent_callbacks, on_crash=self._report_crash
+        )
         self._join_timeout_s, self._back_within_s = (
             join_timeout_s,
             validate_back_within(back_within_s),
@@ -210,7 +216,8 @@ class Executor:
                     yield  # resumes when the shard must stop
 
         Replaces `on_start` and `on_stop`. An async generator runs in a single task, so it can keep
-        a task group open across the `yield`. A plain generator runs in threads.
+        a task group open across the `yield`. Both halves of a plain generator run in one thread,
+        which it shares with other shards.
         """
         self._generators.register(function)
         return function
@@ -344,6 +351,9 @@ class Executor:
         except (Exception, asyncio.CancelledError):  # noqa: BLE001 - user code
             _log.exception("callback_failed callback=on_lease state=%s", state.value)
 
+    def _report_crash(self, shard: Shard, error: str) -> None:
+        self._components.runner.report_failure(shard, "crashed", error)
+
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(self._supervise(work))
         self._tasks.append(task)
@@ -364,7 +374,7 @@ class Executor:
             return
         self._failure = error
         _log.error("executor_ended executor=%s error=%s", self.name, error)
-        self._components.runner.close_incarnation()
+        self._components.runner.close_incarnation(keeps_expiry=True)
         self._has_failed.set()
         if self._user_task is not None and self._is_entered:
             self._has_cancelled_user_task = True

@@ -11,13 +11,12 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Generator
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import run_callback
+from shard_coordinator._support.callbacks import error_text
 from shard_coordinator.executor.runner import ShardCallback, ShardCallbacks
+from shard_coordinator.executor.threads import in_one_thread
 from shard_coordinator.shard import Shard
 
 ShardGenerator = Callable[[Shard], AsyncGenerator[None, None] | Generator[None, None, None]]
-
-_ENDED: Final = object()
 
 _log: Final = logging.getLogger("client.bodies")
 
@@ -25,10 +24,20 @@ _log: Final = logging.getLogger("client.bodies")
 class GeneratorCallbacks:
     """Provides an executor's callbacks: the explicit pair, or ones that drive its generator."""
 
-    def __init__(self, on_start: ShardCallback | None, on_stop: ShardCallback | None) -> None:
+    def __init__(
+        self,
+        on_start: ShardCallback | None,
+        on_stop: ShardCallback | None,
+        *,
+        concurrency: int = 1,
+        on_crash: Callable[[Shard, str], object] = lambda _shard, _error: None,
+    ) -> None:
+        """`on_crash` is called if a generator fails at its `yield`, before it is stopped."""
         if (on_start is None) != (on_stop is None):
             raise ValueError("pass both `on_start` and `on_stop`, or use `@executor.shard`")
         self._explicit: Final = (on_start, on_stop)
+        self._concurrency: Final = concurrency
+        self._on_crash: Final = on_crash
         self._function: ShardGenerator | None = None
         self._running: dict[str, _GeneratorTask] = {}
 
@@ -41,7 +50,9 @@ class GeneratorCallbacks:
         """Set the generator function to run for each shard."""
         if self._explicit != (None, None):
             raise RuntimeError("cannot combine `@executor.shard` with `on_start` and `on_stop`")
-        if not inspect.isasyncgenfunction(function) and not inspect.isgeneratorfunction(function):
+        if inspect.isgeneratorfunction(function):
+            function = in_one_thread(function, concurrency=self._concurrency)
+        elif not inspect.isasyncgenfunction(function):
             raise TypeError(f"{function!r} must be a generator function that yields once")
         self._function = function
 
@@ -56,10 +67,7 @@ class GeneratorCallbacks:
         """Run a new generator up to its `yield`, propagating its errors."""
         self.require_configured()
         function: Any = self._function
-        generator = function(shard)
-        running = _GeneratorTask(
-            _in_threads(generator) if isinstance(generator, Generator) else generator, shard
-        )
+        running = _GeneratorTask(function(shard), shard, self._on_crash)
         await running.start()
         self._running[shard.key] = running
 
@@ -70,19 +78,16 @@ class GeneratorCallbacks:
             await running.stop()
 
 
-async def _in_threads(generator: Generator[None, None, None]) -> AsyncGenerator[None, None]:
-    while await run_callback(_advance, generator):
-        yield
-
-
-def _advance(generator: Generator[None, None, None]) -> bool:
-    return next(generator, _ENDED) is not _ENDED
-
-
 class _GeneratorTask:
     """The task that runs one shard's generator."""
 
-    def __init__(self, generator: AsyncGenerator[None, None], shard: Shard) -> None:
+    def __init__(
+        self,
+        generator: AsyncGenerator[None, None],
+        shard: Shard,
+        on_crash: Callable[[Shard, str], object],
+    ) -> None:
+        self._on_crash: Final = on_crash
         self._generator: Final = generator
         self._shard: Final = shard
         self._has_started: Final = asyncio.Event()
@@ -123,12 +128,13 @@ class _GeneratorTask:
             try:
                 with contextlib.suppress(StopAsyncIteration):
                     await self._generator.athrow(error)
-            except Exception:
+            except Exception as failure:
                 _log.exception(
                     "shard_body_failed shard=%s namespace=%s",
                     self._shard.key,
                     self._shard.namespace,
                 )
+                self._on_crash(self._shard, error_text(failure))
                 raise
             return
         try:

@@ -18,6 +18,7 @@ from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.executor.report_schedule import Report, ReportSchedule
 from shard_coordinator.executor.runner import ShardRunner
 from shard_coordinator.executor.sampling import LoadSampler
+from shard_coordinator.executor.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
 
 _log: Final = logging.getLogger("client.heartbeats")
@@ -59,6 +60,8 @@ class HeartbeatSender:
         self.status = "active"  # as reported by the coordinator
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
+        self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
+        self.reports_stops = False  # whether the last response advertised support
         self.interval_s = _INTERVAL_S
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
@@ -159,25 +162,20 @@ class HeartbeatSender:
             await self._send()  # a cluster that lost state accepts only an executor that reports
             return
         except errors.Invalid:
-            if not (heartbeat.starting or heartbeat.memory):
+            if not (heartbeat.starting or heartbeat.memory or heartbeat.stopping):
                 raise
             # An older node leads now, or the `starting` field made the body too large. Loads stay
             # unacknowledged, so the repeated heartbeat includes them.
-            self._sends_starting = False
+            self._sends_starting = self.reports_stops = False
             await self._send()
             return
         cursor = _checked_cursor(renewal, response.status, seen)
-        self._lease_ttl_s, self._cluster_id = renewal.lease_ttl_s, cursor.cluster_id
-        self.interval_s = max(0.01, renewal.heartbeat_interval_s)
-        self.status = renewal.status
-        self._sends_starting = renewal.accepts_starting
+        self._cluster_id = cursor.cluster_id
+        self._apply_settings(renewal)
         self._is_joining = False
-        self._continues_on_loss = renewal.on_lease_loss == "continue"
         self._silent_since = None
         if self._lock is not None:
             self._lock.write(self.incarnation)
-        self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
-        self._reports.set_interval(renewal.report_interval_s)
         if has_report:
             self._reports.record_sent(report, sent_at)
             self._runner.acknowledge_report()
@@ -192,16 +190,29 @@ class HeartbeatSender:
         if was_leaving:
             self.leave_acknowledged.set()
 
+    def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
+        self._lease_ttl_s = renewal.lease_ttl_s
+        self.interval_s = max(0.01, renewal.heartbeat_interval_s)
+        self.status, self.can_hand_off = renewal.status, renewal.can_hand_off
+        self._sends_starting = renewal.accepts_starting
+        self.reports_stops = renewal.release_timeout_s is not None
+        self._continues_on_loss = renewal.on_lease_loss == "continue"
+        self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
+        self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
+        self._reports.set_interval(renewal.report_interval_s)
+
     def _build_heartbeat(self, now: float) -> Heartbeat:
         profile = self._profile
         if self._recorded_loads is not None:
             self._runner.add_loads(self._recorded_loads())
         loads = self._sampler.take()
+        stopping = self._runner.stopping(is_leaving=self._is_leaving)
         return Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
             shards=self._runner.report(now, loads, window_min_s=self.interval_s / 2),
             starting=self._runner.reconciler.starting() if self._sends_starting else [],
+            stopping=stopping if self.reports_stops else [],
             last_held=self._runner.reconciler.last_held(),
             status="leaving" if self._is_leaving else "active",
             back_within_s=self._back_within_s,
@@ -238,7 +249,7 @@ class HeartbeatSender:
             self.incarnation,
             closed.cause,
         )
-        self._runner.close_incarnation()
+        self._runner.close_incarnation(keeps_expiry=closed.cause != "expired")
         if closed.cause != "expired" or self._is_leaving:
             raise closed
         self.incarnation = self._new_id()

@@ -14,7 +14,7 @@ invariants hold for any order of events:
 - A shard that loses ownership while starting is stopped as soon as its start returns.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from typing import Final, assert_never
 
 from shard_coordinator.executor import local_shard
@@ -53,8 +53,10 @@ from shard_coordinator.protocol import Cursor
 class Reconciler:
     """Reconciles local shards with their assignments, across an executor's incarnations."""
 
-    def __init__(self, *, has_prepare: bool) -> None:
-        self._has_prepare: Final = has_prepare
+    def __init__(self, *, has_prepare: bool, queued: Container[str] = ()) -> None:
+        """`queued` holds the keys whose `Stop` is waiting for its turn, and so is not hung."""
+        self.has_prepare: Final = has_prepare
+        self._queued: Final = queued
         self._lease = LeaseState.SUSPENDED
         # Cursor of the heartbeat that granted or restored the lease.
         self._floor: Cursor | None = None
@@ -144,6 +146,24 @@ class Reconciler:
         assignment = self._assignment(key)
         wanted: DesiredState = "prepare" if shard.phase is Phase.PREPARING else "run"
         return assignment is not None and assignment[1] == wanted and not self._is_leaving
+
+    def may_serve(self, key: str) -> bool:
+        """Whether a shard may act until its stop begins: nobody else can own it before then."""
+        shard = self._shards[key]
+        if self._has_lost_ownership(shard) or shard.is_revoked:
+            return False
+        epoch, state = self._assignment(key) or (-1, None)
+        return self._assigned is None or (epoch >= shard.epoch and state != "prepare")
+
+    def is_awaited(self, key: str) -> bool:
+        """Whether the coordinator is waiting for the shard's stop."""
+        _, state = self._assignment(key) or (0, None)
+        return state == "release" or self._shards[key].was_withheld
+
+    def is_overdue(self, key: str) -> bool:
+        """Whether the coordinator asked for the shard's release and no longer renews its lease."""
+        _, state = self._assignment(key) or (0, None)
+        return state == "release" and self._shards[key].was_withheld
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Apply an event and return the actions to perform, in order."""
@@ -304,7 +324,7 @@ class Reconciler:
             case (epoch, "run") if self._may_begin(key, epoch):
                 self._shards[key] = LocalShard(key, epoch, Phase.STARTING)
                 return [Start(key, epoch)]
-            case (epoch, "prepare") if not self._has_prepare:
+            case (epoch, "prepare") if not self.has_prepare:
                 return [Acknowledge(Outcome.PREPARED, key, epoch)] if is_new_set else []
             case (epoch, "prepare") if self._may_begin(key, None):
                 self._shards[key] = LocalShard(key, epoch, Phase.PREPARING)
@@ -407,7 +427,7 @@ class Reconciler:
         """Return the assigned epoch that is waiting only for this shard's stop, if any."""
         epoch, assignment = self._assignment(shard.key) or (0, None)
         is_due = assignment == "run" and shard.blocks(epoch) and self._may_begin(shard.key, epoch)
-        return epoch if is_due else None
+        return epoch if is_due and shard.key not in self._queued else None
 
     def _may_begin(self, key: str, epoch: int | None) -> bool:
         if self._lease is not LeaseState.CONNECTED or self._is_leaving:

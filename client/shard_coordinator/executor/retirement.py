@@ -1,14 +1,15 @@
 """The background task that reports idle and finished shards, so that the coordinator retires them.
 
 A shard stops admitting requests before it is reported. The coordinator then asks for its release as
-in a handoff, or answers that the shard is kept.
+in a handoff, or answers that the shard is kept. Callers wait from the report on, so a shard is
+reported only when its stop can begin at once.
 """
 
 import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from shard_coordinator import calls, errors
@@ -52,6 +53,8 @@ class RetirementReporter:
         self._incarnation: Final = incarnation
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
+        self._idle: dict[Shard, None] = {}  # found by the last sweep, and not reported yet
+        self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
 
     async def run(self) -> None:
@@ -59,16 +62,15 @@ class RetirementReporter:
         while True:
             self._runner.retirement_due.clear()
             await self._report_finished()
-            if (ttl_s := self._runner.idle_ttl_s) and self._clock() >= self._sweep_at(ttl_s):
+            if ttl_s := self._runner.idle_ttl_s:
                 await self._report_idle(ttl_s)
-                self._swept_at = self._clock()
             await self._wait()
 
     def _sweep_at(self, ttl_s: float) -> float:
         return self._swept_at + min(max(ttl_s / 8, _SWEEP_MIN_S), _SWEEP_MAX_S)
 
     async def _wait(self) -> None:
-        if self._finished:
+        if self._finished or (self._idle and self._runner.idle_ttl_s):
             await asyncio.sleep(_POLL_S)
             return
         ttl_s = self._runner.idle_ttl_s
@@ -84,22 +86,20 @@ class RetirementReporter:
         holds = self._runner.holds
         self._finished = {shard: at for shard, at in self._finished.items() if holds(shard)}
         due = [shard for shard, at in self._finished.items() if at <= now and self._is_done(shard)]
-        for batch in self._batches(due):
-            kept = await self._send(batch, is_idle=False)
-            for shard in batch:
-                wait_s = _RETRY_S if kept is None else RELEASE_WAIT_S
-                self._finished[shard] = self._clock() + wait_s
-                if kept is not None and shard.key in kept:
-                    del self._finished[shard]
-                    self._resume(shard)
-            if kept is None:
-                return
+        batch = self._next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
+        kept = await self._send(batch, is_idle=False)
+        for shard in batch:
+            self._finished[shard] = self._clock() + (_RETRY_S if kept is None else RELEASE_WAIT_S)
+            if kept is not None and shard.key in kept:
+                del self._finished[shard]
+                self._resume(shard)
 
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
-        finished_at = shard.activity.finished_at
-        is_overdue = finished_at is not None and self._clock() >= finished_at + FINISH_GRACE_S
-        return self._runner.is_started(shard) and (is_overdue or not shard.activity.requests())
+        activity = shard.activity
+        if activity.finished_at is None or not self._runner.is_started(shard):
+            return False
+        return self._clock() >= activity.finished_at + (FINISH_GRACE_S * bool(activity.requests()))
 
     def _resume(self, shard: Shard) -> None:
         _log.warning(
@@ -111,14 +111,19 @@ class RetirementReporter:
         shard.activity.finished_at = None
 
     async def _report_idle(self, ttl_s: float) -> None:
-        idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= ttl_s]
-        for candidates in self._batches(idle):
+        if self._clock() >= self._sweep_at(ttl_s):
+            self._swept_at = self._clock()
+            idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= ttl_s]
+            self._idle = dict.fromkeys(sorted(idle, key=lambda shard: shard.activity.idle_s))
+        while candidates := self._next_batch(reversed(self._idle)):
+            for shard in candidates:
+                del self._idle[shard]
             batch = [
                 shard
                 for shard in candidates
                 if shard.may_act() and shard.activity.close_if_idle(ttl_s, RELEASE_WAIT_S)
             ]
-            kept = await self._send(batch, is_idle=True) if batch else set()
+            kept = await self._send(batch, is_idle=True)
             for shard in batch:
                 if kept is None:
                     shard.activity.reopen()
@@ -126,25 +131,33 @@ class RetirementReporter:
                     shard.activity.touch()  # report it again after another TTL
                     shard.activity.reopen()
             if kept is None:
-                return
+                self._idle.clear()
 
-    def _batches(self, shards: list[Shard]) -> Iterator[list[Shard]]:
-        for start in range(0, len(shards), BATCH_MAX):
-            if self._runner.state is LeaseState.CONNECTED:
-                yield shards[start : start + BATCH_MAX]
+    def _next_batch(self, shards: Iterable[Shard]) -> list[Shard]:
+        """Return those shards whose stop could begin at once."""
+        now = self._clock()
+        self._reported = {s: at for s, at in self._reported.items() if now < at and s.may_act()}
+        if self._runner.state is not LeaseState.CONNECTED:
+            return []
+        return self._runner.stops.with_room(shards, self._reported, now)[:BATCH_MAX]
 
     async def _send(self, batch: list[Shard], *, is_idle: bool) -> set[str] | None:
         """Report shards. Return the keys that are kept, or None if a retry may succeed."""
+        if not batch:
+            return set()
         refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
         incarnation = self._incarnation()
         acks = Acks(incarnation, idle=refs) if is_idle else Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
-            return set(decoded_answer(call, response).kept)
+            kept = set(decoded_answer(call, response).kept)
         except (errors.Invalid, errors.Conflict) as error:  # a node does not support the report
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
             return {shard.key for shard in batch}
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
+        until = self._clock() + RELEASE_WAIT_S
+        self._reported |= {shard: until for shard in batch if shard.key not in kept}
+        return kept

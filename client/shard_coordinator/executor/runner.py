@@ -19,18 +19,22 @@ from shard_coordinator.executor.events import (
     CallbackEnded,
     Closed,
     Event,
+    Leaving,
     Lost,
     Prepare,
     Renewed,
     Revoke,
+    SetArrived,
     Start,
     Stop,
     Suspended,
     TimePassed,
 )
+from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX
 from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.stop_queue import StopQueue
 from shard_coordinator.lease import Lease, LeaseState
-from shard_coordinator.protocol import Cursor, HeldShard
+from shard_coordinator.protocol import Cursor, FailedStop, HeldShard, StopFailure
 from shard_coordinator.shard import HandleState, Shard
 
 ShardCallback = Callable[[Shard], Awaitable[None] | None]
@@ -40,6 +44,8 @@ _log: Final = logging.getLogger("client.keeper")
 # The longest time between lease checks. One long timer is not enough: event loop timers pause while
 # the machine sleeps, but the lease keeps running out.
 _CHECK_INTERVAL_S: Final = 0.5
+# How long a shard serves if it was finished during its start. Waiting callers retry more often.
+_SERVE_ONCE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,14 +67,18 @@ class ShardRunner:
         *,
         clock: Callable[[], float],
         concurrency_max: int,
-        acknowledge: Callable[[Acknowledge], object],
+        acknowledge: Callable[[Acknowledge | FailedStop], object],
         may_continue: Callable[[], bool],
         on_lease_state: Callable[[LeaseState], object],
         on_error: Callable[[Exception], object],
     ) -> None:
         if concurrency_max < 1:
             raise ValueError(f"max_concurrent_callbacks must be at least 1, got {concurrency_max}")
-        self.reconciler: Final = Reconciler(has_prepare=callbacks.on_prepare is not None)
+        # Stops have their own slots, so that hung starts cannot keep a lost shard running.
+        self.stops: Final = StopQueue(concurrency_max)
+        self.reconciler: Final = Reconciler(
+            has_prepare=callbacks.on_prepare is not None, queued=self.stops.keys
+        )
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
@@ -85,9 +95,7 @@ class ShardRunner:
         self._state = LeaseState.SUSPENDED
         self._shards: dict[str, HandleState] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        # Stops have separate slots, so that hung starts cannot keep a lost shard running.
         self._start_slots: Final = asyncio.Semaphore(concurrency_max)
-        self._stop_slots: Final = asyncio.Semaphore(concurrency_max)
         self._timer_changed: Final = asyncio.Event()
         register_after_fork(self, ShardRunner._after_fork)
 
@@ -106,11 +114,20 @@ class ShardRunner:
         """The number of running or queued callbacks."""
         return len(self._tasks)
 
+    @property
+    def live_count(self) -> int:
+        """The number of shards that are prepared, running or in a callback."""
+        return len(self._shards)
+
     def feed(self, event: Event) -> None:
         """Pass an event to the reconciler and perform the resulting actions."""
         cursors = (self.reconciler.cursor, self.reconciler.floor)
         for action in self.reconciler.step(event, self._clock()):
             self._perform(action)
+        if isinstance(event, SetArrived | Renewed):
+            for key in list(self.stops.keys):
+                self._queue_stop(self._shards[key])
+        self._begin_due_stops()
         if cursors != (self.reconciler.cursor, self.reconciler.floor):
             self.cursor_changed.set()
         if not (isinstance(event, CallbackEnded) and event.error is None):
@@ -178,9 +195,10 @@ class ShardRunner:
         self.lease.end()
         self.observe_lease()
 
-    def close_incarnation(self) -> None:
-        """Revoke and stop all shards, because the incarnation is closed."""
-        self.lease.close()
+    def close_incarnation(self, *, keeps_expiry: bool = False) -> None:
+        """Revoke and stop all shards. With `keeps_expiry`, the next owner waits for the lease."""
+        self.revoke_all()
+        self.lease.close(keeps_expiry=keeps_expiry)
         was_lost, self._state = self._state is LeaseState.LOST, LeaseState.LOST
         if not was_lost:
             self._on_lease_state(LeaseState.LOST)
@@ -196,6 +214,7 @@ class ShardRunner:
         while True:
             self._timer_changed.clear()
             self.observe_lease()
+            self._begin_due_stops()  # a stop may have become hung
             now = self._clock()
             wakes = (self.lease.changes_at(now), self.reconciler.wake_at())
             delay_s = min((at - now for at in wakes if at is not None), default=_CHECK_INTERVAL_S)
@@ -214,13 +233,37 @@ class ShardRunner:
         if shard is None or shard.handle is None or not shard.is_started:
             return None
         handle = shard.handle
-        return handle if handle.may_act() and not handle.activity.is_closed else None
+        if handle.may_act() and not handle.activity.is_closed:
+            return handle
+        handle.touch()  # a caller waits for its stop, which therefore gets an early turn
+        return None
 
     def started(self) -> list[Shard]:
-        """Return the handles of the shards that have started and are not stopping."""
+        """Return the handles of the shards that have started and whose stop has not begun."""
         return [
             s.handle for s in self._shards.values() if s.handle and s.is_started and s.is_granted
         ]
+
+    def stopping(self, *, is_leaving: bool) -> list[str]:
+        """Return the keys for a heartbeat's `stopping`, in the order in which they stop."""
+        others = self.started() if is_leaving else ()
+        return self.stops.report(others, self._clock())
+
+    def stop_all(self, deadline: float) -> None:
+        """Stop every shard, because the process exits at `deadline`."""
+        for shard in self._shards.values():
+            shard.ends_at = min(shard.ends_at, deadline)
+        self.feed(Leaving(stops_all=True))
+
+    def abandon_stops(self) -> list[Shard]:
+        """Begin no more stops. Return the shards that have started and not finished stopping."""
+        self.revoke_all()
+        self.stops.close()
+        return [s.handle for s in self._shards.values() if s.handle and s.is_started]
+
+    def report_failure(self, shard: Shard, cause: StopFailure, error: str = "") -> None:
+        """Tell the coordinator that the shard's state may not have been saved."""
+        self._acknowledge(FailedStop(shard.key, shard.epoch, cause, error[:ERROR_TEXT_MAX]))
 
     def holds(self, handle: Shard) -> bool:
         """Whether this run of the shard has neither failed to start nor finished stopping."""
@@ -266,6 +309,7 @@ class ShardRunner:
 
     async def close(self) -> None:
         """Cancel the remaining callbacks."""
+        self.stops.close()
         await cancel_tasks(self._tasks)
 
     def revoke_all(self) -> None:
@@ -292,13 +336,28 @@ class ShardRunner:
             case Revoke(key, _):
                 self._shards[key].is_granted = False
             case Stop(key, _):
-                shard = self._shards[key]
-                shard.is_granted = False
-                self._spawn(self._stop(shard))
+                self._queue_stop(self._shards[key])
             case Acknowledge():
                 self._acknowledge(action)
             case _:
                 assert_never(action)
+
+    def _queue_stop(self, shard: HandleState) -> None:
+        """Queue a stop, or review a queued one. The shard keeps serving while it is owned."""
+        key, handle, now = shard.key, self._handle(shard), self._clock()
+        shard.is_granted = shard.is_granted and self.reconciler.may_serve(key)
+        self.stops.add(handle, now, is_requested=self.reconciler.is_awaited(key))
+        if self.reconciler.is_overdue(key):  # older nodes also count the wait for a turn
+            self.stops.take(handle, now)
+            self._begin_stop(shard)
+
+    def _begin_due_stops(self) -> None:
+        for handle in self.stops.take_due(self._clock()):
+            self._begin_stop(self._shards[handle.key])
+
+    def _begin_stop(self, shard: HandleState) -> None:
+        shard.is_granted = False
+        self._spawn(self._stop(shard))
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)
@@ -334,15 +393,24 @@ class ShardRunner:
         if error is not None or (not was_begun and not shard.was_prepared):
             del self._shards[shard.key]
         if error is None and was_begun:
+            activity = self._handle(shard).activity
+            activity.touch()
+            if activity.finished_at is not None:
+                activity.finished_at = self._clock() + _SERVE_ONCE_S
             shard.was_prepared = True
             shard.is_started = callback is self._callbacks.on_start
-            self._handle(shard).touch()
         self.feed(CallbackEnded(shard.key, error, was_begun))
 
     async def _stop(self, shard: HandleState) -> None:
-        async with self._stop_slots:
-            self.observe_lease()
-            error = await try_callback(self._callbacks.on_stop, self._handle(shard))
+        handle = self._handle(shard)
         self.observe_lease()
+        error = await try_callback(self._callbacks.on_stop, handle)
+        self.observe_lease()
+        if shard.is_started and error is not None:
+            self.report_failure(handle, "error", error)
+        elif shard.is_started and shard.lease.is_closed and not handle.lease_left_s:
+            _log.error("stop_outlasted_lease namespace=%s shard=%r", self._namespace, shard.key)
+            self.report_failure(handle, "late")
+        self.stops.finish(handle)
         del self._shards[shard.key]
         self.feed(CallbackEnded(shard.key, error))

@@ -15,10 +15,14 @@ from shard_coordinator.lease import LeaseState
 
 _log: Final = logging.getLogger("client.leaving")
 
-# Stop waiting for handoffs after this long without progress.
-_STALL_S: Final = 3.0
-# The fraction of the shutdown timeout reserved for stop callbacks.
-_STOP_SHARE: Final = 0.3
+# The coordinator's head start. Shards that it asks for are unserved only during their own stop.
+_HEAD_START_S: Final = 0.5
+# Warm-ups need longer. The executor waits for them while there is progress at least this often.
+_WARMUP_STALL_S: Final = 3.0
+# The fraction of the timeout after which only saving the most recently used shards matters.
+_HURRY_SHARE: Final = 0.5
+_REPORT_TIMEOUT_S: Final = 2.0  # for sending the failed stops
+_KEYS_PER_LOG_RECORD: Final = 100
 # How long to wait for a `leaving` heartbeat to be acknowledged. Allows a second attempt.
 _ANNOUNCE_TIMEOUT_S: Final = 3.0
 _DEREGISTER_TIMEOUT_S: Final = 2.0  # if deregistering times out, the lease just expires
@@ -57,65 +61,87 @@ class GracefulShutdown:
         self._has_failed: Final = has_failed
 
     async def run(self, back_within_s: float | None) -> None:
-        """Announce the shutdown, hand off or reserve the shards, and stop those that remain."""
-        deadline = self._clock() + self._timeout_s
-        if not self._has_failed.is_set():
-            self._components.heartbeats.leave(back_within_s)
-            self._components.runner.feed(Leaving())
-            if back_within_s is None:
-                await self._wait_for_handoffs()
-            else:
-                await self._wait_for_reservation()
-            await self._stop_until(deadline)
-        else:
+        """Announce the shutdown, stop all shards, and let the coordinator move or reserve them."""
+        began_at = self._clock()
+        if self._has_failed.is_set():
             await self.stop_all()
+            return
+        self._components.heartbeats.leave(back_within_s)
+        self._components.runner.feed(Leaving())
+        await self._stop_shards(began_at, expects_handoffs=back_within_s is None)
+        if back_within_s is not None:
+            await self._wait_for_reservation(began_at + min(_ANNOUNCE_TIMEOUT_S, self._timeout_s))
 
-    async def _wait_for_handoffs(self) -> None:
-        """Wait while the coordinator makes progress moving shards away."""
-        reconciler, runner = self._components.runner.reconciler, self._components.runner
-        deadline = self._clock() + self._timeout_s * (1.0 - _STOP_SHARE)
-        remaining = reconciler.live_count
-        stalled_at = self._clock() + _STALL_S
-        while not reconciler.is_empty and runner.state is not LeaseState.LOST:
+    async def stop_all(self) -> None:
+        """Stop all shards without announcing it."""
+        await self._stop_shards(self._clock(), expects_handoffs=False)
+
+    async def _stop_shards(self, began_at: float, *, expects_handoffs: bool) -> None:
+        runner, calm_s = self._components.runner, self._timeout_s * _HURRY_SHARE
+        try:
+            if expects_handoffs:
+                await self._wait_for_handoffs(began_at + calm_s)
+            runner.stop_all(began_at + self._timeout_s)
+            await self._wait_for_stops(began_at + calm_s)
+            runner.stops.hurry(hung_after_s=calm_s)
+            await self._wait_for_stops(began_at + self._timeout_s)
+        finally:
+            self._report_unsaved()
+        with contextlib.suppress(TimeoutError):
+            async with timeout(_REPORT_TIMEOUT_S):
+                await self._components.acks.flush_failed_stops()
+
+    async def _wait_for_handoffs(self, deadline: float) -> None:
+        """Let the coordinator choose the stops for a while, unless it cannot."""
+        runner, heartbeats = self._components.runner, self._components.heartbeats
+        has_warmup, remaining = runner.reconciler.has_prepare, runner.live_count
+        until = self._clock() + (_WARMUP_STALL_S if has_warmup else _HEAD_START_S)
+        while (
+            not runner.reconciler.is_empty
+            and runner.state is LeaseState.CONNECTED
+            and heartbeats.can_hand_off
+        ):
             now = self._clock()
-            if reconciler.live_count < remaining or runner.pending_callbacks:
-                remaining, stalled_at = reconciler.live_count, now + _STALL_S
-            if self._has_failed.is_set() or now >= min(stalled_at, deadline):
+            if has_warmup and (runner.live_count < remaining or runner.pending_callbacks):
+                remaining, until = runner.live_count, now + _WARMUP_STALL_S
+            if (left_s := min(until, deadline) - now) <= 0.0:
                 return
-            await self._next_change(min(stalled_at, deadline) - now)
+            if not await self._next_change(min(left_s, _HEAD_START_S)):
+                heartbeats.send_now()  # the other executors may be leaving too
 
-    async def _wait_for_reservation(self) -> None:
+    async def _wait_for_stops(self, deadline: float) -> None:
+        while self._components.runner.live_count and (now := self._clock()) < deadline:
+            await self._next_change(deadline - now)
+
+    def _report_unsaved(self) -> None:
+        runner, name = self._components.runner, self._profile.name
+        unsaved = runner.abandon_stops()
+        if runner.live_count:
+            _log.error("shards_left_running executor=%s shards=%d", name, runner.live_count)
+        for at in range(0, len(unsaved), _KEYS_PER_LOG_RECORD):
+            _log.error(
+                "shards_not_saved executor=%s keys=%r hint=%s",
+                name,
+                [shard.key for shard in unsaved[at : at + _KEYS_PER_LOG_RECORD]],
+                "raise leave_timeout_s or max_concurrent_callbacks",
+            )
+        for shard in unsaved:
+            runner.report_failure(shard, "unfinished")
+
+    async def _wait_for_reservation(self, deadline: float) -> None:
         """Wait until the coordinator has acknowledged `back_within_s`.
 
         Deregistering earlier would move the shards instead of reserving them.
         """
-        timeout_s = min(_ANNOUNCE_TIMEOUT_S, self._timeout_s * (1.0 - _STOP_SHARE))
-        acknowledged = asyncio.create_task(self._components.heartbeats.leave_acknowledged.wait())
-        failed = asyncio.create_task(self._has_failed.wait())
-        try:
-            await asyncio.wait(
-                {acknowledged, failed}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
-            )
-        finally:
-            acknowledged.cancel()
-            failed.cancel()
-
-    async def stop_all(self) -> None:
-        """Stop all shards, and wait for them within the time reserved for stops."""
-        await self._stop_until(self._clock() + self._timeout_s * _STOP_SHARE)
-
-    async def _stop_until(self, deadline: float) -> None:
-        reconciler = self._components.runner.reconciler
-        self._components.runner.feed(Leaving(stops_all=True))
-        while reconciler.live_count and (now := self._clock()) < deadline:
-            await self._next_change(deadline - now)
-        if remaining := reconciler.live_count:
-            name = self._profile.name
-            _log.error("shards_left_running executor=%s shards=%d", name, remaining)
+        acknowledged = self._components.heartbeats.leave_acknowledged
+        while not (acknowledged.is_set() or self._has_failed.is_set()):
+            if (left_s := deadline - self._clock()) <= 0.0:
+                return
+            await self._next_change(left_s)
 
     async def deregister(self) -> None:
         """Deregister. Stop the heartbeats first, or they would register the executor again."""
-        if self._components.runner.reconciler.live_count:
+        if self._components.runner.live_count:
             return  # a shard still runs, so the coordinator must wait for the lease to expire
         incarnation = self._components.heartbeats.incarnation
         call = calls.deregister(self._profile.namespace, self._profile.name, incarnation)
@@ -124,8 +150,11 @@ class GracefulShutdown:
         except errors.ShardCoordinatorError as error:
             _log.warning("deregister_failed executor=%s error=%s", self._profile.name, error)
 
-    async def _next_change(self, timeout_s: float) -> None:
-        self._components.runner.changed.clear()
+    async def _next_change(self, timeout_s: float) -> bool:
+        """Wait for the runner's next event, such as a renewal. Return False on timeout."""
+        changed = self._components.runner.changed
+        changed.clear()
         with contextlib.suppress(TimeoutError):
             async with timeout(timeout_s):
-                await self._components.runner.changed.wait()
+                await changed.wait()
+        return changed.is_set()

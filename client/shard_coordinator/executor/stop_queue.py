@@ -1,0 +1,111 @@
+"""Decides when each stop begins, whether it is for a handoff, a retirement or an exit."""
+
+import math
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final
+
+from shard_coordinator.executor.threads import thread_of
+from shard_coordinator.shard import Shard
+
+RELEASE_TIMEOUT_S: Final = 30.0  # the policy's default, for nodes that do not report theirs
+
+
+class StopQueue:
+    """Limits concurrent stops.
+
+    Shards that the coordinator waits for go first, in the order of its requests. Otherwise the
+    most recently used shard goes first. A stop that has hung no longer delays others.
+    """
+
+    def __init__(self, slots: int) -> None:
+        self.release_timeout_s = RELEASE_TIMEOUT_S
+        self._slots: Final = slots
+        self._hurried_s = math.inf
+        self._waiting: Final[dict[str, Shard]] = {}
+        self._requested_at: Final[dict[Shard, float]] = {}
+        self._order: dict[Shard, None] | None = None  # the waiting shards, with the next one last
+        self._began_at: Final[dict[Shard, float]] = {}
+        self._finished: dict[str, None] = {}  # since the last report
+
+    @property
+    def keys(self) -> Collection[str]:
+        """A live view of the keys whose stop has not begun."""
+        return self._waiting.keys()
+
+    def report(self, others: Iterable[Shard], now: float) -> list[str]:
+        """Return the keys of the stops that have not hung, in order, with `others` as if queued.
+
+        A finished stop is included once more, because its acknowledgement may be on its way.
+        """
+        keys, self._finished = [*self._finished], {}
+        keys += [s.key for s, at in self._began_at.items() if now - at < self.release_timeout_s]
+        waiting = dict.fromkeys((*self._waiting.values(), *others))
+        return keys + [shard.key for shard in sorted(waiting, key=self._rank)]
+
+    def add(self, shard: Shard, now: float, *, is_requested: bool) -> None:
+        """Queue a stop, or update a queued one."""
+        self._waiting[shard.key], self._order = shard, None
+        if is_requested:
+            self._requested_at.setdefault(shard, now)
+
+    def hurry(self, hung_after_s: float) -> None:
+        """Go by recent use alone, and wait less for hung stops, because time is running out."""
+        self._hurried_s, self._order = hung_after_s, None
+
+    def close(self) -> None:
+        """Drop the stops that have not begun."""
+        self._waiting.clear()
+        self._requested_at.clear()
+        self._order = None
+
+    def take_due(self, now: float) -> list[Shard]:
+        """Return the shards whose stop begins now."""
+        if self._order is None:
+            self._order = dict.fromkeys(sorted(self._waiting.values(), key=self._rank)[::-1])
+        due = [*self._fitting(reversed(self._order), (), now)]
+        for shard in due:
+            self.take(shard, now)
+        return due
+
+    def take(self, shard: Shard, now: float) -> None:
+        """Let a queued stop begin regardless of the limit."""
+        del self._waiting[shard.key]
+        self._requested_at.pop(shard, None)
+        if self._order is not None:
+            del self._order[shard]
+        self._began_at[shard] = now
+
+    def finish(self, shard: Shard) -> None:
+        """Record the end of a stop."""
+        del self._began_at[shard]
+        self._finished[shard.key] = None
+
+    def with_room(self, shards: Iterable[Shard], ahead: Iterable[Shard], now: float) -> list[Shard]:
+        """Return those of `shards` that could stop at once, beside the queued ones and `ahead`."""
+        return [*self._fitting(shards, {*ahead, *self._waiting.values()}, now)]
+
+    def _rank(self, shard: Shard) -> tuple[float, float]:
+        is_hurried = self._hurried_s < math.inf
+        turn = 0.0 if is_hurried else self._requested_at.get(shard, math.inf)
+        return turn, shard.activity.idle_s
+
+    def _fitting(
+        self, shards: Iterable[Shard], ahead: Collection[Shard], now: float
+    ) -> Iterator[Shard]:
+        """Yield shards for the free slots, skipping those whose thread is in use."""
+        hung_after_s = min(self.release_timeout_s, self._hurried_s)
+        active = [shard for shard, at in self._began_at.items() if now - at < hung_after_s]
+        for thread in filter(None, map(thread_of, self._began_at)):
+            thread.mark_if_hung(hung_after_s)
+        if (free := self._slots - len(active) - len(ahead)) <= 0:
+            return
+        taken = {thread_of(shard) for shard in (*active, *ahead)}
+        for shard in shards:
+            if (thread := thread_of(shard)) is not None:
+                thread.mark_if_hung(hung_after_s)
+                if not thread.is_hung and (thread.is_busy or thread in taken):
+                    continue
+                taken.add(thread)
+            yield shard
+            if not (free := free - 1):
+                return
