@@ -6,6 +6,7 @@ from typing import Final
 
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, Connection
+from shard_coordinator.discovery import OTHER_CLUSTER
 from shard_coordinator.views import ClusterView, NodeView
 
 _ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for a leader
@@ -72,6 +73,12 @@ class Survey:
         if len(by_tokens) > 1:
             groups = " versus ".join(", ".join(names) for names in by_tokens.values())
             warnings.append(f"the tokens files list different tokens: {groups}")
+        endpoints = self._connection.endpoints
+        warnings += [
+            error.detail
+            for url, error in sorted(self.failures.items())
+            if error.reason == OTHER_CLUSTER and url in endpoints
+        ]
         return warnings
 
     def divergence(self) -> list[str]:

@@ -83,6 +83,8 @@ async def move_member(ctx: RequestContext[MemberRequest]) -> web.Response:
     def respond(_outcome: object) -> web.Response:
         return _respond(ctx, ctx.app.store.consensus.status())
 
+    if not boolean(ctx.query, "dry_run"):
+        await _record_edited_addresses(ctx)
     if body.node not in _addresses(ctx):
         return await change_members(ctx, body.node, move, respond)
     return await submit_command(
@@ -106,6 +108,15 @@ def _addresses(ctx: RequestContext[Any]) -> dict[str, str]:
     """Return the Raft address of each member."""
     node, peers = ctx.app.settings.node, ctx.app.store.consensus.status().peers
     return {node.name: node.peers[node.name]} | {peer.name: peer.address for peer in peers}
+
+
+async def _record_edited_addresses(ctx: RequestContext[Any]) -> None:
+    """Update the moves that `node.peers` has overridden, which frees their former addresses."""
+    store = ctx.app.store
+    for node, raft in _addresses(ctx).items():
+        moved = store.state.moved.get(node)
+        if moved is not None and moved.raft != raft:
+            await store.execute(MoveMember(node=node, raft=raft, api=moved.api))
 
 
 def _resolve_raft_address(ctx: RequestContext[Any], node: str, requested: str | None) -> str:

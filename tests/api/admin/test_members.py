@@ -1,11 +1,18 @@
-"""Dry runs, retries and the format gate of membership changes."""
+"""Membership changes and moves through the API and its clients, on real nodes."""
 
+import asyncio
 import contextlib
+import shutil
 
 import aiohttp
+import pytest
+from msgspec.structs import replace
 
 from coordinator.config.settings import ApiSettings, NodeSettings, Settings, StorageSettings
 from coordinator.node import Node
+from shard_coordinator import Operator
+from tests.api.nodes import running, settings_of
+from tests.client.cli_run import run
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -70,3 +77,109 @@ async def test_two_destroyed_nodes_of_five_are_removed_in_format_1(tmp_path):
         for node in destroyed:
             assert (await call("DELETE", f"/{node.settings.node.name}"))[0] == 204
         assert len(leader.consensus.membership.voters) == 3
+
+
+async def shardctl(node, *arguments):
+    return await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "cluster", *arguments)
+
+
+async def stop(leader, node):
+    await node.stop()
+    name = node.settings.node.name
+    await until(lambda: name not in leader.consensus._links.up)
+    return name
+
+
+async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
+    async with cluster(tmp_path, 3) as (leader, (other, follower), call):
+        api, raft = f"http://{address()}", address()
+        result = await shardctl(follower, "move-member", "n11", "--api", api, "--raft", raft)
+        assert "'n11' is not one of the members (n0, n1, n2)" in result.err
+        name = await stop(leader, other)
+        result = await shardctl(follower, "add-member", name, "--api", api, "--raft", raft)
+        assert f"{name} is already a member" in result.err
+        assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
+        # Version 0.2.0 sends this for both commands.
+        assert (await call("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
+
+
+async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_path):
+    async with (
+        cluster(tmp_path, 3) as (leader, (first, second), _),
+        running(*settings_of(1)) as (other,),
+        Operator(first.settings.api_url) as operator,
+    ):
+        await until(lambda: other.store.state.cluster_id)
+        urls = f"{second.settings.api_url},{other.settings.api_url}"
+        result = await asyncio.to_thread(run, "--endpoints", urls, "cluster", "check")
+        assert result.status == 1
+        assert "is not a node of the cluster that this client reached first" in result.out
+        await operator.cluster()
+        await stop(leader, first)
+        async with running(replace(other.settings, **elsewhere(first))) as (reused,):
+            await until(lambda: reused.store.state.cluster_id)
+            assert (await operator.cluster()).cluster_id == leader.store.state.cluster_id
+
+
+def elsewhere(node):
+    """The settings that make a single node use the API address of `node`."""
+    return {"api": node.settings.api, "node": NodeSettings(name="n1", peers={"n1": address()})}
+
+
+@pytest.mark.long
+async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp_path):
+    peers = {name: address() for name in ("n1", "n2", "n3")}
+    apis, nodes = {name: address() for name in peers}, {}
+
+    async def start(*names, **options):
+        for name in names:
+            settings = Settings(
+                node=NodeSettings(name=name, peers=dict(peers)),
+                api=ApiSettings(bind=apis[name]),
+                storage=StorageSettings(dir=str(tmp_path / name)),
+            )
+            nodes[name] = Node(settings, **options)
+            await nodes[name].start()
+
+    async def stop_all():
+        while nodes:
+            await nodes.popitem()[1].stop()
+
+    def is_complete():
+        statuses = [node.consensus.status() for node in nodes.values()]
+        return all(
+            status.leader and status.cluster_id and all(peer.connected for peer in status.peers)
+            for status in statuses
+        ) and {status.role for status in statuses} == {"leader", "follower"}
+
+    async def replace_node(name, raft):
+        await nodes.pop(name).stop()
+        shutil.rmtree(tmp_path / name)
+        await until(lambda: all(name not in node.consensus._links.up for node in nodes.values()))
+        async with Operator(list(apis.values()), timeout_s=30) as operator:
+            await operator.move_member(name, api=f"http://{apis[name]}", raft=raft)
+        peers[name] = raft
+        await start(name)
+        await until(is_complete)
+
+    try:
+        await start(*peers)
+        await until(is_complete)
+        await replace_node("n2", address())
+        await replace_node("n3", former := address())
+        await stop_all()
+        peers.update({name: address() for name in peers})
+        await start(*peers)
+        await until(is_complete)
+        await replace_node("n3", former)
+
+        former_id = nodes["n1"].store.state.cluster_id
+        await stop_all()
+        for name in ("n2", "n3"):
+            shutil.rmtree(tmp_path / name)
+            peers[name] = address()
+        await start("n1", former_id=former_id)
+        await start("n2", "n3")
+        await until(is_complete)
+    finally:
+        await stop_all()

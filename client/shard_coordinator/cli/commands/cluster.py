@@ -2,7 +2,7 @@
 
 import click
 
-from shard_coordinator import calls, errors, views
+from shard_coordinator import calls, errors, members, views
 from shard_coordinator.cli import output
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command, print_data
@@ -54,6 +54,7 @@ async def raise_epoch_floor(session: Session, epoch: int, reason: str) -> None:
 @click.option("--raft", metavar="HOST:PORT", required=True, help="The node's Raft address.")
 async def add_member(session: Session, node: str, api: str, raft: str) -> None:
     """Add a node. It votes once it has started and caught up."""
+    await members.check_add(session.operator.connection, node, raft, session.settings.timeout_s)
     message = f"added {node}; list it in node.peers on every node, and start it empty"
     await session.change(calls.move_member(node, api, raft), "leader", message)
 
@@ -72,6 +73,7 @@ async def remove_member(session: Session, node: str) -> None:
 @click.option("--raft", metavar="HOST:PORT", help="New Raft address, if it changes.")
 async def move_member(session: Session, node: str, api: str, raft: str | None) -> None:
     """Register new addresses for a stopped node before restarting it."""
+    await members.check_move(session.operator.connection, node, session.settings.timeout_s)
     call = calls.move_member(node, api, raft)
     await session.change(call, "leader", f"{node} is now registered at {raft or api}")
 
