@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import shutil
+import ssl
 import sys
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from coordinator.process import Reloader, StartOptions
 from coordinator.provision import authority
 from coordinator.runtime.systemd import Notifier
 from coordinator.validation import validate
+from shard_coordinator import Operator
+from shard_coordinator._support import token_file
 from tests.api.nodes import running
 from tests.client.cli_run import run
 from tests.client.scripted import ok, serving
@@ -300,3 +303,31 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
     assert result.status == 1
     assert "no status from n1" in result.out
     assert "certificate has expired" in result.out
+
+
+async def test_cluster_check_names_a_node_with_other_tokens():
+    async with running(settings()) as (node,):
+        before = node.store.stats.tokens_id()
+        edit(NODE / "tokens.toml", "\nrouter =", "\n# router =")
+        await until(lambda: node.store.stats.tokens_id() != before)
+        ids = {"a": before, "b": node.store.stats.tokens_id(), "c": before, "old": None}
+    nodes = [{"node": name, "api": f"http://127.0.0.1:{free_ports(1)[0]}"} for name in ids]
+    views = [ok({"node": n, "leader": "a", "nodes": nodes, "tokens_id": ids[n]}) for n in ids]
+    async with serving(*views) as balancer:
+        result = await asyncio.to_thread(run, "--endpoints", balancer.url, "cluster", "check")
+    assert result.status == 1
+    assert "list different tokens: a, c versus b;" in result.out
+
+
+@pytest.mark.long
+async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatch):
+    monkeypatch.setattr(token_file, "CHECK_INTERVAL_S", 0.0)
+    access = {
+        "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
+        "token_file": shutil.copy("clients/operator.token", NODE / "token"),
+    }
+    async with leading() as node, Operator([node.settings.api_url], **access) as operator:
+        await operator.create_namespace("before")
+        for number, text in enumerate(("", "<no value>", "shc_cut", read("clients/router.token"))):
+            write("token", text)()
+            assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 ATTEMPT_TIMEOUT_S: Final = 5.0  # after this, try another node
 NOT_MODIFIED: Final = 304
-_UNAUTHORIZED: Final = 401
+_TOKENS_PER_ATTEMPT: Final = 2  # a rejected token may have been rotated a moment ago
 _OK_STATUSES: Final = range(200, 300)
 _GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
@@ -196,11 +196,12 @@ class Connection:
     async def _attempt_at(
         self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
-        response = await self._request(url, call, key, timeout_s, is_cut_short=is_cut_short)
-        token_file = self._token_file
-        if response.status == _UNAUTHORIZED and token_file is not None and token_file.renew():
-            # The token was just rotated. Repeat the request with the new one.
-            response = await self._request(url, call, key, timeout_s, is_cut_short=is_cut_short)
+        for _ in range(_TOKENS_PER_ATTEMPT):
+            token = self._token if self._token_file is None else self._token_file.current()
+            headers = _headers(call, key, token)
+            response = await self._request(url, call, headers, timeout_s, is_cut_short=is_cut_short)
+            if not (self._token_file and self._token_file.should_repeat(token, response.status)):
+                break
         if response.status in _OK_STATUSES or response.status == NOT_MODIFIED:
             self.quorum_at = max(self.quorum_at, self.answered_at - response.leader_contact_s)
             return response
@@ -217,13 +218,19 @@ class Connection:
         raise error
 
     async def _request(
-        self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool
+        self,
+        url: str,
+        call: Call[T],
+        headers: dict[str, str],
+        timeout_s: float,
+        *,
+        is_cut_short: bool,
     ) -> Response:
         try:
             response = await self._transport.request(
                 call.method,
                 url + call.target,
-                headers=self._headers(call, key),
+                headers=headers,
                 body=call.body,
                 timeout_s=timeout_s,
             )
@@ -236,20 +243,20 @@ class Connection:
         self.answered_at = self._monotonic()
         return response
 
-    def _headers(self, call: Call[T], key: str) -> dict[str, str]:
-        headers = {"Accept": "application/json"}
-        if call.body is not None:
-            headers["Content-Type"] = "application/json"
-        token = self._token if self._token_file is None else self._token_file.current()
-        if token:
-            headers["Authorization"] = f"Bearer {token}"
-        if key:
-            headers["Idempotency-Key"] = key
-        if call.if_match:
-            headers["If-Match"] = call.if_match
-        if call.prefer:
-            headers["Prefer"] = call.prefer
-        return headers
+
+def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:
+    headers = {"Accept": "application/json"}
+    if call.body is not None:
+        headers["Content-Type"] = "application/json"
+    if token:
+        headers["Authorization"] = f"Bearer {token}"
+    if key:
+        headers["Idempotency-Key"] = key
+    if call.if_match:
+        headers["If-Match"] = call.if_match
+    if call.prefer:
+        headers["Prefer"] = call.prefer
+    return headers
 
 
 def decoded_answer(call: Call[T], response: Response) -> T:
