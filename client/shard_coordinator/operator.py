@@ -8,6 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self, TypeVar, Unpack
 
+import msgspec
+
 from shard_coordinator import calls, errors, views
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import Key, as_list
@@ -16,7 +18,13 @@ from shard_coordinator._support.values import expand_home
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.transfer import backup_file, operations
-from shard_coordinator.transfer.records import BackupSummary, ImportReport, ShardRecord
+from shard_coordinator.transfer.records import (
+    BackupSummary,
+    Difference,
+    ImportReport,
+    Progress,
+    ShardRecord,
+)
 from shard_coordinator.transport import Transport
 
 T = TypeVar("T")
@@ -493,13 +501,20 @@ class Operator:
         *,
         join_timeout_s: float = operations.JOIN_TIMEOUT_S,
         dry_run: bool = False,
+        on_progress: Callable[[Progress], object] | None = None,
     ) -> ImportReport:
         """Create shards with preferred owners, loads and pins. Safe to repeat.
 
-        An unassigned shard waits up to `join_timeout_s` for its executor to join.
+        An unassigned shard waits up to `join_timeout_s` for its executor to join. `on_progress` is
+        called before and after each batch is written.
         """
         return await operations.import_shards(
-            self._send, namespace, shards, join_timeout_s=join_timeout_s, dry_run=dry_run
+            self._send,
+            namespace,
+            shards,
+            join_timeout_s=join_timeout_s,
+            dry_run=dry_run,
+            on_progress=on_progress,
         )
 
     async def export_shards(self, namespace: str) -> list[ShardRecord]:
@@ -519,18 +534,34 @@ class Operator:
         )
 
     async def restore_backup(
-        self, path: str | os.PathLike[str], *, namespaces: Sequence[str] = (), dry_run: bool = False
+        self,
+        path: str | os.PathLike[str],
+        *,
+        namespaces: Sequence[str] = (),
+        dry_run: bool = False,
+        replace: bool = False,
+        review: Callable[[list[Difference]], object] | None = None,
+        on_progress: Callable[[Progress], object] | None = None,
     ) -> BackupSummary:
         """Restore the given namespaces of a backup, or all. Repeat it after an interruption.
 
-        Raises `BadFile` before any change if the file is damaged.
+        With `replace`, also remove the operator actions that the backup lacks, and such shards if
+        their namespace has no executors. `review` gets the differences before any change, and may
+        raise to prevent them. Raises `BadFile` before any change if the file is damaged.
         """
         only = as_list(namespaces, "namespaces")
         backup, summary = await asyncio.to_thread(
             backup_file.read_backup, Path(expand_home(path)), only
         )
-        await operations.restore(self._send, backup, dry_run=dry_run)
-        return summary
+        differences = await operations.restore(
+            self._send,
+            backup,
+            dry_run=dry_run,
+            replace=replace,
+            review=review,
+            on_progress=on_progress,
+        )
+        return msgspec.structs.replace(summary, differences=differences)
 
     # Events and mass failures
 

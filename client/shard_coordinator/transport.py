@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
+from urllib.parse import unquote
 
 import aiohttp
 from yarl import URL
@@ -35,6 +36,11 @@ class Response:
     def cluster_id(self) -> str:
         """The cluster that the node belongs to."""
         return self.headers.get("x-cluster-id", "")
+
+    @property
+    def warnings(self) -> list[str]:
+        """How the effect of an action differs from the request."""
+        return [unquote(text) for text in self.headers.get("x-warnings", "").split(",") if text]
 
     @property
     def leader_contact_s(self) -> float:

@@ -1,5 +1,6 @@
 """Exit codes and error messages."""
 
+import re
 from typing import Final
 
 from shard_coordinator import errors
@@ -70,6 +71,11 @@ def format_error(command: str, error: errors.ShardCoordinatorError) -> str:
     request = f" (request {error.request_id})" if error.request_id else ""
     parts = [f"`{command}` failed", f"{error}{request}", hint]
     return printable("shardctl: " + " — ".join(part for part in parts if part))
+
+
+def escape_controls(text: str) -> str:
+    """Write the control characters of data as JSON escapes, except for newlines."""
+    return re.sub(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def printable(text: str) -> str:

@@ -1,11 +1,12 @@
 """Shared command infrastructure: settings, credentials, requests, output and error handling."""
 
 import asyncio
+import contextlib
 import functools
 import os
 import ssl
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
@@ -116,9 +117,14 @@ class Session:
         if self.is_dry_run:
             await self._preview(call)
             return None
-        response = await self.operator.connection.fetch(call, timeout_s=self.settings.timeout_s)
+        try:
+            response = await self.operator.connection.fetch(call, timeout_s=self.settings.timeout_s)
+        except asyncio.CancelledError:
+            print_status("the change may have been applied: check before you repeat it")
+            raise
         result = decoded_answer(call, response)
         print_status(message if isinstance(message, str) else message(result))
+        print_warnings(response.warnings)
         if response.body and self.settings.output != "table":
             self.print_item(response.body, name)
         return result
@@ -129,20 +135,26 @@ class Session:
         preview = decoded_answer(dry_run, response)
         if self.settings.output in {"json", "jsonl"}:
             self.print_item(response.body, "resource")
-            return
-        for line in describe_dry_run(preview):
-            print_status(line)
+        else:
+            for line in describe_dry_run(preview):
+                print_status(line)
+        print_warnings(response.warnings)
 
 
 def print_data(text: str) -> None:
     """Print data to stdout."""
     if text:
-        click.echo(text)
+        click.echo(for_stdout(text))
+
+
+def for_stdout(text: str) -> str:
+    """Return data unchanged for a pipe or a file, and without control characters for a terminal."""
+    return cli_errors.escape_controls(text) if sys.stdout.isatty() else text
 
 
 def print_raw(body: bytes) -> None:
     """Print a response unmodified, adding a newline only on a terminal."""
-    click.echo(body.decode(), nl=sys.stdout.isatty())
+    click.echo(for_stdout(body.decode()), nl=sys.stdout.isatty())
 
 
 def describe_dry_run(preview: DryRunAnswer) -> Iterator[str]:
@@ -168,7 +180,14 @@ def describe_dry_run(preview: DryRunAnswer) -> Iterator[str]:
 def print_status(text: str) -> None:
     """Print a status or error message to stderr."""
     if text:
-        click.echo(cli_errors.printable(text), err=True)
+        with contextlib.suppress(BrokenPipeError):  # A closed pipe must not end a change halfway.
+            click.echo(cli_errors.printable(text), err=True)
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    """Print each warning to stderr."""
+    for warning in warnings:
+        print_status(f"warning: {warning}")
 
 
 Handler = Callable[..., Awaitable[int | None]]

@@ -1,6 +1,8 @@
 """The backup file: JSON lines with a header, the parts, and the SHA-256 of all earlier lines."""
 
+import gzip
 import hashlib
+import zlib
 from collections.abc import Collection, Iterator
 from itertools import chain
 from pathlib import Path
@@ -74,6 +76,20 @@ def read_backup(path: Path, only: Collection[str] = ()) -> tuple[Backup, BackupS
     if missing := set(only).difference(summary.namespaces):
         raise BadFile(f"{path} has no namespace {min(missing)!r}")
     return backup, summary
+
+
+def is_backup(path: Path) -> bool:
+    """Whether the file starts like a backup of any version, even a compressed one."""
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        is_compressed = file.read(2) == b"\x1f\x8b"
+    try:
+        with gzip.open(path) if is_compressed else path.open("rb") as stream:
+            decoded(stream.readline(_LINE_BYTES_MAX), _Identity)
+    except (*_UNREADABLE, gzip.BadGzipFile, EOFError, zlib.error):
+        return False
+    return True
 
 
 def _read_header(path: Path, line: bytes) -> _Header:

@@ -4,23 +4,36 @@ Every write can be repeated and has no idempotency key: thousands of batches wou
 of other operators.
 """
 
-from collections.abc import Iterable, Iterator
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace as replaced
 from math import inf
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from shard_coordinator import calls, errors
+from shard_coordinator import calls, errors, views
 from shard_coordinator._support.keys import key_text
 from shard_coordinator.calls import Call
-from shard_coordinator.protocol import encoded
-from shard_coordinator.transfer.records import Backup, ImportReport, Page, ShardRecord
+from shard_coordinator.protocol import decoded, encoded
+from shard_coordinator.transfer.differences import Contents, Removals, differences, removals
+from shard_coordinator.transfer.records import (
+    Backup,
+    Difference,
+    ImportReport,
+    Page,
+    Progress,
+    Records,
+    ShardRecord,
+)
 
 T = TypeVar("T")
 
 JOIN_TIMEOUT_S: Final = 600.0  # long enough for a rolling deploy
 BATCH_RECORDS: Final = 500  # the API's limit
 BATCH_BYTES: Final = 128 << 10
+CONCURRENT_REMOVALS: Final = 16
 READ_ATTEMPTS: Final = 3  # a leader change ends a paged read
 EPOCH_TIMEOUT_S: Final = 120.0  # raising the floor may give every running shard a new epoch
 
@@ -33,9 +46,21 @@ class Send(Protocol):
         ...
 
 
-async def fetch_backup(send: Send, path: str = "/v1/backup") -> Backup:
+class _Preview(ImportReport, frozen=True):
+    pinned: dict[str, msgspec.Raw] = {}  # noqa: RUF012 - msgspec copies it
+
+
+class _Plan(NamedTuple):
+    """How to restore one namespace."""
+
+    begin: Call[None]
+    removals: Removals
+    differences: list[Difference]
+
+
+async def fetch_backup(send: Send, path: str = "/v1/backup", **query: str) -> Backup:
     """Read all pages of one consistent copy, starting again after a leader change."""
-    call = calls.read_from_leader(path, Page)
+    call = calls.read_from_leader(path, Page).with_query(**query)
     attempts = 0
     while True:
         attempts += 1
@@ -52,32 +77,118 @@ async def fetch_backup(send: Send, path: str = "/v1/backup") -> Backup:
             return backup
 
 
-async def restore(send: Send, backup: Backup, *, dry_run: bool) -> None:
-    """Check that the cluster accepts every namespace, and then restore them."""
-    begins = {
-        part.namespace: _restore_call("PUT", part.namespace, bytes(part.settings))
-        for part in backup.parts
-        if part.settings
-    }
+async def restore(
+    send: Send,
+    backup: Backup,
+    *,
+    dry_run: bool,
+    replace: bool = False,
+    review: Callable[[list[Difference]], object] | None = None,
+    on_progress: Callable[[Progress], object] | None = None,
+) -> list[Difference]:
+    """Check that the cluster accepts every namespace, restore them, and return what changed."""
+    copies = backup.by_namespace()
+    plans = {name: await _plan(send, name, copy, replace=replace) for name, copy in copies.items()}
+    changes = [difference for plan in plans.values() for difference in plan.differences]
     reason = f"restore of the backup from {backup.saved_at}"
     floor = calls.raise_epoch_floor(backup.next_epoch - 1, reason)
-    for check in (calls.dry_run(floor), *map(calls.dry_run, begins.values())):
-        await send(check)
+    await send(calls.dry_run(floor))
+    if review is not None:
+        review(changes)
     if dry_run:
-        return
+        return changes
+    report, applied, total = on_progress or _ignore, 0, backup.summary().shards
+    report(Progress(0, 0, total))
     # In the cluster that was saved, the floor would only give running shards needless new epochs.
     is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
     next_epoch = (await send(calls.raise_epoch_floor(1, reason))).next_epoch  # changes nothing
     if not is_same or next_epoch < backup.next_epoch:
         await send(floor, EPOCH_TIMEOUT_S)
     # All namespaces come first: running executors cannot renew their leases until theirs exists.
-    for begin in begins.values():
-        await send(begin)
-    for name in begins:
-        for part in backup.parts:
-            if part.namespace == name and part.records:
-                await send(_restore_call("POST", name, bytes(part.records)))
+    for name, plan in plans.items():
+        if plan.removals.pauses:  # otherwise the saved pause would not apply
+            await send(calls.balance_verb(name, "resume", reason=reason, expires_in_s=None))
+        await send(plan.begin)
+    for name, plan in plans.items():
+        await _require_policy(send, name, copies[name])
+        await _remove(send, name, plan.removals, reason)
+        for body in (bytes(part.records) for part in copies[name].parts if part.records):
+            count = len(decoded(body, Records).shards)
+            report(Progress(applied, count, total))
+            await send(_restore_call("POST", name, body))
+            applied += count
+            report(Progress(applied, 0, total))
         await send(end_restore(name))
+    return changes
+
+
+async def _plan(send: Send, name: str, copy: Backup, *, replace: bool) -> _Plan:
+    """Check that the cluster accepts a namespace, and compare it with the existing one."""
+    begin = _restore_call("PUT", name, bytes(copy.parts[0].settings))
+    try:
+        check = await send(calls.dry_run(begin))
+    except errors.Conflict as error:
+        if not replace or error.reason != "conflict":
+            raise
+        begin = begin.with_query(unpin="true")  # Release 0.2.0 rejects it, and never needs it.
+        check = await send(calls.dry_run(begin))
+    if check.creates:
+        return _Plan(begin, Removals(), [_only(name, "create the namespace")])
+    path = f"{calls.namespace_path(name)}/export"
+    try:
+        current = await fetch_backup(send, path)
+    except errors.Conflict as error:
+        try:
+            current = await fetch_backup(send, path, partial="true")
+        except errors.Invalid:  # Release 0.2.0 does not show a partly restored namespace.
+            if replace:
+                raise error from None
+            return _Plan(begin, Removals(), [_only(name, "finish the restore")])
+    saved, live = (Contents.of(one, current.saved_at) for one in (copy, current))
+    view = await send(calls.namespace(name))
+    removed = removals(saved, live, has_executors=bool(view.executors)) if replace else Removals()
+    return _Plan(begin, removed, differences(view, saved, live, removed))
+
+
+def _only(namespace: str, change: str) -> Difference:
+    return Difference(namespace, change, 0, [], is_destructive=False)
+
+
+async def _require_policy(send: Send, name: str, copy: Backup) -> None:
+    """Release 0.2.0 skips a policy that conflicts with a pin, and still responds with success."""
+    saved = decoded(bytes(copy.parts[0].settings), dict[str, Any])["policy"]
+    if (await send(calls.namespace(name))).policy != msgspec.convert(saved, views.Policy):
+        detail = f"the policy of {name} was not restored: unpin the shards that contradict it"
+        raise errors.Conflict(detail, reason="conflict")
+
+
+async def _remove(send: Send, name: str, removed: Removals, reason: str) -> None:
+    async def send_one(call: Call[Any]) -> None:
+        with contextlib.suppress(errors.NotFound):  # it is gone already
+            await send(replaced(call, is_mutation=False))
+
+    if removed.shards and (await send(calls.namespace(name))).executors:
+        raise errors.Conflict(f"executors have joined {name} meanwhile", reason="conflict")
+    verbs: dict[str, Callable[..., Call[Any]]] = {
+        "executor": calls.executor_verb,
+        "host": calls.host_verb,
+        "zone": calls.zone_verb,
+    }
+    requests: list[Call[Any]] = [
+        *(calls.retire_shard(name, key) for key in removed.shards),
+        *(
+            _restore_call("POST", name, encoded({"saved_at_ms": 0, "shards": batch}))
+            for batch in _batches(removed.pins)
+            if batch
+        ),
+        *(verbs[kind](name, target, "undrain", reason) for kind, target in removed.drains),
+        *(verbs[kind](name, target, "uncordon", reason) for kind, target in removed.cordons),
+        *(calls.shard_verb(name, key, "undrain", {"reason": reason}) for key in removed.parks),
+    ]
+    for start in range(0, len(requests), CONCURRENT_REMOVALS):
+        sent = map(send_one, requests[start : start + CONCURRENT_REMOVALS])
+        for error in filter(None, await asyncio.gather(*sent, return_exceptions=True)):
+            raise error
 
 
 def end_restore(namespace: str) -> Call[None]:
@@ -99,41 +210,60 @@ async def import_shards(
     *,
     join_timeout_s: float,
     dry_run: bool,
+    on_progress: Callable[[Progress], object] | None = None,
 ) -> ImportReport:
-    """Check every batch, and only then import them."""
+    """Check the shards as a whole, and only then import them."""
     path = f"{calls.namespace_path(namespace)}/import"
-    bodies = [
-        encoded({"shards": batch, "join_timeout_s": join_timeout_s}) for batch in _batches(shards)
-    ]
-    previews = [await send(_call("POST", f"{path}/preview", ImportReport, b)) for b in bodies]
-    report = ImportReport(
+    records = [msgspec.structs.replace(shard, key=key_text(shard.key)) for shard in shards]
+    # Pins go first. Otherwise the leader could fill their executors with the other shards.
+    pinned_keys = {record.key for record in records if record.pin}
+    records.sort(key=lambda record: record.key not in pinned_keys)
+    batches = [*_batches(records)]
+    previews: list[_Preview] = []
+    totals: dict[str, msgspec.Raw] = {}
+    for batch in batches:
+        body = {"shards": batch, "join_timeout_s": join_timeout_s}
+        # Only a node that has sent totals gets them, because release 0.2.0 rejects the field.
+        if pinned := {record.pin: totals[record.pin] for record in batch if record.pin in totals}:
+            body["pinned"] = pinned
+        previews.append(await send(_call("POST", f"{path}/preview", _Preview, encoded(body))))
+        totals |= previews[-1].pinned
+    result = ImportReport(
         created=sum(preview.created for preview in previews),
         preferred=sum(preview.preferred for preview in previews),
         owned_elsewhere=sum(preview.owned_elsewhere for preview in previews),
         absent_executors=sorted({name for p in previews for name in p.absent_executors}),
         room=previews[-1].room,
+        expired_pins=sum(preview.expired_pins for preview in previews),
     )
-    if report.created > report.room:
-        detail = f"{report.created} new shards, but max_shards leaves room for {report.room}"
+    if result.created > result.room:
+        detail = f"{result.created} new shards, but max_shards leaves room for {result.room}"
         raise errors.RateLimited(detail, reason="quota_exceeded")
-    if not dry_run:
-        for body in bodies:
-            await send(_call("POST", path, ImportReport, body))
-    return report
+    report, applied = on_progress or _ignore, 0
+    for batch in () if dry_run else batches:
+        report(Progress(applied, len(batch), len(records)))
+        body = {"shards": batch, "join_timeout_s": join_timeout_s}
+        await send(_call("POST", path, ImportReport, encoded(body)))
+        applied += len(batch)
+        report(Progress(applied, 0, len(records)))
+    return result
 
 
-def _batches(shards: Iterable[ShardRecord]) -> Iterator[list[msgspec.Raw]]:
-    """Yield at least one batch of encoded shards."""
-    batch: list[msgspec.Raw] = []
+def _batches(shards: Iterable[ShardRecord]) -> Iterator[list[ShardRecord]]:
+    """Yield at least one batch."""
+    batch: list[ShardRecord] = []
     size = 0
     for shard in shards:
         if len(batch) == BATCH_RECORDS or size >= BATCH_BYTES:
             yield batch
             batch, size = [], 0
-        record = msgspec.structs.replace(shard, key=key_text(shard.key))
-        batch.append(msgspec.Raw(encoded(record)))
-        size += len(batch[-1])
+        batch.append(shard)
+        size += len(encoded(shard))
     yield batch
+
+
+def _ignore(_: Progress) -> None:
+    pass
 
 
 def _restore_call(method: str, namespace: str, body: bytes | None) -> Call[None]:

@@ -29,6 +29,25 @@ class ImportReport(Struct, frozen=True):
     owned_elsewhere: int  # shards that stay on another executor than the imported one
     absent_executors: list[str]  # named in the import, but not joined
     room: int  # how many new shards `max_shards` allowed before the import
+    expired_pins: int = 0  # pins that were skipped
+
+
+class Progress(Struct, frozen=True):
+    """How many shards an import or a restore has written."""
+
+    applied: int
+    pending: int  # sent but not confirmed, so possibly applied
+    total: int
+
+
+class Difference(Struct, frozen=True):
+    """One kind of change that a restore makes to a namespace."""
+
+    namespace: str
+    change: str  # such as "delete pools"
+    count: int
+    items: list[str]  # the first 1,000
+    is_destructive: bool  # it overwrites or removes something, or stops or moves shards
 
 
 class BackupSummary(Struct, frozen=True):
@@ -42,6 +61,7 @@ class BackupSummary(Struct, frozen=True):
     parked: int
     drains: int
     cordons: int
+    differences: list[Difference] = []  # after a restore, what it changed or would change
 
 
 class Records(Struct, frozen=True):
@@ -85,6 +105,14 @@ class Backup(Struct, frozen=True):
         """Decode the parts that hold records."""
         return (decoded(bytes(part.records), Records) for part in self.parts if part.records)
 
+    def by_namespace(self) -> dict[str, "Backup"]:
+        """Split it into one backup per namespace."""
+        copies: dict[str, Backup] = {}
+        for part in self.parts:
+            empty = Backup(self.cluster_id, self.saved_at, self.next_epoch, [])
+            copies.setdefault(part.namespace, empty).parts.append(part)
+        return copies
+
     def summary(self) -> BackupSummary:
         """Count the contents."""
         counts = dict.fromkeys(("shards", "pinned", "parked", "drains", "cordons"), 0)
@@ -95,4 +123,4 @@ class Backup(Struct, frozen=True):
             counts["drains"] += len(records.drains)
             counts["cordons"] += len(records.cordons)
         names = [part.namespace for part in self.parts if part.settings]
-        return BackupSummary(self.cluster_id, self.saved_at, names, **counts)
+        return BackupSummary(self.cluster_id, self.saved_at, names, differences=[], **counts)

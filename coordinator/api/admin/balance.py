@@ -31,6 +31,7 @@ from coordinator.api.schemas.balance import (
 )
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
 from coordinator.core.controller import messages
+from coordinator.core.model.policy import BalancerMode
 from coordinator.core.queries.holds import remedy, why_no_rebalance
 from coordinator.core.queries.status import BalanceStatus
 from coordinator.core.state.namespace import NamespaceState
@@ -60,7 +61,15 @@ async def pause(ctx: RequestContext[PauseRequest]) -> web.Response:
 async def resume(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Resume balancing."""
     command = ResumeBalancer(**action_fields(ctx))
-    return await submit_command(ctx, command, lambda _: _respond(ctx), would="resume balancing")
+    info = ctx.namespace.info
+    mode = info.policy.balancer.mode
+    warnings = (
+        "balancing was not paused" if info.pause is None else None,
+        None if mode is BalancerMode.ON else f"no shard is balanced while balancer.mode is {mode}",
+    )
+    return await submit_command(
+        ctx, command, lambda _: _respond(ctx), would="resume balancing", warnings=warnings
+    )
 
 
 @routes.action(f"{NS}/balance/now", "balance.now", BalanceResponse)

@@ -4,6 +4,7 @@ An action on a host or zone also applies to executors that join it later.
 """
 
 import secrets
+from collections.abc import Container, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -29,7 +30,7 @@ from coordinator.api.schemas.executors import (
     ZoneView,
 )
 from coordinator.core.commands import Applied, EndCordon, EndDrain, StartCordon, StartDrain
-from coordinator.core.model.actions import Drain, Target
+from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.limits import accepting, current_room
@@ -70,7 +71,12 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
 
     would = f"drain {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
     return await submit_command(
-        ctx, command, respond, would=would, preview=lambda: preview_drain(ctx, drained)
+        ctx,
+        command,
+        respond,
+        would=would,
+        preview=lambda: preview_drain(ctx, drained),
+        warnings=_kept_expiry(namespace.drains.get(target), command.until_ms, "drain"),
     )
 
 
@@ -82,7 +88,10 @@ async def end_drain(ctx: RequestContext[ReasonRequest]) -> web.Response:
     kind, name = _target(ctx)
     command = EndDrain(**action_fields(ctx), kind=kind, target=name)
     would = f"end the drain of {kind} {name}"
-    return await submit_command(ctx, command, lambda _: _respond_target(ctx), would=would)
+    warnings = _nothing_to_end(ctx, ctx.namespace.drains, "drain")
+    return await submit_command(
+        ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
+    )
 
 
 @_group_action(f"{ZONE}/cordon", "zones.cordon", ZoneView)
@@ -94,7 +103,10 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     until_ms = expiry_ms(fields, ctx.body.expires_in_s)
     command = StartCordon(**fields, kind=kind, target=name, until_ms=until_ms)
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
-    return await submit_command(ctx, command, lambda _: _respond_target(ctx), would=would)
+    warnings = _kept_expiry(ctx.namespace.cordons.get((kind, name)), until_ms, "cordon")
+    return await submit_command(
+        ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
+    )
 
 
 @_group_action(f"{ZONE}/uncordon", "zones.uncordon", ZoneView)
@@ -105,7 +117,10 @@ async def end_cordon(ctx: RequestContext[ReasonRequest]) -> web.Response:
     kind, name = _target(ctx)
     command = EndCordon(**action_fields(ctx), kind=kind, target=name)
     would = f"uncordon {kind} {name}"
-    return await submit_command(ctx, command, lambda _: _respond_target(ctx), would=would)
+    warnings = _nothing_to_end(ctx, ctx.namespace.cordons, "cordon")
+    return await submit_command(
+        ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
+    )
 
 
 @routes.read(f"{NS}/drains", "drains.list_all", DrainsResponse)
@@ -129,6 +144,28 @@ def _target(ctx: RequestContext[Any]) -> Target:
     if "host" in ctx.path:
         return TargetKind.HOST, ctx.host
     return TargetKind.EXECUTOR, ctx.executor
+
+
+def _kept_expiry(existing: Drain | Cordon | None, until_ms: int | None, what: str) -> Iterator[str]:
+    if existing is not None and existing.until_ms != until_ms:
+        end = "never" if existing.until_ms is None else timestamp(existing.until_ms)
+        yield (
+            f"{existing.kind} {existing.target} already has a {what}, which keeps its expiry"
+            f" ({end}); to change that, un{what} it first"
+        )
+
+
+def _nothing_to_end(
+    ctx: RequestContext[Any], active: Container[Target], what: str
+) -> Iterator[str]:
+    """Warn if the target has no such action. Raises ApiError if it is an unknown executor too."""
+    namespace, (kind, name) = ctx.namespace, _target(ctx)
+    if (kind, name) in active:
+        return
+    is_known = name in namespace.executors or name in namespace.reservations
+    if kind is TargetKind.EXECUTOR and not is_known:
+        raise ApiError("executor_not_found", f"executor {name!r} is not registered")
+    yield f"{kind} {name} had no {what} of its own"
 
 
 def _format_duration(seconds: float | None) -> str:

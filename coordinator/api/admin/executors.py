@@ -72,7 +72,7 @@ async def list_executors(ctx: RequestContext[None]) -> web.Response:
 )
 async def show_executor(ctx: RequestContext[None]) -> web.Response:
     """Show an executor."""
-    return respond_executor(ctx)
+    return ctx.respond_read(_require(ctx, _registered_view(ctx)), ctx.namespace)
 
 
 @routes.action(
@@ -113,8 +113,14 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
 
 
 def respond_executor(ctx: RequestContext[Any]) -> web.Response:
-    """Respond with the requested executor."""
-    return ctx.respond_read(_require(ctx, _registered_view(ctx)), ctx.namespace)
+    """Respond to an action on an executor. Its drain or cordon can outlast its registration."""
+    view = _registered_view(ctx) or _restarting_view(ctx)
+    if view is None:
+        absent = Executor(
+            id=ctx.executor, incarnation="", profile=ExecutorProfile(host=""), joined_at_ms=0
+        )
+        view = _executor_view(ctx.namespace, absent, None)
+    return ctx.respond_read(view, ctx.namespace)
 
 
 def _require(ctx: RequestContext[Any], view: ExecutorView | None) -> ExecutorView:

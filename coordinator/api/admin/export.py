@@ -13,6 +13,7 @@ from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding, Parameter
 from coordinator.api.http.paged_reads import TOKEN_PATTERN
 from coordinator.api.http.problems import ApiError
+from coordinator.api.http.query import boolean
 from coordinator.api.schemas.transfer import (
     RECORDS_MAX,
     BackupPage,
@@ -41,6 +42,7 @@ _paged = partial(
     leader=LeaderForwarding.REQUIRED,
     parameters=(
         Parameter("page", "`next_page` from the previous response.", pattern=TOKEN_PATTERN),
+        Parameter("partial", "Also read a namespace that is only partly restored.", kind="boolean"),
     ),
     errors=("conflict", "rate_limited", "recovering"),
 )
@@ -65,6 +67,10 @@ async def _respond(ctx: RequestContext[None], only: str) -> web.Response:
     await app.leader.confirmed()
     state, at_ms = app.store.state, app.clock.wall_ms()
     names = [ctx.namespace.info.name] if only else sorted(state.namespaces)
+    for name in () if boolean(ctx.query, "partial") else names:
+        if state.namespaces[name].info.is_restoring:
+            detail = f"namespace {name!r} is only partly restored; finish the restore first"
+            raise ApiError("conflict", detail)
     # There is no await from here on, so all namespaces are captured at the same log index.
     captured = [_capture(app, state.namespaces[name], at_ms) for name in names]
     page = partial(
@@ -80,15 +86,13 @@ async def _respond(ctx: RequestContext[None], only: str) -> web.Response:
                 yield page(part=part, next_page=next(tokens)), False
         yield page(part=None, next_page=None), True
 
-    return ctx.respond(app.paged_reads.start(path, at_ms, pages))
+    # Without authentication, callers share an address. Exports must still leave room for backups.
+    return ctx.respond(app.paged_reads.start(path, (ctx.actor, bool(only)), at_ms, pages))
 
 
 def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator[BackupPart]:
     """Capture a namespace now. Its parts are built on demand, with the loads of that time."""
     info = namespace.info
-    if info.is_restoring:
-        detail = f"namespace {info.name!r} is only partly restored; finish the restore first"
-        raise ApiError("conflict", detail)
     view = app.leader.view(info.name)
     if view is None or view[1].checkpoint.reading is not None:
         raise ApiError("recovering", "the new leader is reading the saved loads; retry shortly")

@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from aiohttp import web
+from msgspec import UNSET
 
 from coordinator.api.admin.mass_failure import alarm_views
 from coordinator.api.admin.route_table import RouteTable
@@ -22,6 +23,7 @@ from coordinator.config.policy import PolicyFields, contradictions, merged, with
 from coordinator.core.commands import CreateNamespace, DeleteNamespace, SetPolicy
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.queries.pools import placement_warnings
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store import added_fields
 
@@ -66,7 +68,10 @@ async def create_namespace(ctx: RequestContext[NamespaceRequest]) -> web.Respons
     check_size(body.kind, body.shard_count)
     policy = _merge_policy(ctx, Policy(), body.policy)
     state = ctx.app.store.state
-    if name in state.namespaces:
+    existing, warning = state.namespaces.get(name), None
+    if existing is not None:
+        if merged(existing.info.policy, body.policy) != existing.info.policy:
+            warning = f"namespace {name} exists and keeps its different policy; update it instead"
         # An existing namespace keeps its policy, so this request must not raise the cluster's
         # format.
         policy = added_fields.limited_to(policy, state.format)
@@ -83,6 +88,7 @@ async def create_namespace(ctx: RequestContext[NamespaceRequest]) -> web.Respons
         lambda applied: _respond(ctx, 201 if applied.created else 200),
         would=f"create the {body.kind} namespace {name} if it does not exist",
         shards=body.shard_count,
+        warnings=[warning],
     )
 
 
@@ -100,7 +106,12 @@ async def update_policy(ctx: RequestContext[PolicyRequest]) -> web.Response:
         expected_version=info.policy_version if expected is None else expected,
     )
     would = f"change the policy of namespace {info.name}"
-    return await submit_command(ctx, command, lambda _: _respond(ctx), would=would)
+    fields = ctx.body.policy
+    sets_limits = (fields.pools, fields.max_shards_per_executor) != (UNSET, UNSET)
+    warnings = placement_warnings(ctx.namespace, command.policy) if sets_limits else ()
+    return await submit_command(
+        ctx, command, lambda _: _respond(ctx), would=would, warnings=warnings
+    )
 
 
 @routes.action(

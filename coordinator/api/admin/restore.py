@@ -1,7 +1,8 @@
 """Routes that restore a backup and import shards, a batch at a time. All can be repeated."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any, Final
 
 import msgspec
@@ -10,15 +11,19 @@ from aiohttp import web
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.namespaces import check_policy, check_size
 from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.admin.shard_actions import being_deleted
 from coordinator.api.admin.submit import origin_fields, submit_command
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS
-from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding
-from coordinator.api.http.problems import refused
-from coordinator.api.http.query import shard_key
+from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding, Parameter
+from coordinator.api.http.problems import ApiError, refused
+from coordinator.api.http.query import boolean, shard_key
 from coordinator.api.schemas.transfer import (
+    RECORDS_MAX,
+    ImportPreviewRequest,
     ImportRequest,
     ImportResponse,
+    PinnedTotal,
     RestoreRequest,
     SavedRecords,
     ShardRecord,
@@ -38,7 +43,10 @@ from coordinator.core.commands import (
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Pause
+from coordinator.core.rules.limits import imported_pin_conflict, pin_conflicts
 from coordinator.core.rules.transfer import takes_preference
+from coordinator.core.state.limits import current_room
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.seeding import seed_loads
 
 routes: Final = RouteTable()
@@ -48,7 +56,12 @@ _restore = partial(
 )
 
 
-@_restore("backup.begin_restore", method="PUT", errors=("namespace_exists", "quota_exceeded"))
+@_restore(
+    "backup.begin_restore",
+    method="PUT",
+    errors=("namespace_exists", "quota_exceeded"),
+    parameters=(Parameter("unpin", "Remove the pins that the policy forbids.", kind="boolean"),),
+)
 async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
     """Start to restore a namespace: create it if needed, and replace its policy.
 
@@ -67,8 +80,32 @@ async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
         by=ctx.actor,
         at_ms=ctx.app.clock.wall_ms(),
     )
-    would = f"start to restore namespace {command.namespace}"
-    return await submit_command(ctx, command, _no_content, would=would)
+    store, name = ctx.app.store, command.namespace
+    conflicts: dict[str, str] = {}
+    if name in store.state.namespaces and isinstance(store.check(command), Applied):
+        conflicts = dict(pin_conflicts(ctx.namespace, policy))
+    if conflicts and not boolean(ctx.query, "unpin"):
+        detail = f"cannot restore the policy of {name}: {next(iter(conflicts.values()))}"
+        raise ApiError("conflict", detail)
+
+    async def execute(entry: Entry) -> Outcome:
+        await _unpin(ctx, [*conflicts])
+        outcome = await store.execute(entry)
+        # The command itself skips a policy that conflicts with a pin.
+        if isinstance(outcome, Applied) and ctx.namespace.info.policy != policy:
+            detail = f"the pins or the policy of {name} changed meanwhile; repeat the restore"
+            raise ApiError("conflict", detail)
+        return outcome
+
+    would = f"start to restore namespace {name}"
+    return await submit_command(ctx, command, _no_content, would=would, execute=execute)
+
+
+async def _unpin(ctx: RequestContext[Any], keys: Sequence[str]) -> None:
+    for start in range(0, len(keys), RECORDS_MAX):
+        rows = tuple(ImportedShard(key=key, pin="") for key in keys[start : start + RECORDS_MAX])
+        command = RestoreRecords(**origin_fields(ctx), shards=rows, drains=(), cordons=())
+        await ctx.app.store.execute(command)
 
 
 @_restore("backup.restore_records", errors=_BATCH_ERRORS)
@@ -96,7 +133,9 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
 async def end_restore(ctx: RequestContext[None]) -> web.Response:
     """End the restore of a namespace, so that its shards can start."""
     would = f"end the restore of namespace {ctx.namespace_name}"
-    return await submit_command(ctx, EndRestore(**origin_fields(ctx)), _no_content, would=would)
+    warnings = () if ctx.namespace.info.is_restoring else ("no restore was holding the namespace",)
+    command = EndRestore(**origin_fields(ctx))
+    return await submit_command(ctx, command, _no_content, would=would, warnings=warnings)
 
 
 @routes.action(
@@ -128,23 +167,62 @@ async def import_shards(ctx: RequestContext[ImportRequest]) -> web.Response:
     errors=(*_BATCH_ERRORS, "conflict", "too_large"),
     body_bytes_max=LIST_BYTES,
 )
-async def preview_import(ctx: RequestContext[ImportRequest]) -> web.Response:
+async def preview_import(ctx: RequestContext[ImportPreviewRequest]) -> web.Response:
     """Check a batch of shards and show what importing it would do."""
-    outcome = ctx.app.store.check(_import_command(ctx))
+    command = _import_command(ctx)
+    outcome = ctx.app.store.check(command)
     if isinstance(outcome, Refused):
         raise refused(outcome)
-    return ctx.respond(_import_effect(ctx))
+    pinned = _add_pins(ctx.namespace, command.shards, ctx.body.pinned)
+    return ctx.respond(msgspec.structs.replace(_import_effect(ctx), pinned=pinned))
 
 
-def _import_command(ctx: RequestContext[ImportRequest]) -> ImportShards:
+def _add_pins(
+    namespace: NamespaceState, rows: Sequence[ImportedShard], earlier: Mapping[str, PinnedTotal]
+) -> dict[str, PinnedTotal]:
+    """Return the totals with these rows. Raises `conflict` if they exceed a ceiling."""
+    room, ceiling = current_room(namespace), namespace.info.policy.max_shards_per_executor
+    if room is None:
+        return {}
+    totals = {}
+    for name, pins in groupby(sorted((row for row in rows if row.pin), key=_pin), key=_pin):
+        own, before = [*pins], earlier.get(name, PinnedTotal(shards=0, memory=0))
+        if name not in namespace.executors:
+            totals[name] = PinnedTotal(shards=before.shards + len(own), memory=0)
+            if ceiling is not None and totals[name].shards > ceiling:
+                raise ApiError("conflict", f"more than {ceiling} shards are pinned to {name!r}")
+            continue
+        current = room.usage(name)
+        room.changed[name] = current.plus(before.shards, before.memory)
+        # After an interrupted import, shards that it pinned may not have arrived yet.
+        for shard in filter(None, (namespace.shards.get(row.key) for row in own)):
+            if shard.pin == name and name not in (shard.executor, shard.target):
+                room.add(shard.key, name)
+        if conflict := imported_pin_conflict(namespace, own, room):
+            raise ApiError("conflict", conflict)
+        after = room.usage(name)
+        totals[name] = PinnedTotal(
+            shards=after.shards - current.shards, memory=after.memory - current.memory
+        )
+    return totals
+
+
+def _pin(row: ImportedShard) -> str:
+    return row.pin or ""
+
+
+def _import_command(ctx: RequestContext[Any]) -> ImportShards:
+    if deleted := being_deleted(ctx.namespace, (row.key for row in ctx.body.shards)):
+        raise ApiError("conflict", deleted[0])
     fields = origin_fields(ctx)
     until_ms = fields["at_ms"] + round(ctx.body.join_timeout_s * 1000)
     return ImportShards(**fields, shards=_imported(ctx.body.shards), wait_until_ms=until_ms)
 
 
-def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
+def _import_effect(ctx: RequestContext[Any]) -> ImportResponse:
     namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
     created = preferred = owned_elsewhere = 0
+    at_ms = ctx.app.clock.wall_ms()
     for key, row in rows.items():
         shard = namespace.shards.get(key)
         created += shard is None
@@ -161,6 +239,10 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
         owned_elsewhere=owned_elsewhere,
         absent_executors=sorted(named.difference(namespace.executors)),
         room=max(0, namespace.info.policy.max_shards - len(namespace.shards)),
+        expired_pins=sum(
+            bool(row.pin) and row.pin_until_ms is not None and row.pin_until_ms <= at_ms
+            for row in rows.values()
+        ),
     )
 
 

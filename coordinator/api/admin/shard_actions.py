@@ -1,6 +1,7 @@
 """Routes that declare, move, pin, park and retire shards."""
 
 import asyncio
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -37,6 +38,7 @@ from coordinator.core.commands import (
     UnpinShard,
 )
 from coordinator.core.model.shard import Fate, ShardState
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.store import added_fields
 
 routes: Final = RouteTable()
@@ -65,7 +67,8 @@ async def declare(ctx: RequestContext[DeclareRequest]) -> web.Response:
     command = DeclareShards(namespace=namespace.info.name, keys=keys)
     new = sum(key not in namespace.shards for key in keys)
     would = f"declare the new keys among {len(keys)}"
-    return await submit_command(ctx, command, respond, would=would, shards=new)
+    warnings = being_deleted(namespace, keys)
+    return await submit_command(ctx, command, respond, would=would, shards=new, warnings=warnings)
 
 
 @_shard_action(f"{SHARD}/move", "shard_orders.move", errors=(*_NOT_FOUND, "shard_parked"))
@@ -91,6 +94,7 @@ async def pin(ctx: RequestContext[PinRequest]) -> web.Response:
         lambda _: _respond(ctx),
         would=f"pin shard {ctx.key} to executor {body.executor}",
         preview=lambda: preview_move(ctx, body.executor),
+        warnings=_pin_warnings(ctx.namespace, ctx.key, body.executor),
     )
 
 
@@ -99,7 +103,10 @@ async def unpin(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Remove a shard's pin."""
     command = UnpinShard(**action_fields(ctx), key=ctx.key)
     would = f"unpin shard {ctx.key}"
-    return await submit_command(ctx, command, lambda _: _respond(ctx), would=would, shards=1)
+    warnings = () if ctx.key in ctx.namespace.pinned else (f"shard {ctx.key} was not pinned",)
+    return await submit_command(
+        ctx, command, lambda _: _respond(ctx), would=would, shards=1, warnings=warnings
+    )
 
 
 @_shard_action(f"{SHARD}/drain", "shard_orders.drain")
@@ -141,8 +148,11 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
 async def unpark(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Return a parked shard to service."""
     command = UnparkShard(**action_fields(ctx), key=ctx.key)
-    would = f"unpark shard {ctx.key}"
-    return await submit_command(ctx, command, lambda _: _respond(ctx), would=would, shards=1)
+    would, shard = f"unpark shard {ctx.key}", ctx.namespace.shards.get(ctx.key)
+    warnings = () if shard and shard.fate is Fate.PARKED else (f"shard {ctx.key} was not parked",)
+    return await submit_command(
+        ctx, command, lambda _: _respond(ctx), would=would, shards=1, warnings=warnings
+    )
 
 
 @_shard_action(SHARD, "shard_orders.retire", method="DELETE", statuses=(202, 204))
@@ -159,6 +169,25 @@ async def retire(ctx: RequestContext[None]) -> web.Response:
     command = RetireShard(**origin_fields(ctx), key=ctx.key)
     would = f"delete shard {ctx.key} once its owner has stopped it"
     return await submit_command(ctx, command, respond, would=would, shards=1)
+
+
+def being_deleted(namespace: NamespaceState, keys: Iterable[str]) -> list[str]:
+    """Name the first of the shards that will be gone once its owner has stopped it."""
+    stopping = (namespace.shards[key] for key in keys if key in namespace.in_flight)
+    return [
+        f"shard {shard.key} is being deleted; repeat this once its owner has stopped it"
+        for shard in stopping
+        if shard.fate is Fate.RETIRED and not shard.is_ending
+    ][:1]
+
+
+def _pin_warnings(namespace: NamespaceState, key: str, executor: str) -> Iterator[str]:
+    yield from being_deleted(namespace, [key])
+    shard, record = namespace.shards.get(key), namespace.executors.get(executor)
+    if shard and shard.fate is Fate.PARKED:
+        yield f"shard {key} stays parked"
+    elif shard and record and shard.executor != executor and not namespace.is_eligible(record):
+        yield f"executor {executor} accepts no shards now, so the shard does not move there yet"
 
 
 def _respond(ctx: RequestContext[Any]) -> web.Response:

@@ -1,8 +1,9 @@
 """Builds and commits the command of an operator action, with dry runs and idempotency keys."""
 
 import hashlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypedDict
+from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
@@ -62,14 +63,19 @@ async def submit_command(
     shards: int | None = None,
     preview: Callable[[], Awaitable[PredictedEffect]] | None = None,
     execute: Callable[[Entry], Awaitable[Outcome]] | None = None,
+    warnings: Iterable[str | None] = (),
 ) -> web.Response:
     """Commit a command and call `respond`. Raises ApiError if the state machine rejects it.
 
     A dry run only validates the command. It reports `would`, a verb phrase, with either `shards`
     or the result of `preview`, which may be slow. `execute` replaces the default commit.
+    `warnings` say how the effect differs from the request. Both kinds of run send those that are
+    not empty.
     """
     key = idempotency_key(ctx.request.headers)
     entry = command if key is None else Once(key=key, digest=_request_digest(ctx), command=command)
+    is_retry = key is not None and ctx.app.store.state.remembers(key)
+    texts = [] if is_retry else [*filter(None, warnings)]  # A retry sees its own effect.
     if boolean(ctx.query, "dry_run"):
         applied = _require_applied(ctx.app.store.check(entry))
         result = DryRunResponse(
@@ -79,11 +85,15 @@ async def submit_command(
             creates=applied.created,
             shards=shards,
         )
-        return ctx.respond(
+        response = ctx.respond(
             msgspec.structs.replace(result, **await preview()) if preview else result
         )
-    response = respond(_require_applied(await (execute or ctx.app.store.execute)(entry)))
-    return response if isinstance(response, web.Response) else await response
+    else:
+        pending = respond(_require_applied(await (execute or ctx.app.store.execute)(entry)))
+        response = pending if isinstance(pending, web.Response) else await pending
+    if texts:
+        response.headers["X-Warnings"] = ",".join(quote(text, safe=" '():;") for text in texts)
+    return response
 
 
 def respond_dry_run(ctx: RequestContext[Any], would: str, resource: str) -> web.Response:

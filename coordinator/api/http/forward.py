@@ -53,6 +53,7 @@ _RESPONSE_HEADERS: Final = (
     "X-Revision",
     "X-Lease-Seconds",
     "X-Leader-Contact-Seconds",
+    "X-Warnings",
 )
 _NOT_SENT: Final = (
     aiohttp.ClientConnectorError,

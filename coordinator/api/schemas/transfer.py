@@ -112,12 +112,26 @@ class BackupPage(Struct, frozen=True, kw_only=True):
     next_page: str | None  #: Pass this as `page` within a minute; null on the last page.
 
 
+class PinnedTotal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the pins of an import add to an executor."""
+
+    shards: Annotated[int, Meta(ge=0, le=2**62)]  #: Number of shards.
+    memory: Annotated[int, Meta(ge=0, le=2**62)]  #: Their total memory.
+
+
 class ImportRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A batch of shards to import."""
 
     shards: Annotated[tuple[ShardRecord, ...], _BATCH]  #: The shards.
     join_timeout_s: Annotated[float, Meta(ge=0, le=7 * 86_400)] = 600.0
     """How long the namespace's imported shards wait from now for their executors to join."""
+
+
+class ImportPreviewRequest(ImportRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A batch of shards to check."""
+
+    pinned: Annotated[dict[str, PinnedTotal], _BATCH] = {}
+    """The latest `pinned` totals of the file's earlier batches, for this batch's pin targets."""
 
 
 class ImportResponse(Struct, frozen=True, kw_only=True):
@@ -128,3 +142,6 @@ class ImportResponse(Struct, frozen=True, kw_only=True):
     owned_elsewhere: int  #: Number of shards that stay on another executor than the imported one.
     absent_executors: list[str]  #: Imported owners and pin targets that have not joined.
     room: int  #: How many new shards `max_shards` allowed before this batch.
+    expired_pins: int = 0  #: Number of pins that are skipped because they have expired.
+    pinned: dict[str, PinnedTotal] = {}
+    """In a preview with ceilings, the totals by pin target, including the earlier batches."""

@@ -1,10 +1,14 @@
 """Reports each pool's size, waiting shards and need for executors, from totals and indexes."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from math import fsum
+from typing import Final
 
 from coordinator.core.controller.fleet import Fleet
 from coordinator.core.model.eligibility import Obstacle, Room
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.planner.whatif import (
     executors_for_ceilings,
@@ -15,6 +19,8 @@ from coordinator.core.state.limits import accepting, live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.limits import UnassignedShards
 from coordinator.core.tracking.soft_state import SoftState
+
+_POOLS_NAMED_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +94,29 @@ def total_needed(statuses: list[PoolStatus]) -> int | None:
     if all(status.needed is None for status in statuses):
         return None
     return max(1, sum(s.available if s.needed is None else s.needed for s in statuses))
+
+
+def placement_warnings(namespace: NamespaceState, policy: Policy) -> Iterator[str]:
+    """Name the pools that the policy leaves without executors, and a ceiling that is too low."""
+    pools = PoolMap(policy.pools)
+    profiles = [namespace.executors[name].profile for name in accepting(namespace)]
+    occupied = {pools.of_executor(profile.zone, profile.labels) for profile in profiles}
+    empty = {*pools.names} - occupied if policy.pools else set()
+    for names, effect in (
+        (empty - pools.anywhere, "wait once they have no owner"),
+        (empty & pools.anywhere - {DEFAULT_POOL}, "run in other pools"),
+    ):
+        if names:
+            listed = ", ".join(map(repr, sorted(names)[:_POOLS_NAMED_MAX]))
+            more = " and others" if len(names) > _POOLS_NAMED_MAX else ""
+            yield f"no executor accepts shards in pool {listed}{more}; those shards {effect}"
+    ceiling = policy.max_shards_per_executor
+    running = sum(len(namespace.owned(name)) for name in namespace.executors)
+    if ceiling is not None and running > ceiling * len(profiles):
+        yield (
+            f"{running} shards run, but the ceiling leaves room for {ceiling * len(profiles)};"
+            " the others wait once they have no owner"
+        )
 
 
 def _memory(namespace: NamespaceState, room: Room, executors: list[PlanExecutor]) -> int:

@@ -22,7 +22,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.types import Pause, TargetKind, kind_error
 from coordinator.core.rules import reservations
-from coordinator.core.rules.limits import pin_conflict
+from coordinator.core.rules.limits import pin_conflicts
 from coordinator.core.state.transaction import Transaction
 
 TARGETS_MAX: Final = 10_000
@@ -39,7 +39,7 @@ def set_policy(txn: Transaction, command: SetPolicy) -> Outcome:
         )
     if error := kind_error(info.kind, command.policy):
         return Refused(Reason.INVALID, f"policy.idle_shard_ttl_s {error}")
-    if conflict := pin_conflict(txn.base, command.policy):
+    for _, conflict in pin_conflicts(txn.base, command.policy):
         return Refused(Reason.CONFLICT, conflict)
     if command.policy != info.policy:
         txn.info = replace(

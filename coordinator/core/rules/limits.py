@@ -1,9 +1,10 @@
 """Rules that record shard memory, and that keep pins consistent with the policy."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from coordinator.core.commands import Applied, ImportedShard, Outcome, RecordMemory
+from coordinator.core.model.eligibility import Room
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import PoolMap
 from coordinator.core.model.shard import ShardState
@@ -26,9 +27,14 @@ def record_memory(txn: Transaction, command: RecordMemory) -> Outcome:
     return Applied(count=len(txn.memory))
 
 
-def imported_pin_conflict(namespace: NamespaceState, rows: Iterable[ImportedShard]) -> str:
-    """Describe a new pin that a registered executor's pool or ceilings forbid. Empty if none."""
-    room = current_room(namespace)
+def imported_pin_conflict(
+    namespace: NamespaceState, rows: Iterable[ImportedShard], room: Room | None = None
+) -> str:
+    """Describe a new pin that a registered executor's pool or ceilings forbid. Empty if none.
+
+    The pins are added to `room`, which is the current one by default.
+    """
+    room = room or current_room(namespace)
     if room is None:
         return ""
     for row in rows:
@@ -42,11 +48,11 @@ def imported_pin_conflict(namespace: NamespaceState, rows: Iterable[ImportedShar
     return ""
 
 
-def pin_conflict(namespace: NamespaceState, policy: Policy) -> str:
-    """Describe a pin that the policy's new pools or shard ceiling forbid. Empty if none."""
+def pin_conflicts(namespace: NamespaceState, policy: Policy) -> Iterator[tuple[str, str]]:
+    """Yield the key and a description of each pin that the new pools or shard ceiling forbid."""
     old, ceiling = namespace.info.policy, policy.max_shards_per_executor
     if (old.pools, old.max_shards_per_executor) == (policy.pools, ceiling):
-        return ""
+        return
     pools, counts = PoolMap(policy.pools), Counter[str]()
     for key in sorted(namespace.pinned):
         record = namespace.executors.get(namespace.shards[key].pin or "")
@@ -55,11 +61,9 @@ def pin_conflict(namespace: NamespaceState, policy: Policy) -> str:
         pool = pools.of_executor(record.profile.zone, record.profile.labels)
         # A pin may be outside its pool already, if its executor's labels changed since.
         if pool != pools.of_key(key) and namespace.pool_of(record) == namespace.pools.of_key(key):
-            return (
-                f"shard {key!r} would be in pool {pools.of_key(key)!r}, but is pinned to"
-                f" {record.id!r} in pool {pool!r}; unpin it first"
-            )
+            pinned = f"is pinned to {record.id!r} in pool {pool!r}; unpin it first"
+            yield key, f"shard {key!r} would be in pool {pools.of_key(key)!r}, but {pinned}"
+            continue
         counts[record.id] += 1
         if ceiling is not None and counts[record.id] > ceiling:
-            return f"more than {ceiling} shards are pinned to {record.id!r}; unpin some first"
-    return ""
+            yield key, f"more than {ceiling} shards are pinned to {record.id!r}; unpin some first"

@@ -1,5 +1,6 @@
 """Backups through the real API, leader and kit, on virtual time."""
 
+import asyncio
 import errno
 import json
 import os
@@ -8,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.http.paged_reads import IDLE_S, READS_MAX
-from shard_coordinator import BadFile, ShardRecord, calls, errors
+from shard_coordinator import BadFile, ShardRecord, calls, errors, views
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transfer import operations
 from shard_coordinator.transfer.backup_file import read_backup, write_backup
+from shard_coordinator.transfer.differences import Contents
 from shard_coordinator.transfer.records import Backup, Page
 from tests.client.fleet import CallbackLog
 
@@ -224,6 +226,185 @@ async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
         with pytest.raises(errors.Conflict):
             await get("/v1/backup", token)
         assert (await get("/v1/backup"))["part"]["namespace"] == NS
+
+
+async def test_unfinished_exports_do_not_block_a_backup(file):
+    async with LocalCluster(shard_count=2) as cluster:
+        operator = cluster.operator()
+        export = calls.read(f"/v1/namespaces/{NS}/export", Page)
+        for _ in range(READS_MAX):
+            await operator.connection.once(export, timeout_s=1)
+        started = cluster.now()
+        assert (await operator.save_backup(file)).shards == 2
+        assert cluster.now() - started < 1
+
+
+def listed(summary):
+    return {one.change: one.items for one in summary.differences}
+
+
+GOLD = views.Pool("gold", prefixes=("gold-",), labels={"tier": "gold"})
+
+
+async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(file):
+    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+        operator = cluster.operator()
+        await cluster.place({"gold-1": "e1"})
+        await operator.set_pool(NS, GOLD)
+        await operator.save_backup(file)
+        await operator.delete_pool(NS, "gold")
+        await operator.pin_shard(NS, "gold-1", "e1", reason="")
+        for dry_run in (True, False):
+            with pytest.raises(errors.Conflict, match="'gold-1' would be in pool 'gold'"):
+                await operator.restore_backup(file, dry_run=dry_run)
+        for dry_run in (True, False):
+            summary = await operator.restore_backup(file, dry_run=dry_run, replace=True)
+            assert listed(summary) == {"add pools": ["gold"], "unpin": ["gold-1"]}
+        assert (await operator.namespace(NS)).policy.pools == (GOLD,)
+        assert (await operator.shard(NS, "gold-1")).pinned is None
+
+
+async def test_a_pin_made_during_the_restore_does_not_drop_the_policy_silently(file):
+    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+        operator = cluster.operator()
+        await cluster.place({"gold-1": "e1"})
+        await operator.set_pool(NS, GOLD)
+        await operator.save_backup(file)
+        await operator.delete_pool(NS, "gold")
+
+        async def pin(call):
+            if call.method == "PUT" and not call.query:
+                await operator.pin_shard(NS, "gold-1", "e1", reason="")
+
+        with pytest.raises(errors.Conflict, match="unpin"):
+            await operations.restore(sender(operator, pin), read_backup(file)[0], dry_run=False)
+
+
+async def saved_state(operator):
+    """Everything in a backup, except for times, owners and loads."""
+    copy = await operations.fetch_backup(sender(operator, lambda _: asyncio.sleep(0)))
+    return Contents.of(copy, copy.saved_at)
+
+
+async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
+    log = CallbackLog()
+    async with (
+        LocalCluster(policy={"lease_ttl_s": 10}) as cluster,
+        log.executor(cluster.endpoints, NS, "e1"),
+    ):
+        operator = cluster.operator()
+        await cluster.place(dict.fromkeys("abcd", "e1"))
+        await operator.drain_shard(NS, "a", reason="")
+        await operator.pin_shard(NS, "b", "e1", reason="", expires_in_s=2)
+        await operator.drain_host(NS, "h1", reason="")
+        await operator.save_backup(file)
+        await operator.undrain_shard(NS, "a")
+        await operator.undrain_host(NS, "h1")
+        await operator.retire_shard(NS, "c")
+        await operator.set_pool(NS, GOLD)
+        await operator.change_policy(NS, {"lease_ttl_s": 30})
+        await cluster.place({"later": "e1"})
+        await operator.drain_shard(NS, "d", reason="")
+        await cluster.advance(5)
+        before = await saved_state(operator)
+        predicted = await operator.restore_backup(file, dry_run=True)
+        assert listed(predicted) == {
+            "change lease_ttl_s": ["30.0 -> 10.0"],
+            "delete pools": ["gold"],
+            "park": ["a"],
+            "drain": ["host h1"],
+            "create shards": ["c"],
+        }
+        harmless = [one.change for one in predicted.differences if not one.is_destructive]
+        assert harmless == ["create shards"]
+        assert await saved_state(operator) == before
+        assert await operator.restore_backup(file) == predicted
+        assert listed(await operator.restore_backup(file, replace=True)) == {"unpark": ["d"]}
+        assert listed(await operator.restore_backup(file, replace=True)) == {}
+        assert ("e1", "stop", "later") not in log.lines
+
+
+async def test_a_restore_into_a_namespace_that_was_just_created_is_not_destructive(file):
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.create_namespace("fixed", kind="fixed", shard_count=2)
+        await operator.drain_shard("fixed", "1", reason="")
+        await operator.save_backup(file)
+        await operator.delete_namespace("fixed")
+        await operator.create_namespace("fixed", kind="fixed", shard_count=2)
+        (difference,) = (await operator.restore_backup(file)).differences
+        assert (difference.change, difference.is_destructive) == ("park", False)
+
+
+@pytest.mark.parametrize("fails_after", [None, 1, 2, 3, 5, 7, 9])
+async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after):
+    first, second = tmp_path / "first", tmp_path / "second"
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        async with CallbackLog().executor(cluster.endpoints, NS, "e1"):
+            await operator.import_shards(
+                NS, [ShardRecord("a", pin="e1", parked=""), ShardRecord("deleted", parked="")]
+            )
+            await operator.drain_executor(NS, "e1", reason="", force=True)
+            await operator.cordon_zone(NS, "west")
+            await operator.drain_host(NS, "h1", reason="", expires_in_s=3600)
+            await operator.pause_balance(NS, reason="")
+            await operator.save_backup(first)
+            await operator.undrain_shard(NS, "a")
+            await operator.unpin_shard(NS, "a")
+            await operator.retire_shard(NS, "deleted")
+            await operator.undrain_executor(NS, "e1")
+            await operator.uncordon_zone(NS, "west")
+            await operator.undrain_host(NS, "h1")
+            await operator.drain_host(NS, "h1", reason="")
+            await operator.pause_balance(NS, reason="", expires_in_s=3600)
+            await operator.save_backup(second)
+            expected = await saved_state(operator)
+        await lose_everything(cluster)
+        await operator.restore_backup(first)
+        writes = []
+
+        async def fail(call):
+            writes.extend([call] * (NS in call.path and call.method != "GET" and not call.query))
+            if len(writes) > fails_after:
+                raise errors.Unreachable("cut off")
+
+        if fails_after:
+            with pytest.raises(errors.Unreachable):
+                await operations.restore(
+                    sender(operator, fail), read_backup(second)[0], dry_run=False, replace=True
+                )
+            await cluster.elect()
+        await operator.restore_backup(second, replace=True)
+        assert await saved_state(operator) == expected
+
+
+@pytest.mark.parametrize("target", ["e1", "absent"])
+async def test_the_pins_of_an_import_are_checked_as_a_whole(target):
+    pins = [ShardRecord(str(number), pin=target) for number in range(2000)]
+    async with (
+        LocalCluster(policy={"max_shards_per_executor": 600}) as cluster,
+        CallbackLog().executor(cluster.endpoints, NS, "e1"),
+    ):
+        operator = cluster.operator()
+        for dry_run in (True, False):
+            with pytest.raises(errors.Conflict, match="600"):
+                await operator.import_shards(NS, pins, dry_run=dry_run)
+        assert await operator.export_shards(NS) == []
+
+
+async def test_other_rows_do_not_take_the_room_of_an_imports_pins(monkeypatch):
+    monkeypatch.setattr(operations, "BATCH_RECORDS", 2)
+    rows = [*many(4), *(ShardRecord(key, pin="e1") for key in "abc")]
+    async with (
+        LocalCluster(policy={"max_shards_per_executor": 3}) as cluster,
+        CallbackLog().executor(cluster.endpoints, NS, "e1"),
+    ):
+        await cluster.settle()
+        send = sender(cluster.operator(), lambda _: cluster.advance(1))
+        for _ in range(2):
+            await operations.import_shards(send, NS, rows, join_timeout_s=1, dry_run=False)
+        assert cluster.owners() == dict.fromkeys("abc", "e1")
 
 
 async def test_import_checks_every_batch_first():

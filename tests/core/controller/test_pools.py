@@ -16,7 +16,7 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.headroom import headroom_without
 from coordinator.core.queries.holds import REFUSED_JOIN_S, list_holds, remedy
-from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.queries.pools import placement_warnings, pool_statuses, total_needed
 from coordinator.core.tracking import limits
 from tests.core import builders as b
 from tests.core.controller_world import WALL_MS, World, quick, settled
@@ -322,3 +322,24 @@ def test_a_drained_executor_has_no_load_left():
         fleet = build_fleet(world.space, world.run(0.5).soft, world.now)
         assert fleet.counts["e1"] or fleet.loads["e1"] == 0.0
     assert load_distribution(fleet).loads.keys() == {"e2"}
+
+
+@pytest.mark.parametrize(
+    ("names", "fields", "expected"),
+    [
+        ("eu1 us1", {"pools": (EU,)}, []),
+        ("us1", {"pools": (EU,)}, ["in pool 'eu'; those shards wait"]),
+        ("eu1", {"pools": (EU,)}, ["in pool 'default'; those shards wait"]),
+        ("us1", {"pools": (ROAMING,)}, ["in pool 'eu'; those shards run in other pools"]),
+        ("eu1", {"pools": (EU, Pool(name="default", when_empty=WhenEmpty.ANYWHERE))}, []),
+        ("e1 e2", {"max_shards_per_executor": 4}, []),
+        (
+            "e1 e2",
+            {"max_shards_per_executor": 3},
+            ["8 shards run, but the ceiling leaves room for 6"],
+        ),
+    ],
+)
+def test_a_policy_that_strands_shards_gets_a_warning(names, fields, expected):
+    warnings = placement_warnings(started(names).space, Policy(**fields))
+    assert all(part in text for part, text in zip(expected, warnings, strict=True))

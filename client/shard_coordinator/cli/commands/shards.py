@@ -260,7 +260,7 @@ async def declare(session: Session, keys: tuple[str, ...]) -> None:
     """
     keys = _with_stdin(keys)
     call = calls.declare_shards(session.namespace, keys)
-    await session.change(call, "created", f"shards declared: {len(keys)}")
+    await session.change(call, "created", f"shards declared: {len({*keys})}")
 
 
 def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:

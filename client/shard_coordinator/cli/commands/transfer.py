@@ -1,10 +1,12 @@
 """`shardctl backup`, `shard import` and `shard export`."""
 
-import asyncio
 import gzip
+import signal
 import sys
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -14,13 +16,13 @@ from click.core import ParameterSource
 from shard_coordinator import errors
 from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator.cli.commands.shards import shard
-from shard_coordinator.cli.prompts import confirm, yes_option
-from shard_coordinator.cli.session import Session, command, print_status
+from shard_coordinator.cli.prompts import confirm, has_terminal, interrupted_by, yes_option
+from shard_coordinator.cli.session import Session, command, for_stdout, print_status, print_warnings
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.protocol import encoded
 from shard_coordinator.transfer import operations, shard_file
-from shard_coordinator.transfer.backup_file import read_backup
-from shard_coordinator.transfer.records import BackupSummary
+from shard_coordinator.transfer.backup_file import is_backup, read_backup
+from shard_coordinator.transfer.records import BackupSummary, Difference, Progress
 from shard_coordinator.transfer.sheet import read_text
 
 NAMES_MAX: Final = 10
@@ -58,20 +60,61 @@ async def verify(session: Session, *, file: Path) -> None:
 @click.option(
     "--only", multiple=True, metavar="NS", help="Restore only this namespace. Repeatable."
 )
-async def restore(session: Session, *, file: Path, only: tuple[str, ...]) -> None:
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Also remove the pins, parks, drains, cordons and pause that the backup lacks, and such"
+    " shards if their namespace has no executors.",
+)
+@yes_option
+async def restore(
+    session: Session, *, file: Path, only: tuple[str, ...], replace: bool, yes: bool
+) -> None:
     """Restore all namespaces of a backup. Safe to repeat after an interruption.
 
-    Policies are replaced. Shards, pins, parks, drains and cordons are added, and none are removed.
+    Policies are replaced. Shards, pins, parks, drains and cordons are added. The differences are
+    listed first, and a terminal asks before destructive ones.
     """
     context = click.get_current_context()
     sources = [c.get_parameter_source("namespace") for c in (context, context.find_root())]
     if ParameterSource.COMMANDLINE in sources and not only:
         raise click.UsageError("-n does not limit a restore: use --only")
-    with _file_errors("read", file), _advise_repeat(session, "restore"):
-        summary = await session.operator.restore_backup(
-            file, namespaces=only, dry_run=session.is_dry_run
+    asks = has_terminal() and not (yes or session.is_dry_run)
+    with _report_failure(session, "shards") as on_progress, _file_errors("read", file):
+        run = partial(
+            session.operator.restore_backup,
+            file,
+            namespaces=only,
+            dry_run=session.is_dry_run,
+            replace=replace,
+            on_progress=on_progress,
         )
+        try:
+            summary = await run(review=partial(_review, asks=asks))
+        except _ConfirmationNeededError as needed:
+            confirm("The changes marked with ! are destructive.", "restore", skip=False)
+            summary = await run(review=partial(_require_shown, needed.args[0]))
     _report(session, f"{'would restore' if session.is_dry_run else 'restored'} {file}", summary)
+
+
+class _ConfirmationNeededError(Exception):
+    """Ends a restore before its first change. The argument is the list of differences."""
+
+
+def _review(differences: list[Difference], *, asks: bool) -> None:
+    for difference in differences:
+        mark, items = "!" if difference.is_destructive else " ", difference.items
+        names = f": {_names(items, difference.count)}" if items else ""
+        print_status(f"{mark} {difference.namespace}: {difference.change}{names}")
+    if not differences:
+        print_status("only loads, preferred owners and epochs can change")
+    if asks and any(difference.is_destructive for difference in differences):
+        raise _ConfirmationNeededError(differences)
+
+
+def _require_shown(shown: list[Difference], differences: list[Difference]) -> None:
+    if any(one.is_destructive and one not in shown for one in differences):
+        raise errors.Conflict("the cluster has changed since the differences were listed")
 
 
 @command(backup, "abandon", is_change=True)
@@ -99,19 +142,24 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
     `-` is standard input.
     """
     namespace, name = session.namespace, getattr(file, "name", "<stdin>")
-    records, notes = shard_file.parse_shards(read_text(file, name), name)
-    for note in notes:
-        print_status(f"warning: {note}")
-    with _advise_repeat(session, "import"):
+    with _report_failure(session, "rows") as on_progress:
+        records, notes = shard_file.parse_shards(read_text(file, name), name)
+        print_warnings(notes)
         report = await session.operator.import_shards(
-            namespace, records, join_timeout_s=join_timeout, dry_run=session.is_dry_run
+            namespace,
+            records,
+            join_timeout_s=join_timeout,
+            dry_run=session.is_dry_run,
+            on_progress=on_progress,
         )
     print_status(
         f"{'would import' if session.is_dry_run else 'imported'} {len(records)} shards:"
         f" {report.created} new, {report.preferred} with a preferred owner,"
-        f" {sum(bool(record.pin) for record in records)} pinned,"
+        f" {sum(bool(record.pin) for record in records) - report.expired_pins} pinned,"
         f" {sum(record.parked is not None for record in records)} parked"
     )
+    if report.expired_pins:
+        print_status(f"warning: {report.expired_pins} pins have expired and are skipped")
     if report.owned_elsewhere:
         print_status(f"warning: {report.owned_elsewhere} already run elsewhere and stay there")
     if report.absent_executors:
@@ -145,9 +193,12 @@ async def export(session: Session, *, file: Path) -> None:
         case _:
             data = shard_file.to_csv(records, has_header=session.settings.has_header)
     if str(file) == "-":
-        click.echo(data if hasattr(sys.stdout, "buffer") else data.decode(), nl=False)
+        is_binary = hasattr(sys.stdout, "buffer") and not sys.stdout.isatty()
+        click.echo(data if is_binary else for_stdout(data.decode()), nl=False)
         return
     with _file_errors("write", file):
+        if is_backup(file):
+            raise errors.BadFile(f"{file} is a backup: choose another name, or delete it first")
         replace_file(file, [gzip.compress(data) if is_compressed else data])
     print_status(f"exported {len(records)} shards to {file}")
 
@@ -161,12 +212,23 @@ def _file_errors(verb: str, file: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _advise_repeat(session: Session, operation: str) -> Iterator[None]:
+def _report_failure(session: Session, unit: str) -> Iterator[Callable[[Progress], None]]:
+    """Yield a progress callback. After an error or an interruption, say how much was applied."""
+    latest: deque[Progress] = deque(maxlen=1)
     try:
-        yield
-    except (errors.Unavailable, asyncio.CancelledError):
-        if not session.is_dry_run:
-            print_status(f"the {operation} may be incomplete: run the same command again")
+        with interrupted_by(signal.SIGTERM):
+            yield latest.append
+    except BaseException as error:
+        if latest:
+            (progress,) = latest
+            is_unknown = progress.pending and not isinstance(error, errors.Refused)
+            more = f", and possibly {progress.pending} more" if is_unknown else ""
+            print_status(
+                f"incomplete: applied {progress.applied} of {progress.total} {unit}{more};"
+                " it is safe to run the same command again"
+            )
+        elif not session.is_dry_run:
+            print_status(f"applied 0 {unit}; nothing was changed")
         raise
 
 
@@ -181,6 +243,6 @@ def _report(session: Session, result: str, summary: BackupSummary) -> None:
         session.print_item(encoded(summary), "cluster_id")
 
 
-def _names(names: list[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more
+def _names(names: list[str], count: int = 0) -> str:
+    hidden = max(count, len(names)) - NAMES_MAX
+    return ", ".join(names[:NAMES_MAX]) + (f" and {hidden} more" if hidden > 0 else "")

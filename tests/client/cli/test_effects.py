@@ -1,0 +1,237 @@
+"""Commands show their effect first, and report what happened."""
+
+import asyncio
+import gzip
+import itertools
+import re
+import signal
+import sys
+
+import pytest
+
+from shard_coordinator import Operator, errors
+from shard_coordinator.transfer import operations
+from tests.client import cli_run
+from tests.client.cli.test_actions import Terminal
+from tests.client.fleet import CallbackLog
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+def warnings(result):
+    return [line for line in result.err.splitlines() if line.startswith("warning: ")]
+
+
+@pytest.mark.parametrize(
+    ("before", "command", "expected"),
+    [
+        ("", "pool set eu --prefix eu/ --zone typo", "no executor accepts shards in pool 'eu'"),
+        ("", "pool set eu --prefix eu/ --zone eu", "no executor accepts shards in pool 'default'"),
+        ("", "namespace update {} --set max_shards_per_executor=1", "leaves room for 1"),
+        ("", "namespace create {} --set lease_ttl_s=60", "keeps its different policy"),
+        ("executor cordon e1", "executor cordon e1 --expires-in 1h", "keeps its expiry (never)"),
+        (
+            "executor drain e1 --reason r --expires-in 1h --force --yes",
+            "executor drain e1 --reason r",
+            "keeps its expiry (20",
+        ),
+        ("", "executor undrain e1", "had no drain"),
+        ("", "executor uncordon e1", "had no cordon"),
+        ("", "shard unpin a", "was not pinned"),
+        ("", "shard undrain a", "was not parked"),
+        ("shard drain a --reason r", "shard pin a --to e1", "stays parked"),
+        ("balance pause --reason r", "balance resume", "while balancer.mode is off"),
+        ("", "backup abandon --yes", "no restore was holding"),
+    ],
+)
+async def test_a_dry_run_and_its_real_run_give_the_same_warning(
+    shardctl, cluster, namespace, *, before, command, expected
+):
+    await shardctl("shard", "declare", "a", "b")
+    async with CallbackLog().executor(
+        cluster.endpoints, namespace, "e1", zone="eu", leave_timeout_s=0.1
+    ) as executor:
+        await until(lambda: len(executor.running()) == 2)
+        if before:
+            assert (await shardctl(*before.split())).status == 0
+        words = command.format(namespace).split()
+        predicted, real = await shardctl(*words, "--dry-run"), await shardctl(*words)
+    assert (predicted.status, real.status) == (0, 0)
+    (warning,) = warnings(real)
+    assert expected in warning
+    assert warnings(predicted) == [warning]
+
+
+@pytest.mark.parametrize("action", ["drain", "cordon"])
+async def test_an_action_on_an_executor_that_left_can_be_ended(
+    shardctl, cluster, namespace, action
+):
+    async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
+        assert (await shardctl("executor", action, "e1", "--reason", "r")).status == 0
+    for expected in (0, 3):
+        for options in (["--dry-run"], []):
+            assert (await shardctl("executor", f"un{action}", "e1", *options)).status == expected
+
+
+async def test_a_shard_that_is_being_deleted_is_not_skipped_silently(
+    shardctl, cluster, namespace, tmp_path
+):
+    (file := tmp_path / "shards.csv").write_text("key\na\n")
+    may_stop = asyncio.Event()
+
+    async def stop(_):
+        await may_stop.wait()
+
+    await shardctl("namespace", "update", namespace, "--set", "handoff.release_timeout_s=60")
+    await shardctl("shard", "declare", "a")
+    async with CallbackLog().executor(cluster.endpoints, namespace, "e1", on_stop=stop) as executor:
+        await until(executor.running)
+        await shardctl("shard", "delete", "a", "--yes")
+        declared = await shardctl("shard", "declare", "a")
+        imported = await shardctl("shard", "import", str(file))
+        may_stop.set()
+    assert "is being deleted" in declared.err
+    assert (imported.status, "applied 0 rows" in imported.err) == (4, True)
+
+
+@pytest.fixture
+def restore(shardctl, namespace, tmp_path):
+    return lambda *options: shardctl(
+        "backup", "restore", str(tmp_path / "backup"), "--only", namespace, *options
+    )
+
+
+async def add_pool_after_backup(shardctl, tmp_path):
+    await shardctl("backup", "save", str(tmp_path / "backup"))
+    await shardctl("pool", "set", "eu", "--prefix", "eu/", "--zone", "eu")
+
+
+@pytest.mark.parametrize(
+    ("typed", "options", "status", "remains"),
+    [
+        ("no\n", [], 2, True),
+        ("", ["--dry-run"], 0, True),
+        ("restore\n", [], 0, False),
+        ("", ["--yes"], 0, False),
+        (None, [], 0, False),
+    ],
+)
+async def test_only_a_terminal_asks_before_a_destructive_restore(
+    shardctl, restore, namespace, tmp_path, monkeypatch, *, typed, options, status, remains
+):
+    await add_pool_after_backup(shardctl, tmp_path)
+    if typed is not None:
+        monkeypatch.setattr("sys.stdin", Terminal(typed))
+    result = await restore(*options)
+    assert result.status == status
+    assert result.err.count(f"! {namespace}: delete pools: eu\n") == 1
+    assert ((await shardctl("pool", "show", "eu")).status == 0) == remains
+
+
+async def test_a_confirmation_covers_only_what_was_listed(
+    shardctl, restore, operator, namespace, *, tmp_path, monkeypatch
+):
+    loop = asyncio.get_running_loop()
+
+    def answer_late(*_, **__):
+        change = operator.change_policy(namespace, {"lease_ttl_s": 30})
+        asyncio.run_coroutine_threadsafe(change, loop).result()
+        return "restore"
+
+    await add_pool_after_backup(shardctl, tmp_path)
+    monkeypatch.setattr("sys.stdin", Terminal())
+    monkeypatch.setattr("click.prompt", answer_late)
+    result = await restore()
+    assert (result.status, "nothing was changed" in result.err) == (4, True)
+    assert (await operator.namespace(namespace)).policy.lease_ttl_s == 30
+
+
+def fail_second_batch(monkeypatch, fail):
+    send, batches = Operator._send, itertools.count(1)
+
+    async def failing(self, call, timeout_s=None):
+        if call.path.endswith("/import") and next(batches) == 2:
+            await fail()
+        return await send(self, call, timeout_s)
+
+    monkeypatch.setattr(operations, "BATCH_RECORDS", 2)
+    monkeypatch.setattr(Operator, "_send", failing)
+
+
+@pytest.fixture
+def five_rows(tmp_path):
+    (file := tmp_path / "shards.csv").write_text("key\na\nb\nc\nd\ne\n")
+    return str(file)
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "expected"),
+    [
+        (errors.Conflict, 4, "applied 2 of 5 rows;"),
+        (errors.Unreachable, 5, "applied 2 of 5 rows, and possibly 2 more;"),
+    ],
+)
+async def test_a_failed_import_says_how_many_rows_were_applied(
+    shardctl, five_rows, monkeypatch, *, error, status, expected
+):
+    async def fail():
+        raise error("failed")
+
+    fail_second_batch(monkeypatch, fail)
+    result = await shardctl("shard", "import", five_rows)
+    assert (result.status, expected in result.err) == (status, True)
+    assert (await shardctl("shard", "list", "-o", "name")).lines == ["a", "b"]
+
+
+async def test_an_expired_pin_is_not_reported_as_imported(shardctl, tmp_path):
+    (file := tmp_path / "pins.csv").write_text(
+        "key,pinned_to,pinned_until\na,e1,2020-01-01T00:00Z\n"
+    )
+    result = await shardctl("shard", "import", str(file))
+    assert "0 pinned" in result.err
+    assert warnings(result) == ["warning: 1 pins have expired and are skipped"]
+
+
+@pytest.mark.parametrize("encode", [bytes, gzip.compress])
+async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path, encode):
+    file = tmp_path / "file"
+    await shardctl("backup", "save", str(file))
+    file.write_bytes(saved := encode(file.read_bytes()))
+    result = await shardctl("shard", "export", str(file))
+    assert (result.status, "is a backup" in result.err, file.read_bytes()) == (1, True, saved)
+    file.write_bytes(encode(b"key\nold\n"))
+    assert (await shardctl("shard", "export", str(file))).status == 0
+
+
+@pytest.mark.parametrize("command", ["export", "export -o jsonl", "list -o json", "list -o jsonl"])
+async def test_a_terminal_gets_no_control_characters(shardctl, monkeypatch, command):
+    await shardctl("shard", "declare", "a")
+    await shardctl("shard", "drain", "a", "--reason", "x\x1b]0;title\x07\x9b2J")
+    assert "\x9b" in (await shardctl("shard", *command.split())).out
+    monkeypatch.setattr(cli_run, "Stream", Terminal)
+    out = (await shardctl("shard", *command.split())).out
+    assert "\\u009b2J" in out
+    assert out.replace("\n", "").lstrip("\ufeff").isprintable()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_an_interrupted_import_says_how_many_rows_were_applied(
+    cluster, operator, namespace, tmp_path, number
+):
+    (file := tmp_path / "shards.csv").write_text("key\n" + "\n".join(map(str, range(30_000))))
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "shard_coordinator.cli.main", "--endpoints", cluster.endpoints[0]),
+        *("-n", namespace, "shard", "import", str(file)),
+        stderr=asyncio.subprocess.PIPE,
+    )
+    shards = cluster.nodes["n1"].store.state.namespaces[namespace].shards
+    async with asyncio.timeout(60):
+        while not shards:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        process.send_signal(number)
+        _, err = await process.communicate()
+    assert process.returncode == 130
+    applied, more = re.search(rb"applied (\d+) of 30000 rows(?:.*possibly (\d+))?", err).groups(0)
+    assert 0 <= (await operator.namespace(namespace)).shards - int(applied) <= int(more)
