@@ -11,6 +11,7 @@ import pytest
 
 from shard_coordinator import Operator, errors
 from shard_coordinator.transfer import operations
+from tests.api.nodes import running, settings_of
 from tests.client import cli_run
 from tests.client.cli.test_actions import Terminal
 from tests.client.fleet import CallbackLog
@@ -235,3 +236,14 @@ async def test_an_interrupted_import_says_how_many_rows_were_applied(
     assert process.returncode == 130
     applied, more = re.search(rb"applied (\d+) of 30000 rows(?:.*possibly (\d+))?", err).groups(0)
     assert 0 <= (await operator.namespace(namespace)).shards - int(applied) <= int(more)
+
+
+@pytest.mark.long
+async def test_a_warning_passes_through_every_node():
+    settings = settings_of(3)
+    async with running(*settings), Operator([one.api_url for one in settings]) as operator:
+        await operator.create_namespace("jobs")
+        for one in settings:
+            words = ("-n", "jobs", "executor", "undrain", "--zone", "zoë, 1%")
+            result = await asyncio.to_thread(cli_run.run, "--endpoints", one.api_url, *words)
+            assert "warning: zone zoë, 1% had no drain of its own" in warnings(result)
