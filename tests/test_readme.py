@@ -96,7 +96,8 @@ async def test_the_readme_example_counts_in_one_worker_and_saves(tmp_path):
     assert shell.returncode == 0, output
     first, second = map(json.loads, re.findall(r'{"name".*?}', output))
     assert (first["count"], second) == (1, first | {"count": 2})
-    assert (tmp_path / "acme.count").read_text() == "2"
+    with contextlib.closing(sqlite3.connect(tmp_path / "counts.db")) as database:
+        assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
 
 
 @pytest.mark.long

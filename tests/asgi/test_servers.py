@@ -7,7 +7,10 @@ import functools
 import itertools
 import os
 import re
+import runpy
 import signal
+import sqlite3
+import types
 
 import aiohttp
 import pytest
@@ -15,7 +18,7 @@ import pytest
 from bench.asgi.servers import wait_for_port
 from bench.cluster import Nodes
 from coordinator.api.auth.tokens import generate_token, hash_token
-from shard_coordinator import Operator
+from shard_coordinator import FencedOut, Operator
 from tests.docs.pages import ROOT
 from tests.ports import free_port, free_ports
 from tests.waiting import until
@@ -30,6 +33,11 @@ def save_examples(page, folder):
     text = (ROOT / page).read_text()
     for name, source in re.findall(r"as\s`(\w+\.py)`[^`]*```python\n(.*?)```", text, re.DOTALL):
         (folder / name).write_text(source)
+
+
+def saved_counts(folder):
+    with contextlib.closing(sqlite3.connect(folder / "counts.db")) as database:
+        return dict(database.execute("SELECT * FROM counts"))
 
 
 @pytest.fixture
@@ -153,7 +161,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         # A second owner would repeat a count, and a request that ran twice would skip one.
         counts = sorted(response["count"] for response in responses)
         assert counts == list(range(1, len(counts) + 1))
-        assert (servers.folder / f"{key}.count").read_text() == str(len(counts))
+        assert saved_counts(servers.folder)[key] == len(counts)
     assert "Traceback" not in servers.log("a") + servers.log("b")
 
 
@@ -249,17 +257,40 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
 
 
 @pytest.mark.usefixtures("operator")
-async def test_a_crashed_worker_is_replaced(servers, http):
+async def test_periodic_saves_survive_a_crash(servers, http):
     save_examples("README.md", servers.folder)
+    save_examples("docs/web.md", servers.folder)
+    app = servers.folder / "app.py"
+    app.write_text(app.read_text().replace("app = ", "from counting import counting\napp = "))
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
     async def count():
         async with http.post(f"{servers.urls['a']}/count/x") as response:
             return await response.json()
 
-    os.kill((await count())["worker"], signal.SIGKILL)
+    owner = (await count())["worker"]
+    await until(lambda: saved_counts(servers.folder) == {"x": 1})
+    os.kill(owner, signal.SIGKILL)
     await servers.wait_for_log("a", "Application startup complete", 3)
-    assert (await count())["count"] == 1  # the first count was never saved
+    assert (await count())["count"] == 2
+    await servers.stop("a")
+    assert saved_counts(servers.folder) == {"x": 2}
+
+
+async def test_periodic_saves_of_a_previous_owner_are_rejected(tmp_path, monkeypatch, caplog):
+    save_examples("docs/web.md", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    counting = contextlib.asynccontextmanager(runpy.run_path("counting.py")["counting"])
+    key = "../" + "x" * 253
+    old, new = (counting(types.SimpleNamespace(namespace="n", key=key, epoch=n)) for n in (1, 2))
+    paused = await old.__aenter__()
+    async with new as counter:
+        counter["count"] = 5
+    paused["count"] = 1
+    await until(lambda: "cannot save" in caplog.text)
+    with pytest.raises(FencedOut):
+        await old.__aexit__(None, None, None)
+    assert saved_counts(tmp_path) == {key: 5}
 
 
 async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http, monkeypatch):
