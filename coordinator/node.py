@@ -19,6 +19,7 @@ from coordinator.api import (
 from coordinator.config.settings import Settings, SettingsError
 from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
+from coordinator.leader.divergence import DivergenceCheck
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
 from coordinator.leader.standby import Standby
@@ -94,6 +95,7 @@ class Node:
         self.store = ReplicatedStore(machine, self.consensus, Watches(), stats)
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
         self._standby = Standby(self.leader, self.store, clock)
+        self._divergence = DivergenceCheck(machine, self.store, self.leader, clock)
         service = LeaderService(self.leader, self.store, clock)
         access = AccessControl(settings, clock, self._credentials.tokens)
         self._credentials.on_tokens = access.set_tokens
@@ -129,6 +131,7 @@ class Node:
             self.leader.admission.connections_max = self._listener.capacity
             self.consensus.services.update(self._listener.peer_services())
             await self.consensus.start()
+            self._divergence.start()
             self._credentials_task = asyncio.create_task(self._credentials.watch())
         except (OSError, ConsensusError) as error:
             await self.stop()
@@ -177,6 +180,7 @@ class Node:
         self.store.watches.close()
         if self._credentials_task is not None:
             self._credentials_task.cancel()
+        await self._divergence.stop()
         await self.leader.stop()
         self.consensus.services.clear()
         await self._listener.stop()

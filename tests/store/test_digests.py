@@ -1,0 +1,108 @@
+"""What digests cover, and the verdicts that nodes reach from them."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.planner import run_to_completion
+from coordinator.store.codec import FORMATS
+from coordinator.store.digests import Comparison, Digest, Report, compute_digest
+from coordinator.store.store import StateMachine, digest_marker
+from tests.core.builders import NS, applied, fleet, pin
+
+VOTERS = ("n1", "n2", "n3")
+A, B, C = (Digest(records, "history") for records in "abc")
+
+
+def digest_of(image):
+    return run_to_completion(compute_digest(image))
+
+
+def test_digest_is_of_the_state_at_the_view():
+    state = fleet()
+    expected, view = digest_of(state.image()), state.view()
+    applied(state, pin("0", "e1"))
+    assert digest_of(view) == expected != digest_of(state.view())
+
+
+def test_history_is_hashed_apart_from_records():
+    image = fleet().image()
+    (space,), whole = image.namespaces, digest_of(image)
+    for changed in (
+        replace(image, namespaces=(replace(space, events=space.events[::-1]),)),
+        replace(image, namespaces=(replace(space, tenures=space.tenures[1:]),)),
+        replace(image, once=(("key", "request", c.Applied()),)),
+    ):
+        assert digest_of(changed).records == whole.records
+        assert digest_of(changed).history != whole.history
+    fewer = replace(image, namespaces=(replace(space, shards=space.shards[1:]),))
+    assert digest_of(fewer).records != whole.records
+
+
+def test_wording_of_a_stored_refusal_does_not_count():
+    def with_refusal(reason, detail):
+        return digest_of(replace(fleet().image(), once=(("k", "r", c.Refused(reason, detail)),)))
+
+    assert with_refusal(c.Reason.CONFLICT, "old") == with_refusal(c.Reason.CONFLICT, "new")
+    assert with_refusal(c.Reason.CONFLICT, "old") != with_refusal(c.Reason.INVALID, "old")
+
+
+def test_marker_has_format_1_and_changes_nothing():
+    machine, rounds = StateMachine(), []
+    machine.state, machine.on_marker = fleet(), rounds.append
+    before = machine.state.image()
+    machine.apply(7, FORMATS.encode(digest_marker("label"), 1))
+    machine.apply(8, FORMATS.encode(c.ResumeBalancer(namespace=NS, reason="label"), 1))
+    assert (rounds, machine.state.image()) == (["7-label"], before)
+
+
+def compare(comparison, cluster_id="first", outvoted=(), **digests):
+    comparison.begin("round", cluster_id)
+    reports = {name: Report(digest, name in outvoted) for name, digest in digests.items()}
+    comparison.add(reports, VOTERS)
+    return comparison
+
+
+@pytest.mark.parametrize(
+    ("digests", "differing", "is_outvoted"),
+    [
+        ({"n1": A, "n2": A, "n3": A}, [], False),
+        ({"n1": A, "n2": A, "n3": B}, ["n3"], False),
+        ({"n1": A, "n2": B, "n3": B}, ["n2", "n3"], True),
+        ({"n1": A, "n2": B, "n3": C}, ["n2", "n3"], False),
+        ({"n1": A, "n2": B}, ["n2"], False),
+        ({"n1": A, "n2": B, "learner": B}, ["learner", "n2"], False),
+        ({"n2": B, "n3": B}, [], False),
+    ],
+)
+def test_only_a_majority_of_voters_outvotes(digests, differing, is_outvoted):
+    comparison = compare(Comparison("n1"), **digests)
+    assert (comparison.differing, comparison.is_outvoted) == (differing, is_outvoted)
+
+
+def test_outvoted_node_stays_so_until_it_agrees_with_a_majority():
+    comparison = compare(Comparison("n1"), n1=A, n2=B, n3=B)
+    assert compare(comparison, n1=A, n2=B).is_outvoted
+    assert not compare(comparison, n1=B, n2=B).is_outvoted
+
+
+def test_a_verdict_outlasts_one_round_without_the_peer():
+    comparison = compare(Comparison("n1"), n1=A, n2=A, n3=B)
+    assert compare(comparison, n1=A, n2=A).differing == ["n3"]
+    assert compare(comparison, n1=A, n2=A).differing == []
+
+
+def test_recovery_waits_until_the_differing_node_is_out_of_service_and_happens_once():
+    comparison = Comparison("n1")
+    assert not compare(comparison, n1=A, n2=B, n3=C).needs_recovery("first")
+    assert not compare(comparison, n1=A, n2=A, n3=C).needs_recovery("first")
+    assert compare(comparison, outvoted=["n3"], n1=A, n2=A, n3=C).needs_recovery("first")
+    assert not comparison.needs_recovery("second")
+    assert not compare(comparison, "second", ["n3"], n1=A, n2=A, n3=C).needs_recovery("second")
+
+
+def test_another_history_needs_no_recovery():
+    comparison, other = Comparison("n1"), replace(A, history="other")
+    compare(comparison, n1=A, n2=A, n3=other)
+    assert not compare(comparison, outvoted=["n3"], n1=A, n2=A, n3=other).needs_recovery("first")
