@@ -10,7 +10,8 @@ import uvicorn
 
 from bench.asgi.servers import run_servers
 from shard_coordinator import Operator
-from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi import ShardMiddleware, middleware
+from shard_coordinator.asgi.worker import Worker
 from tests.asgi.service import build_app
 from tests.client.conftest import NAMESPACE, Cluster
 from tests.ports import free_port
@@ -27,7 +28,7 @@ class Fleet:
     def __init__(self, cluster, operator, http):
         self.cluster, self.operator, self.http = cluster, operator, http
         self.endpoints = cluster.endpoints
-        self.events, self.servers = [], {}
+        self.events, self.servers, self.workers = [], {}, {}
         self.gate = asyncio.Event()
 
     async def state(self, shard):
@@ -40,18 +41,20 @@ class Fleet:
         defaults = {"key": "/k/{key}", "state": self.state, "ready_path": "/readyz", "name": worker}
         defaults |= {"namespace": NAMESPACE, "endpoints": self.endpoints}
         app.add_middleware(ShardMiddleware, **defaults | options)
-        config = uvicorn.Config(
-            app, port=free_port(), log_config=None, ws="websockets-sansio", lifespan=lifespan
-        )
-        server = Server(config)
+        await self.serve(worker, app, lifespan=lifespan)
+
+    async def serve(self, worker, app, **options):
+        options = {"ws": "websockets-sansio", "lifespan": "on"} | options
+        server = Server(uvicorn.Config(app, port=free_port(), log_config=None, **options))
         self.servers[worker] = server, asyncio.create_task(server.serve())
-        await until(lambda: server.started)
+        await until(lambda: server.started, 30)
+
+    def create_worker(self, settings, *arguments):
+        self.workers[settings.name] = Worker(settings, *arguments)
+        return self.workers[settings.name]
 
     def worker(self, name):
-        layer = self.servers[name][0].config.app.middleware_stack
-        while not isinstance(layer, ShardMiddleware):
-            layer = layer.app
-        return layer._worker
+        return self.workers[name]
 
     async def stop(self, name):
         worker = self.worker(name)
@@ -93,13 +96,14 @@ async def servers(tmp_path):
 
 
 @pytest.fixture
-async def fleet():
+async def fleet(monkeypatch):
     cluster = Cluster(1)
     await cluster.start()
     async with Operator(cluster.endpoints) as operator, aiohttp.ClientSession() as http:
         policy = {"lease_ttl_s": 10.0, "handoff": {"release_timeout_s": 30.0}}
         await operator.change_policy(NAMESPACE, policy)
         fleet = Fleet(cluster, operator, http)
+        monkeypatch.setattr(middleware, "Worker", fleet.create_worker)
         yield fleet
     fleet.gate.set()
     for name in list(fleet.servers):

@@ -15,6 +15,7 @@ from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.keys import key_reader
 from shard_coordinator.asgi.lifespan import Lifespan
 from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.asgi.portable import describe_error, rebuild_error
 from shard_coordinator.connection import Access
 
 
@@ -91,6 +92,35 @@ def test_a_replacement_gets_the_number_of_the_worker_that_exited():
     next(Path(tempfile.gettempdir()).iterdir()).chmod(0o777)
     with pytest.raises(PermissionError, match="TMPDIR"):
         WorkerNumber("a")
+
+
+def test_a_worker_without_a_temporary_folder_uses_shared_memory_or_says_what_it_needs(
+    tmp_path, monkeypatch
+):
+    def read_only():
+        raise FileNotFoundError("No usable temporary directory found")
+
+    monkeypatch.setattr(tempfile, "gettempdir", read_only)
+    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path))
+    WorkerNumber("a").close()
+    Credentials().server_context()
+    assert [path.name for path in tmp_path.glob("*/*")] == ["a+0"]
+    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path / "missing"))
+    with pytest.raises(OSError, match=r"need a writable folder .* set TMPDIR"):
+        WorkerNumber("a")
+
+
+def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
+    class LocalError(KeyError):
+        pass
+
+    error = LocalError("key", Path("file"))
+    error.code, error.connection = 7, Path("socket")
+    rebuilt = rebuild_error(describe_error(error))
+    assert (type(rebuilt), rebuilt.args) == (KeyError, ("key", "file"))
+    assert vars(rebuilt) == {"code": 7, "connection": "socket"}
+    for name in (("os", "system"), ("builtins", "SystemExit"), ("not_imported", "Error")):
+        assert rebuild_error({"classes": [name], "args": [], "attributes": {}}) is None
 
 
 def test_a_proof_is_valid_for_one_pair_of_workers():

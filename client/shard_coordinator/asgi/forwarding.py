@@ -13,6 +13,7 @@ from shard_coordinator.asgi.messages import (
     Send,
     respond,
 )
+from shard_coordinator.asgi.portable import plain_items, rebuild_error
 from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = (
@@ -24,10 +25,33 @@ _EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"
 _DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _ABNORMAL_CLOSURE: Final = 1006
+_LAST_MESSAGES_S: Final = 1.0  # for the owner to accept what a closed WebSocket has left unread
 
 
 class OwnerError(RuntimeError):
     """A forwarded request failed in the worker that owns its shard."""
+
+    original: Exception | None = None
+    """A copy of the application's exception, for the middleware around `ShardMiddleware`."""
+
+
+def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
+    """Return the part of a request's scope that is sent to its owner."""
+    portable = {name: scope[name] for name in _SCOPE_KEYS if name in scope}
+    if extensions := scope.get("extensions"):
+        portable["extensions"] = {
+            name: extensions[name] for name in extensions.keys() & _EXTENSIONS
+        }
+    if parameters := scope.get("path_params"):  # from the route of a parent application
+        portable["path_params"] = plain_items(parameters.items())
+    if names := added_state(scope, lifespan):
+        portable["state"] = plain_items((name, scope["state"][name]) for name in names)
+    return portable
+
+
+def added_state(scope: Scope, lifespan: Scope) -> set[str]:
+    """Return the names that outer middleware has added to the request's state."""
+    return set(scope.get("state") or ()).difference(lifespan.get("state", ()))
 
 
 def has_small_body(scope: Scope) -> bool:
@@ -42,17 +66,12 @@ def has_small_body(scope: Scope) -> bool:
 async def forward(
     link: Link, key: str, scope: Scope, receive: Receive, send: Send, *, first: Message | None
 ) -> None:
-    """Relay a request to its owner. `first` is a message that was already read from the client.
+    """Relay a request, given its `portable_scope`. `first` was already read from the client.
 
     Raises `Misdirected` only if the application never saw the request. Nothing has then been read
     or sent, so the request can be retried.
     """
-    portable = {name: scope[name] for name in _SCOPE_KEYS if name in scope}
-    if extensions := scope.get("extensions"):
-        portable["extensions"] = {
-            name: extensions[name] for name in extensions.keys() & _EXTENSIONS
-        }
-    channel = link.open((key, portable, first))
+    channel = link.open((key, scope, first))
     upload: asyncio.Task[Exception | None] | None = None
     sent = channel.relayed
     try:
@@ -67,11 +86,20 @@ async def forward(
                 break
             elif channel.last is None:
                 upload = asyncio.create_task(_upload(receive, channel))
+    except Exception as error:
+        if scope["type"] != "websocket":
+            raise
+        # The client has closed the socket. Its last messages and its close code are still unread.
+        upload = upload or asyncio.create_task(_upload(receive, channel))
+        await asyncio.wait({upload}, timeout=_LAST_MESSAGES_S)
+        if not isinstance(error, OSError):
+            raise
+        return
     finally:
         channel.close(Kind.ABORT)
         if upload is not None:
             upload.cancel()
-    if kind is Kind.END:
+    if kind is Kind.END or (kind is Kind.FAIL and sent.is_complete):  # the owner logs its failure
         return
     if upload is not None and upload.done() and (error := upload.result()) is not None:
         raise error
@@ -79,7 +107,7 @@ async def forward(
 
 
 async def _report_failure(
-    kind: Kind, reason: str, sent: Progress, scope: Scope, send: Send
+    kind: Kind, reason: Any, sent: Progress, scope: Scope, send: Send
 ) -> None:
     if kind is Kind.REJECT:
         raise Misdirected(reason)
@@ -89,8 +117,10 @@ async def _report_failure(
         await send({"type": "websocket.close", "code": SERVICE_RESTART})
     elif kind is Kind.ABORT and sent.is_open_event_stream:
         await send({"type": "http.response.body", "body": b""})
-    else:
-        raise OwnerError(reason)  # the server sends a 500, or breaks off a partial response
+    else:  # the server sends a 500, or breaks off a partial response
+        error = OwnerError(reason["text"] if isinstance(reason, dict) else reason)
+        error.original = rebuild_error(reason) if isinstance(reason, dict) else None
+        raise error
 
 
 async def _upload(receive: Receive, channel: Channel) -> Exception | None:
@@ -118,7 +148,9 @@ class ForwardedRequest:
         for name in ("client", "server"):
             if scope.get(name):
                 scope[name] = tuple(scope[name])
-        scope["state"] = dict(lifespan.get("state", ()))
+        scope["state"] = {**lifespan.get("state", {}), **scope.get("state", {})}
+        if "router" in lifespan and "type" not in lifespan:  # of the parent, if the app is mounted
+            scope["router"] = lifespan["router"]
         if "app" in lifespan:  # Starlette sets it outside its middleware stack
             scope["app"] = lifespan["app"]
         self.key: Final[str] = key

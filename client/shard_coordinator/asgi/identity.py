@@ -25,6 +25,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `_private_folder` checks its folder there
 _PURPOSE: Final = b"shard-coordinator worker link to "
 
 
@@ -63,8 +64,18 @@ class WorkerNumber:
 
 
 def _private_folder() -> Path:
-    folder = Path(tempfile.gettempdir()) / f"shard-coordinator-{os.geteuid()}"
-    folder.mkdir(mode=0o700, exist_ok=True)
+    """Return this user's folder for lock files. A read-only container still has /dev/shm."""
+    try:
+        parent = tempfile.gettempdir()
+    except FileNotFoundError:
+        parent = _SHARED_MEMORY
+    folder = Path(parent) / f"shard-coordinator-{os.geteuid()}"
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise OSError(
+            f"workers need a writable folder for lock files ({error}); set TMPDIR to one"
+        ) from None
     info = folder.lstat()
     if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or info.st_mode & 0o022:
         raise PermissionError(
@@ -134,7 +145,7 @@ class Credentials:
         # `ssl` loads keys only from files, so the key is written encrypted.
         password, pem = os.urandom(32).hex().encode(), serialization.Encoding.PEM
         encryption = serialization.BestAvailableEncryption(password)
-        with tempfile.NamedTemporaryFile() as file:
+        with tempfile.NamedTemporaryFile(dir=_private_folder()) as file:
             file.write(self._key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption))
             file.write(self._certificate.public_bytes(pem))
             file.flush()

@@ -17,6 +17,7 @@ import msgspec
 from aiohttp import web
 
 from shard_coordinator.asgi.messages import Message, Progress
+from shard_coordinator.asgi.portable import to_builtin
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
@@ -33,12 +34,11 @@ class Kind(enum.IntEnum):
     GOODBYE = 4  # the owner is exiting, and rejects all open and future channels
     END = 5  # the application returned
     REJECT = 6  # the application never saw the request
-    FAIL = 7  # the application raised an exception
+    FAIL = 7  # the application raised an exception; the payload is a text or describes it
     ABORT = 8  # the other side is gone
 
 
-# ASGI allows any iterable for headers.
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=list).encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=to_builtin).encode
 _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Kind, Any]]).decode
 
 
@@ -92,7 +92,7 @@ class Channel:
         """Ask the forwarding worker to start reading from its client."""
         self._link.write(self._number, Kind.READ, None)
 
-    def close(self, kind: Kind, reason: str = "") -> None:
+    def close(self, kind: Kind, reason: object = "") -> None:
         """Close both sides, unless the channel is already closed."""
         if self.last is None:
             self._link.write(self._number, kind, reason)

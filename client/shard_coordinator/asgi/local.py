@@ -45,14 +45,12 @@ class LocalShards:
 
     def __init__(
         self,
-        app: App,
         state: StateGenerator | None,
         finish_timeout_s: float | None,
         leave_timeout_s: float,
         recorder: LoadRecorder,
     ) -> None:
         self.recorder: Final = recorder
-        self._app: Final = app
         self._open_state: Final = _as_context_manager(state)
         self._finish_timeout_s: Final = _given_or(finish_timeout_s, FINISH_TIMEOUT_S)
         self._poll_timeout_s: Final = _given_or(finish_timeout_s, POLL_GRACE_S)
@@ -104,18 +102,20 @@ class LocalShards:
     def _begin_slice(self) -> None:
         self._slice_ends_at, self._is_slice_due = time.monotonic() + _SLICE_S, False
 
-    async def serve(self, shard: Shard, scope: Scope, receive: Receive, send: Send) -> None:
+    async def serve(
+        self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
+    ) -> None:
         """Run the application. The caller must not suspend after `admit`."""
         if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
             await respond(scope, send, 503, "The shard has failed.")
             return
-        scope["state"] = state = scope.get("state") or {}
-        state["shard"] = shard
-        state["shard_state"], measure = entry
+        state, measure = entry
+        # A copy, because some servers give all requests of a connection the same dict.
+        scope["state"] = {**(scope.get("state") or {}), "shard": shard, "shard_state": state}
         exchange = _Exchange(scope, send, self.recorder.busy(shard) if self._uses_threads else None)
         shard.activity.begin(exchange)
         try:
-            await measure(self._app(scope, receive, exchange.send))
+            await measure(app(scope, receive, exchange.send))
         except asyncio.CancelledError:
             if not exchange.is_cancelled or exchange.task.uncancel():
                 raise

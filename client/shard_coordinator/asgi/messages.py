@@ -51,6 +51,11 @@ class Progress:
         return last.get("type") == "http.response.start" or bool(last.get("more_body"))
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the whole HTTP response was sent."""
+        return (self.last or {}).get("type") == "http.response.body" and not self.is_streaming
+
+    @property
     def is_open_event_stream(self) -> bool:
         """Whether the response is an unfinished event stream, whose client would reconnect."""
         return self.is_streaming and self.header(b"content-type").startswith(b"text/event-stream")

@@ -10,7 +10,18 @@ from typing import Final, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.forwarding import forward, has_small_body
+from shard_coordinator.asgi.forwarding import (
+    OwnerError,
+    added_state,
+    forward,
+    has_small_body,
+    portable_scope,
+)
+from shard_coordinator.asgi.frameworks import (
+    find_litestar,
+    is_outermost_in_starlette,
+    share_lifespan,
+)
 from shard_coordinator.asgi.keys import KeyFunction, is_valid_key, key_reader, route_path
 from shard_coordinator.asgi.lifespan import Lifespan
 from shard_coordinator.asgi.listeners import find_listeners
@@ -41,6 +52,7 @@ _ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
 _RETRY_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.25
 _LOG_INTERVAL_S: Final = 1.0
+_FORWARDED: Final = "shard_coordinator.forwarded"  # in the scope; its value is the namespace
 _NO_LIFESPAN: Final = (
     "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"
     " mounted one or a route, and turn on the server's lifespan support"
@@ -101,14 +113,14 @@ class ShardMiddleware:
             self._read_key = key_reader(key)
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             leave_timeout_s = executor_options.get("leave_timeout_s", LEAVE_TIMEOUT_S)
-            self._shards = LocalShards(app, state, finish_timeout_s, leave_timeout_s, recorder)
+            self._shards = LocalShards(state, finish_timeout_s, leave_timeout_s, recorder)
         except (TypeError, ValueError) as error:
             # FastAPI builds its middleware in the lifespan call. A server takes an exception from
             # that call for a lack of lifespan support, and starts anyway.
             if not _is_loop_running():
                 raise
             self._option_error = error
-        self._has_state: Final = state is not None
+        self._state: Final = state
         self._shard_count: Final = shard_count
         self._ready_path: Final = ready_path
         self._timeout_s: Final = timeout_s
@@ -119,21 +131,30 @@ class ShardMiddleware:
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
         self._logged_at = -math.inf
-        self._has_checked_order = False
+        self._litestar: Final = find_litestar(app)
+        self._has_checked_order = self._litestar is not None  # the owner runs its layers again
+        self._first = self  # has the worker, if Litestar created one middleware per route
+        if self._litestar is not None:
+            self._first = share_lifespan(self._litestar, namespace, self, self._run_lifespan)
+            if self._first._state != state:  # noqa: SLF001 - same class
+                raise ValueError(f"all routes of namespace {namespace!r} need the same `state`")
 
     @property
     def is_ready(self) -> bool:
         """Whether this worker has a lease and a routing table, and is not exiting."""
-        return self._worker is not None and self._worker.is_ready
+        worker = self._first._worker  # noqa: SLF001 - same class
+        return worker is not None and worker.is_ready
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
         if scope["type"] == "lifespan":
-            start = functools.partial(self._start, scope)
-            lifespan = Lifespan(receive, send, start=start, stop=self._stop, close=self._close)
-            await lifespan.run(self.app, scope)
+            await self._run_lifespan(self.app, scope, receive, send)
             return
-        worker = self._worker or await self._start_without_lifespan(scope)
+        if scope.get(_FORWARDED) == self._settings.namespace:
+            await self.app(scope, receive, send)
+            return
+        first = self._first
+        worker = first._worker or await first._start_without_lifespan(scope)  # noqa: SLF001
         worker.watch_server(scope)
         if self._ready_path is not None and route_path(scope) == self._ready_path:
             await respond(scope, send, *((200, "ready") if self.is_ready else (503, "not ready")))
@@ -152,19 +173,26 @@ class ShardMiddleware:
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
         shard = None if worker.executor is None else worker.executor.owned(key)
-        if shard is not None and await self._shards.admit(shard):
-            await self._shards.serve(shard, scope, receive, send)
+        if shard is not None and await worker.shards.admit(shard):
+            await worker.shards.serve(shard, self.app, scope, receive, send)
         elif is_valid_key(key):
             await self._route(worker, key, scope, receive, send)
         else:
             await respond(scope, send, 400, _INVALID_KEY)
+
+    async def _run_lifespan(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        start = functools.partial(self._start, scope)
+        lifespan = Lifespan(receive, send, start=start, stop=self._stop, close=self._close)
+        await lifespan.run(app, scope)
 
     async def _start(self, lifespan: Scope) -> Worker:
         if self._option_error is not None:
             raise self._option_error
         if "state" in lifespan:  # Granian clears it while forwarded requests still arrive
             lifespan = {**lifespan, "state": dict(lifespan["state"])}
-        worker = self._worker = Worker(self._settings, self._shards, lifespan)
+        worker = self._worker = Worker(
+            self._settings, self._shards, lifespan, self._entry(lifespan)
+        )
         try:
             await worker.started()
         except Exception:
@@ -173,12 +201,24 @@ class ShardMiddleware:
             raise
         return worker
 
+    def _entry(self, lifespan: Scope) -> App:
+        """Return where forwarded requests enter: at the top, unless that repeats users' layers."""
+        namespace, top = self._settings.namespace, self._litestar or lifespan.get("app")
+        if self._litestar is None and not is_outermost_in_starlette(top, namespace):
+            return self.app
+
+        def enter(scope: Scope, receive: Receive, send: Send) -> object:
+            scope[_FORWARDED] = namespace
+            return top(scope, receive, send)
+
+        return enter
+
     async def _start_without_lifespan(self, scope: Scope) -> Worker:
         if not exits_only_by_signal():
-            if self._has_state and find_listeners(scope):  # a test client has none
+            if self._state is not None and find_listeners(scope):  # a test client has none
                 raise RuntimeError(f"ShardMiddleware cannot save `state` on exit: {_NO_LIFESPAN}")
             _log.warning("server_has_no_lifespan hint=%s", _NO_LIFESPAN)
-        return await self._start({"app": scope["app"]} if "app" in scope else {})
+        return await self._start({name: scope[name] for name in ("app", "router") if name in scope})
 
     async def _stop(self) -> None:
         if self._worker is not None:
@@ -191,16 +231,21 @@ class ShardMiddleware:
     async def _route(
         self, worker: Worker, key: str, scope: Scope, receive: Receive, send: Send
     ) -> None:
+        portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
-            self._check_order(scope, worker.lifespan)
+            self._check_order(scope, portable, worker.lifespan)
         first = await receive() if has_small_body(scope) else None
 
         async def there(owner: Owner) -> None:
             link = await worker.peers.link(owner.address, worker.name)
-            await forward(link, key, scope, receive, send, first=first)
+            await forward(link, key, portable, receive, send, first=first)
 
         try:
             shard = await self._deliver(worker, key, there)
+        except OwnerError as error:
+            if error.original is None:
+                raise
+            raise error.original from error
         except errors.ShardCoordinatorError as error:
             # The details name internal addresses, so only the log gets them.
             self._warn("request_not_served shard=%r error=%s", key, error)
@@ -208,7 +253,7 @@ class ShardMiddleware:
             return
         if shard is not None:
             receive = receive if first is None else prepend(first, receive)
-            await self._shards.serve(shard, scope, receive, send)
+            await worker.shards.serve(shard, self.app, scope, receive, send)
 
     async def _deliver(
         self, worker: Worker, key: str, there: Callable[[Owner], Awaitable[None]]
@@ -250,13 +295,13 @@ class ShardMiddleware:
             self._looked_up.add(key)
             asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
         shard = await worker.switchboard.call(key, _local, there, timeout_s=wait_s)
-        if shard is not None and not await self._shards.admit(shard):
+        if shard is not None and not await worker.shards.admit(shard):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
 
-    def _check_order(self, scope: Scope, lifespan: Scope) -> None:
+    def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
         self._has_checked_order = True
-        added = scope.get("state", {}).keys() - lifespan.get("state", {}).keys()
+        added = added_state(scope, lifespan).difference(portable.get("state", ()))
         if lost := added | (scope.keys() & {"user", "auth", "session"}):
             _log.warning(
                 "scope_values_not_forwarded names=%s hint=%s",

@@ -22,8 +22,9 @@ from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.link import Channel, Kind
 from shard_coordinator.asgi.listeners import Listener, find_listeners
 from shard_coordinator.asgi.local import LocalShards
-from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.messages import App, Scope
 from shard_coordinator.asgi.peers import PeerClient, PeerServer
+from shard_coordinator.asgi.portable import describe_error
 from shard_coordinator.asgi.signals import ExitSignals
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
@@ -59,9 +60,13 @@ class Worker:
     the end of the lifespan. It then forwards the server's remaining requests until it is closed.
     """
 
-    def __init__(self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope) -> None:
+    def __init__(
+        self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope, app: App
+    ) -> None:
+        """`app` receives the requests that other workers forward."""
+        self._app: Final = app
         self._settings: Final = settings
-        self._shards: Final = shards
+        self.shards: Final = shards
         shards.exit_began_at = math.inf  # a test can run the lifespan several times
         self.lifespan: Final = lifespan
         self._prefix: Final = settings.name or socket.gethostname()
@@ -152,7 +157,7 @@ class Worker:
     def _leave(self) -> None:
         if not self._should_leave.is_set():
             self._should_leave.set()
-            self._shards.exit_began_at = lease_now_s()
+            self.shards.exit_began_at = lease_now_s()
             if not self._is_member:
                 self._task.cancel()
 
@@ -164,7 +169,7 @@ class Worker:
         while True:
             await asyncio.sleep(_TICK_S)
             self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
-            self._shards.observe_threads()
+            self.shards.observe_threads()
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
@@ -224,10 +229,10 @@ class Worker:
             namespace=self._settings.namespace,
             name=self.name,
             address=address,
-            recorder=self._shards.recorder,
+            recorder=self.shards.recorder,
             **self._settings.executor_options,
         )
-        executor.shard(self._shards.run)
+        executor.shard(self.shards.run)
         try:
             async with executor:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
@@ -244,6 +249,7 @@ class Worker:
         return all(name == self.name or row.status != "active" for name, row in executors.items())
 
     async def _serve_forwarded(self, channel: Channel, payload: object) -> None:
+        reason: object
         outcome, reason = Kind.REJECT, "the shard is not running there"
         try:
             request = ForwardedRequest(channel, payload, self.lifespan)
@@ -253,13 +259,14 @@ class Worker:
                 shard = await self.switchboard.owned(request.key, timeout_s=_ARRIVAL_S)
             except errors.Misdirected:
                 return
-            if not await self._shards.admit(shard):
+            if not await self.shards.admit(shard):
                 return
             outcome, reason = Kind.ABORT, "the owner exited"
-            await self._shards.serve(shard, request.scope, request.receive, channel.send)
+            await self.shards.serve(shard, self._app, request.scope, request.receive, channel.send)
             outcome, reason = Kind.END, ""
         except Exception as error:  # noqa: BLE001 - user code
-            outcome, reason = Kind.FAIL, f"{type(error).__name__} in {self.name}; see its log"
+            text = f"{type(error).__name__} in {self.name}; see its log"
+            outcome, reason = Kind.FAIL, {"text": text, **describe_error(error)}
             if channel.last is None or not _is_disconnect(error):
                 _log.exception("forwarded_request_failed executor=%s", self.name)
         finally:

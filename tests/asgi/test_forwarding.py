@@ -1,0 +1,299 @@
+"""A client and an application see the same, whether a request is served locally or forwarded."""
+
+# ruff: noqa: FAST003 - the middleware reads the key
+
+import asyncio
+import contextlib
+import http
+
+import aiohttp
+import litestar
+import pytest
+from fastapi import FastAPI, Request, WebSocket
+from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
+from litestar.middleware import DefineMiddleware
+from starlette.background import BackgroundTask
+
+from shard_coordinator import Misdirected
+from shard_coordinator.asgi import ShardMiddleware
+from tests.client.conftest import NAMESPACE
+from tests.waiting import until
+
+pytestmark = pytest.mark.long
+
+
+class Rendered(str):
+    """Like Django's SafeString."""
+
+    __slots__ = ()
+
+    def __str__(self):
+        return self
+
+
+class Blob(bytes):
+    pass
+
+
+class QuotaError(Exception):
+    def __init__(self, tenant, *, limit):
+        super().__init__(f"{tenant} is over its quota")
+        self.limit = limit
+
+
+def fastapi_app(events):
+    app = FastAPI()
+
+    @app.exception_handler(Exception)
+    async def conflict(_request, error):
+        events.append("handled")
+        return JSONResponse([type(error).__name__, str(error), vars(error).get("limit")], 409)
+
+    @app.get("/k/{key}")
+    async def describe(request: Request):
+        url = request.url_for("describe", key="y")
+        trace = getattr(request.state, "trace", None)
+        return [request.state.shard.key, request.path_params, url.path, trace]
+
+    @app.get("/k/{key}/quota")
+    async def quota(key: str):
+        raise QuotaError(key, limit=3)
+
+    @app.get("/k/{key}/misdirected")
+    async def misdirected():
+        raise Misdirected("raised by the application")
+
+    @app.get("/k/{key}/subclasses")
+    async def subclasses():
+        return PlainTextResponse(Blob(b"body"), http.HTTPStatus.ACCEPTED)
+
+    @app.get("/k/{key}/background")
+    async def background():
+        return PlainTextResponse("done", background=BackgroundTask(events.append, "background"))
+
+    @app.get("/k/{key}/broken")
+    async def broken():
+        async def chunks():
+            yield "first"
+            raise QuotaError("x", limit=3)
+
+        return StreamingResponse(chunks())
+
+    @app.websocket("/k/{key}/rendered")
+    async def rendered(socket: WebSocket):
+        await socket.accept()
+        await socket.send_text(Rendered("<p>é</p>"))
+        await socket.send_bytes(Blob(b"\xff"))
+        await socket.close(4002, Rendered("finished"))
+
+    @app.websocket("/k/{key}/denied")
+    async def denied(socket: WebSocket):
+        await socket.send_denial_response(PlainTextResponse("no", 402))
+
+    @app.websocket("/k/{key}/ticker")
+    async def ticker(socket: WebSocket):
+        async def tick():
+            with contextlib.suppress(Exception):
+                while True:
+                    await socket.send_text("tick")
+                    await asyncio.sleep(0)
+
+        await socket.accept()
+        ticking = asyncio.create_task(tick())
+        while text := (message := await socket.receive()).get("text"):
+            events.append(text)
+        events.append(message["code"])
+        ticking.cancel()
+
+    return app
+
+
+def added(events, options):
+    app = fastapi_app(events)
+    app.add_middleware(ShardMiddleware, **options)
+    return app
+
+
+def wrapped(events, options):
+    return ShardMiddleware(fastapi_app(events), **options)
+
+
+def inside_other_middleware(events, options):
+    def trace(inner):
+        async def traced(scope, receive, send):
+            if scope["type"] == "http":
+                events.append("outer")
+                scope["state"]["trace"] = {"id": 7}
+            await inner(scope, receive, send)
+
+        return traced
+
+    app = added(events, options)
+    app.add_middleware(trace)
+    return app
+
+
+def mounted(events, options):
+    parent = FastAPI()
+    parent.mount("/{region}", added(events, options | {"state": None}))
+    return parent
+
+
+def litestar_app(events, **options):
+    def conflict(_request, error):
+        return litestar.Response([type(error).__name__, str(error)], status_code=409)
+
+    @contextlib.asynccontextmanager
+    async def pool(_app):
+        yield
+        events.append("shutdown")
+
+    @litestar.get("/k/{key:str}")
+    async def describe(request: litestar.Request) -> list[str]:
+        return [request.path_params["key"], request.state.shard.key, request.state.shard_state]
+
+    @litestar.get("/k/{key:str}/quota")
+    async def quota() -> None:
+        raise QuotaError("x", limit=3)
+
+    handlers = {QuotaError: conflict}
+    return litestar.Litestar(
+        [describe, quota],
+        exception_handlers=handlers,
+        lifespan=[pool],
+        logging_config=None,
+        **options,
+    )
+
+
+def in_litestar(events, options):
+    return litestar_app(events, middleware=[DefineMiddleware(ShardMiddleware, **options)])
+
+
+def around_litestar(events, options):
+    return ShardMiddleware(litestar_app(events), **options)
+
+
+async def get(http, url):
+    async with http.get(url) as response:
+        try:
+            body = await response.text()
+        except aiohttp.ClientPayloadError:
+            body = "broken off"
+        return response.status, body, {**response.headers, "Date": ""}
+
+
+async def listen(http, url):
+    try:
+        async with http.ws_connect(url) as socket:
+            messages = [await socket.receive() for _ in range(3)]
+            return 101, repr([(one.data, one.extra) for one in messages])
+    except aiohttp.WSServerHandshakeError as error:
+        return error.status, ""
+
+
+async def close_while_receiving(http, url):
+    socket = await http.ws_connect(url)
+    await socket.receive()
+    await socket.send_str("last words")
+    await socket.close(code=4001)
+    return 101, ""
+
+
+# The path, the client, the status, a part of the response, and the application's last event.
+FASTAPI_CASES = [
+    ("", get, 200, '["x",{', None),
+    ("/quota", get, 409, '["QuotaError","x is over its quota",3]', "handled"),
+    ("/misdirected", get, 409, "raised by the application", "handled"),
+    ("/missing", get, 404, "Not Found", None),
+    ("/subclasses", get, 202, "body", None),
+    ("/background", get, 200, "done", "background"),
+    ("/broken", get, 200, "broken off", "handled"),
+    ("/rendered", listen, 101, r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]", None),
+    ("/denied", listen, 402, "", None),
+    *[("/ticker", close_while_receiving, 101, "", 4001)] * 5,
+]
+LITESTAR_CASES = [
+    ("", get, 200, '["x","x","state of x"]', None),
+    ("/quota", get, 409, "x is over its quota", None),
+    ("/missing", get, 404, "Not Found", None),
+]
+
+
+async def start_pair(fleet, install, prefix=""):
+    """Start two workers, of which "a" owns the key "x"."""
+    for name in "ab":
+        options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": name}
+        options |= {"key": "/k/{key}", "state": fleet.state}
+        await fleet.serve(name, install(fleet.events, options))
+        await fleet.json(name, f"{prefix}/k/x")
+
+
+@pytest.mark.parametrize(
+    ("install", "prefix", "cases"),
+    [
+        (added, "", FASTAPI_CASES),
+        (wrapped, "", FASTAPI_CASES),
+        (inside_other_middleware, "", FASTAPI_CASES),
+        (mounted, "/eu", FASTAPI_CASES),
+        (in_litestar, "", LITESTAR_CASES),
+        (around_litestar, "", LITESTAR_CASES),
+    ],
+)
+async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix, cases):
+    await start_pair(fleet, install, prefix)
+    for path, client, status, text, last_event in cases:
+        results = []
+        for via in "ab":
+            fleet.events.clear()
+            response = await client(fleet.http, fleet.url(via, f"{prefix}/k/x{path}"))
+            await until(lambda event=last_event: event is None or event in fleet.events)
+            # A broken response reaches the exception handlers of both workers.
+            events = set(fleet.events) if path == "/broken" else [*fleet.events]
+            results.append((response, events))
+        local, forwarded = results
+        assert forwarded == local, path
+        assert local[0][0] == status, path
+        assert text in local[0][1], path
+    assert [one.executor for one in await fleet.operator.executors(NAMESPACE)] == ["a-0", "b-0"]
+
+
+async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet):
+    def install(events, options):
+        app = added(events, options)
+        app.exception_handlers[Exception] = lambda request, _: JSONResponse(
+            request.state.shard_state
+        )
+        return app
+
+    await start_pair(fleet, install)
+    assert await fleet.json("b", "/k/x/quota") == "state of x"
+
+
+async def test_litestar_saves_state_before_its_own_shutdown(fleet):
+    await start_pair(fleet, in_litestar)
+    await fleet.stop("a")
+    assert [event for event in fleet.events if event != "start"] == ["stop", "shutdown"]
+
+
+async def test_requests_that_share_a_state_dict_get_their_own_shard(fleet):
+    """Hypercorn 0.17 gives one dict to all HTTP/2 requests of a connection."""
+    shared, arrived = {"pool": 1}, asyncio.Barrier(2)
+
+    def install(options):
+        app = FastAPI()
+        app.add_middleware(ShardMiddleware, **options)
+
+        @app.get("/k/{key}")
+        async def describe(request: Request, wait: int = 0):
+            if wait:
+                await arrived.wait()
+            return request.state.shard_state
+
+        return lambda scope, receive, send: app(scope | {"state": shared}, receive, send)
+
+    options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "key": "/k/{key}"}
+    options |= {"state": fleet.state, "name": "a"}
+    await fleet.serve("a", install(options), interface="asgi3")
+    states = await asyncio.gather(*(fleet.json("a", f"/k/{key}?wait=1") for key in "xy"))
+    assert (states, shared) == (["state of x", "state of y"], {"pool": 1})

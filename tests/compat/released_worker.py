@@ -1,0 +1,21 @@
+"""A web worker named "old". Runs inside the unpacked release 0.2.0 and uses its test service."""
+
+import asyncio
+import sys
+
+import uvicorn
+
+from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi.service import build_app
+
+
+def state(shard):
+    yield f"state of {shard.key}"
+
+
+if __name__ == "__main__":
+    port, namespace, *endpoints = sys.argv[1:]
+    app = build_app("old", [], asyncio.Event())
+    options = {"namespace": namespace, "endpoints": endpoints, "name": "old", "state": state}
+    app.add_middleware(ShardMiddleware, key="/k/{key}", **options)
+    uvicorn.run(app, port=int(port), ws="websockets-sansio")

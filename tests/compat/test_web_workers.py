@@ -1,0 +1,63 @@
+"""Web workers of 0.2.0 and of this version forward to each other during a deploy."""
+
+import contextlib
+import hashlib
+import shutil
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from bench.release import module_arguments
+from tests.asgi import conftest as asgi
+from tests.client.conftest import NAMESPACE
+from tests.compat import test_rolling_upgrade as upgrade
+from tests.ports import free_port
+from tests.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+fleet, own_worker_numbers = asgi.fleet, asgi.own_worker_numbers
+release, processes = upgrade.release, upgrade.processes
+
+
+@pytest.fixture(scope="module")
+def version():
+    return "0.2.0"
+
+
+async def owner_of(http, url):
+    with contextlib.suppress(aiohttp.ClientConnectorError):
+        async with http.get(url) as response:
+            return (await response.json())["worker"]
+    return None
+
+
+async def test_each_version_forwards_to_the_other(fleet, processes, release):
+    shutil.copy(Path(__file__).with_name("released_worker.py"), release)
+    port, http = free_port(), fleet.http
+    program = [sys.executable, *module_arguments(release, "released_worker")]
+    await processes.start("old", [*program, str(port), NAMESPACE, *fleet.endpoints])
+    old = f"http://127.0.0.1:{port}/k/x"
+    assert await until(lambda: owner_of(http, old), 60) == "old"
+    await fleet.start("new")
+    new = fleet.url("new", "/k/x")
+
+    for url, owner, successor in ((new, "old", "new"), (old, "new", "old")):
+        assert await owner_of(http, url) == owner
+        async with http.post(f"{url}/digest", data=bytes(10**6)) as response:
+            assert await response.json() == hashlib.sha256(bytes(10**6)).hexdigest()
+        async with http.get(f"{url}/fail") as response:
+            assert response.status == 500
+        async with http.get(f"{url}/stream") as stream, http.ws_connect(f"{url}/ws") as socket:
+            assert await stream.content.readline() == f"data: {owner}\n".encode()
+            await socket.send_str("é")
+            assert await socket.receive_bytes() == f"{owner}:é".encode()
+            await fleet.move(successor)
+            assert (await socket.receive()).data == 1012
+            assert await stream.read() == b"\n"
+        assert await owner_of(http, url) == successor
+
+    await processes.terminate("old")
+    assert await owner_of(http, new) == "new"
