@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needed]
 
 SETTINGS = "/etc/shard-coordinator/node.toml"
 FOLDER = "/var/lib/shard-coordinator"
+READY = "curl --silent --fail --cacert /root/n1/api-ca.pem https://localhost:7070/readyz"
 
 
 @pytest.fixture(scope="module")
@@ -18,11 +19,14 @@ def machine(debian: Path) -> Iterator[Machine]:
     """Install with the guide's commands, deferring those that need systemd until after boot."""
     install, found, start = steps("On machines").partition("systemctl daemon-reload")
     assert found
-    install = install.replace("configs/production.toml", "configs/single-node.toml")
+    # `init` runs once the package is installed, in place of the copy from the operator's machine.
+    before, found, after = install.partition("install -D -g")
+    assert found
+    init = "/opt/shard-coordinator/bin/shard-coordinator init localhost --out ~/cluster"
+    install = f"{before}{init}\ncp -r ~/cluster/n1 ~\n{found}{after}"
     script = debian / "install.sh"
     script.write_text(
-        "set -e\nexport PIP_CERT=/etc/ssl/certs/ca-certificates.crt\ncd /src\n"
-        f"{install}\nprintf '\\n[storage]\\ndir = \"{FOLDER}\"\\n' >> {SETTINGS}\n"
+        f"set -e\nexport HOME=/root PIP_CERT=/etc/ssl/certs/ca-certificates.crt\ncd /src\n{install}"
     )
     run("chroot", debian, "bash", "/install.sh")
     with booted(debian) as machine:
@@ -32,7 +36,7 @@ def machine(debian: Path) -> Iterator[Machine]:
 
 def test_node_serves_as_a_dedicated_user(machine: Machine) -> None:
     assert machine.unit("ActiveState") == "active"
-    assert machine.do("curl --silent --fail localhost:7070/readyz") == "ok"
+    assert machine.do(f"until {READY}; do sleep 0.2; done") == "ok"
     user = "stat --format=%U /proc/$(systemctl show --property=MainPID --value shard-coordinator)"
     assert machine.do(user) == "shard-coordinator"
     assert machine.do(f"stat -c '%U %a' {FOLDER}") == "shard-coordinator 700"
@@ -51,7 +55,7 @@ def test_killed_node_is_restarted(machine: Machine) -> None:
     machine.do("systemctl kill --signal=KILL shard-coordinator")
     machine.until("NRestarts", str(before + 1))
     machine.until("ActiveState", "active")
-    machine.do("until curl --silent --fail localhost:7070/readyz; do sleep 0.2; done")
+    machine.do(f"until {READY}; do sleep 0.2; done")
 
 
 def test_hung_node_is_restarted(machine: Machine) -> None:

@@ -1,11 +1,14 @@
 """Runs the commands in docs/deployment.md."""
 
 import asyncio
+import grp
 import os
+import pwd
 import re
 import shutil
 import ssl
 import sys
+import tempfile
 from pathlib import Path
 
 import aiohttp
@@ -13,6 +16,7 @@ import pytest
 
 from bench.cluster import Nodes
 from bench.processes import Processes
+from coordinator.provision import authority
 from shard_coordinator import Operator
 from tests.ports import free_ports
 from tests.waiting import until
@@ -79,12 +83,11 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) -> None:
-    names = "DNS:n1.example,DNS:n2.example,DNS:n3.example"
-    commands = block("TLS and tokens", "api.csr")
-    assert names in commands
-    await typed(commands.replace(names, "DNS:localhost"), tmp_path)
-    await typed(block("TLS and tokens", "token new"), tmp_path)
     raft, api = free_ports(2)
+    await typed(block("TLS and tokens", " init "), tmp_path)
+    await typed(block("TLS and tokens", "token new"), tmp_path)
+    await typed("shard-coordinator cert renew --name localhost", tmp_path)
+    node = tmp_path / "cluster/n1"
     (tmp_path / "node.toml").write_text(
         f"""
         [node]
@@ -94,14 +97,15 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
         bind = "127.0.0.1:{api}"
         advertised_url = "https://localhost:{api}"
         [security]
-        api_certificate = "{tmp_path}/api.pem"
-        api_key = "{tmp_path}/api.key"
-        api_ca = "{tmp_path}/api-ca.pem"
-        tokens_file = "{tmp_path}/tokens.toml"
+        api_certificate = "{node}/api.pem"
+        api_key = "{node}/api.key"
+        api_ca = "{node}/api-ca.pem"
+        tokens_file = "{node}/tokens.toml"
         """
     )
-    secret = (tmp_path / "operators.token").read_text().strip()
-    context = ssl.create_default_context(cafile=tmp_path / "api-ca.pem")
+    secret = (tmp_path / "cluster/clients/operator.token").read_text().strip()
+    fleet = (tmp_path / "fleet.token").read_text().strip()
+    context = ssl.create_default_context(cafile=node / "api-ca.pem")
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     async with Processes(tmp_path) as processes:
         argv = [sys.executable, "-m", "coordinator", "--config", str(tmp_path / "node.toml")]
@@ -124,12 +128,55 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
 
             await until(is_up)
             assert await status() == 401
+            assert await status(Authorization=f"Bearer {fleet}") == 403
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_valid(tmp_path):
-    await typed(block("TLS and tokens", "api.csr").replace("-config api-ca.cnf", ""), tmp_path)
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout api-ca.key"
+    await typed(f"openssl req -x509 {key} -subj '/CN=coordinator api' -out api-ca.pem", tmp_path)
+    authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, 1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
     assert "key usage" in await typed(f"! {verify} 2>&1", tmp_path)
     await typed(block("TLS and tokens", "-new -key api-ca.key"), tmp_path)
     assert await typed(verify, tmp_path) == "api.pem: OK\n"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root runs a command as another user")
+async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
+    """Runs them below a temporary root, as nobody. tests/installed covers pip and systemd."""
+    unit = (ROOT / "configs/systemd/shard-coordinator.service").read_text()
+    steps = block("On machines", "systemctl enable").splitlines()
+    assert steps[-1].startswith("systemctl daemon-reload")
+    install = "\n".join(line for line in steps[:-1] if "venv" not in line and "pip" not in line)
+    start = "runuser -u shard-coordinator -- " + re.search(r"ExecStart=(.*)", unit)[1]
+    user = pwd.getpwnam("nobody")
+    with tempfile.TemporaryDirectory() as root:
+
+        def relocated(text):
+            text = re.sub(r" (/etc|/usr/lib)/", rf" {root}\1/", text)
+            return (
+                text.replace(" && systemd-sysusers", "")
+                .replace("/opt/shard-coordinator/bin", str(Path(sys.executable).parent))
+                .replace("-g shard-coordinator", f"-g {grp.getgrgid(user.pw_gid).gr_name}")
+                .replace("runuser -u shard-coordinator", "runuser -u nobody")
+            )
+
+        free = free_ports(4)
+        port = next(port for port in free if port + 1 in free)
+        prepare = f"""chmod 755 . && mkdir -p etc/systemd/system && install -d -o nobody state
+            shard-coordinator init localhost:{port} --config-dir {root}/etc/shard-coordinator \
+                --data-dir {root}/state/journal"""
+        await typed(prepare, Path(root))
+        await typed(relocated(install), ROOT, HOME=f"{root}/cluster")
+        tls = ssl.create_default_context(cafile=f"{root}/cluster/clients/api-ca.pem")
+        access = {"tls": tls, "token_file": f"{root}/cluster/clients/operator.token"}
+        async with Processes() as processes:
+            await processes.start("n1", [shutil.which("runuser"), *relocated(start).split()[1:]])
+            try:
+                async with Operator(
+                    [f"https://localhost:{port}"], timeout_s=60, **access
+                ) as client:
+                    assert (await client.create_namespace("jobs")).namespace == "jobs"
+            finally:
+                await processes.terminate("n1")  # runuser passes on SIGTERM, but not SIGKILL
