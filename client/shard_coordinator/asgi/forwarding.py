@@ -86,13 +86,13 @@ async def forward(
                 break
             elif channel.last is None:
                 upload = asyncio.create_task(_upload(receive, channel))
-    except Exception as error:
+    except Exception as refused:
         if scope["type"] != "websocket":
             raise
         # The client has closed the socket. Its last messages and its close code are still unread.
         upload = upload or asyncio.create_task(_upload(receive, channel))
         await asyncio.wait({upload}, timeout=_LAST_MESSAGES_S)
-        if not isinstance(error, OSError):
+        if not isinstance(refused, OSError):
             raise
         return
     finally:

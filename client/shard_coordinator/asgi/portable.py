@@ -4,7 +4,7 @@ import contextlib
 import sys
 from collections.abc import Iterable, Mapping
 from functools import reduce
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -18,7 +18,7 @@ def to_builtin(value: Any) -> object:
         return str.__str__(value)  # `str()` would call an override, which can return a subclass
     for base in (bytes, int, float):
         if isinstance(value, base):
-            return base(value)
+            return base(cast("Any", value))
     return dict(value) if isinstance(value, Mapping) else list(value)
 
 
