@@ -12,6 +12,7 @@ from coordinator.api.http.problems import refused
 from coordinator.api.schemas.epochs import EpochFloorRequest, EpochFloorResponse
 from coordinator.core.commands import Applied, RaiseEpochFloor, Refused, ReissueEpochs
 from coordinator.core.controller.deadlines import CLAIMS_MAX
+from coordinator.core.state.claims import clock_epoch
 
 routes: Final = RouteTable()
 
@@ -32,7 +33,12 @@ async def raise_epoch_floor(ctx: RequestContext[EpochFloorRequest]) -> web.Respo
 
     async def respond(_: Applied) -> web.Response:
         count = await reissue_epochs(app, above)
-        return ctx.respond(EpochFloorResponse(next_epoch=app.store.state.next_epoch, shards=count))
+        response = EpochFloorResponse(
+            next_epoch=app.store.state.next_epoch,
+            shards=count,
+            clock_epoch=clock_epoch(app.clock.wall_ms()),
+        )
+        return ctx.respond(response)
 
     command = RaiseEpochFloor(
         above=above, at_ms=app.clock.wall_ms(), by=ctx.actor, reason=ctx.body.reason

@@ -20,3 +20,4 @@ class EpochFloorResponse(Struct, frozen=True, kw_only=True):
 
     next_epoch: int  #: The epoch of the next assignment.
     shards: int  #: Number of shards that this request gave a new epoch.
+    clock_epoch: int  #: The first epoch of a cluster founded now, by the leader's clock.

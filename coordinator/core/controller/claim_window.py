@@ -1,7 +1,7 @@
 """Ends the claim window: the period in which executors report the shards they already run.
 
-The window lasts one lease from when this node saw it open. Until then, an unclaimed shard may
-still be running under an earlier lease.
+The window lasts one lease from when this node saw it open, or from the first arrival if that may be
+from another cluster. Until then, an unclaimed shard may still be running under an earlier lease.
 """
 
 from collections.abc import Mapping
@@ -19,8 +19,9 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
-from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
+from coordinator.core.state.claims import EPOCH_MARGIN, clock_epoch, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.arrival import was_restored
 from coordinator.core.tracking.claims import chunk_claims
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -42,16 +43,28 @@ def plan_window(
     close = CloseWindow(namespace=info.name, created_revision=info.created_revision, at_ms=at_ms)
     if info.window.is_sealed:
         return [close]
-    highest = soft.claims.highest
-    if highest >= info.window.epoch_floor and not soft.claims.has_raised_floor:
-        # The clock went back, so unclaimed shards may also have had epochs above the counter.
+    if not soft.claims.has_raised_floor and (
+        floor := _floor(namespace, soft, info.window.epoch_floor, at_ms)
+    ):
         soft.claims.has_raised_floor = True
-        above = min(highest + EPOCH_MARGIN, epoch_ceiling(at_ms))
-        return [RaiseEpochFloor(above=above, at_ms=at_ms, reason="claims are ahead of the clock")]
+        return [floor]
     if not soft.claims.to_reissue and (claims := _final_claims(namespace, soft, at_ms)):
         return claims
     reissues = _next_reissues(namespace, soft, info.window.epoch_floor - 1, at_ms)
     return reissues or [replace(close, only_seals=info.window.needs_seal)]
+
+
+def _floor(
+    namespace: NamespaceState, soft: SoftState, counter: int, at_ms: int
+) -> RaiseEpochFloor | None:
+    """Raise the counter if unclaimed shards may have had higher epochs."""
+    # The saved cluster kept issuing epochs after the backup, but stayed behind the clock.
+    above = clock_epoch(at_ms) if was_restored(namespace) else 0
+    reason = "the restored cluster may have issued more epochs"
+    if soft.claims.highest >= counter:
+        above = max(above, min(soft.claims.highest + EPOCH_MARGIN, epoch_ceiling(at_ms)))
+        reason = "claims are ahead of the clock"
+    return RaiseEpochFloor(above=above, at_ms=at_ms, reason=reason) if above else None
 
 
 def _final_claims(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[Command]:
@@ -134,7 +147,13 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
         soft.claims.close()
         return None
     soft.claims.open(window, now)
+    soft.arrival.observe(namespace, now)
     if namespace.info.is_restoring:  # Parks may still be missing.
         return inf
+    since, joined_at = soft.claims.open_since(now), soft.arrival.joined_at
+    if not namespace.executors and was_restored(namespace):
+        return inf
+    if joined_at is not None and (soft.claims.highest or was_restored(namespace)):
+        since = max(since, joined_at)
     lease_s = max(window.lease_s, soft.claims.longest_lease_s)
-    return soft.leases.lease_end(soft.claims.open_since(now), lease_s)
+    return soft.leases.lease_end(since, lease_s)

@@ -30,7 +30,7 @@ def resume_timers(
     if info.window is not None:
         # Leave time for the claims that only the previous leader received.
         earliest = now + _report_s(namespace) - info.window.lease_s
-        opened_at = timers.since(*window_timer(info.window), now)
+        opened_at = timers.since(*window_timer(namespace, info.window), now)
         soft.claims.backdate(max(earliest, opened_at))
     soft.track_handoffs(namespace, now)
     for handoff, (state, _) in soft.handoffs.open.items():

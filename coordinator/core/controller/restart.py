@@ -2,8 +2,7 @@
 
 from coordinator.core.commands import Command, RaiseEpochFloor
 from coordinator.core.controller.claim_window import reissue_commands
-from coordinator.core.model.types import EPOCH_SHIFT_BITS
-from coordinator.core.state.claims import epoch_ceiling, recovery_base
+from coordinator.core.state.claims import clock_epoch, epoch_ceiling, recovery_base
 from coordinator.core.tracking.restart import RestartGuard
 
 
@@ -14,7 +13,7 @@ def plan_ignored_assignments(guard: RestartGuard, at_ms: int) -> list[Command]:
     """
     if not guard.ignored:
         return []
-    base = recovery_base(at_ms // 1000 << EPOCH_SHIFT_BITS, guard.first_epoch)
+    base = recovery_base(clock_epoch(at_ms), guard.first_epoch)
     reason = "an assignment did not start after a restart of all nodes"
     commands: list[Command] = [
         RaiseEpochFloor(above=min(base, epoch_ceiling(at_ms)), at_ms=at_ms, reason=reason)

@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from heapq import nlargest
 from itertools import islice, pairwise
-from math import ceil
+from math import ceil, inf
 from operator import attrgetter
 from typing import Final
 
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.passes import base_plan_options
 from coordinator.core.controller.balancing.urgent import blocks_urgent_move
+from coordinator.core.controller.claim_window import window_ends_at
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards
 from coordinator.core.controller.required_moves import hold_until
 from coordinator.core.model.events import Event, EventKind
@@ -201,11 +202,7 @@ def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, n
         return "it will be assigned when the restore has ended"
     if shard.imported_owner and shard.preferred not in namespace.executors:
         return f"it waits for {shard.preferred} to join, until the import's join timeout"
-    starts_at, window = hold_until(namespace, soft), namespace.info.window
-    if window is not None:
-        starts_at = max(
-            starts_at, soft.leases.lease_end(soft.claims.open_since(now), window.lease_s)
-        )
+    starts_at = max(hold_until(namespace, soft), window_ends_at(namespace, soft, now) or -inf)
     if namespace.executors and now < starts_at:
         return f"assignment starts in {ceil(starts_at - now)} s"
     if shard.reserved is None and (wait := describe_wait(namespace, shard.key)):

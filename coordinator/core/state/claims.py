@@ -49,6 +49,11 @@ def effective_epoch(window: ClaimWindow | None, shard: Shard) -> int:
     return shard.claimed_epoch if is_new else shard.epoch
 
 
+def clock_epoch(at_ms: int) -> int:
+    """Return the first epoch of a cluster that is founded at this time."""
+    return (at_ms // 1000) << EPOCH_SHIFT_BITS
+
+
 def epoch_ceiling(at_ms: int) -> int:
     """Return the highest epoch that any cluster can have issued by this time."""
     return min(((at_ms // 1000) + EPOCH_SLACK_S) << EPOCH_SHIFT_BITS, EPOCH_MAX - 1)

@@ -14,6 +14,7 @@ from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import CloseCause, Incarnation
 from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
 from coordinator.core.tracking.claims import ClaimTracker, epoch_error, is_claim
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
@@ -70,6 +71,7 @@ class SoftState:
         self.marking: tuple[Incarnation, ...] = ()
         """The incarnations in a `MarkSilent` whose outcome is not known yet."""
         self.claims = ClaimTracker(namespace.info.window, now)
+        self.arrival = FirstArrival(namespace)
         self.strays = StrayTracker()
         self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
@@ -179,14 +181,7 @@ class SoftState:
         if error is not None:
             return error
         if record is None or record.incarnation != heartbeat.incarnation:
-            if heartbeat.joining or is_claim(namespace, heartbeat):
-                return RequiredAction.JOIN
-            return Refused(
-                Reason.INCARNATION_CLOSED,
-                f"unknown incarnation {heartbeat.incarnation!r} of executor {heartbeat.executor!r}:"
-                ' send "joining": true in the first heartbeat',
-                cause=CloseCause.EXPIRED,
-            )
+            return self._validate_unknown(namespace, heartbeat)
         if record.evicted:
             return incarnation_closed(heartbeat.executor, heartbeat.incarnation, CloseCause.EVICTED)
         if self.leases.is_closing(heartbeat.executor, heartbeat.incarnation):
@@ -212,12 +207,29 @@ class SoftState:
             return RequiredAction.UPDATE
         return self.claims.required_action(namespace, heartbeat)
 
+    def _validate_unknown(self, namespace: NamespaceState, heartbeat: Heartbeat) -> Verdict:
+        earlier = self.arrival.earlier_lease(namespace, heartbeat)
+        if heartbeat.received_at < self.leases.lease_end(*earlier):
+            return Refused(
+                Reason.RECOVERING,
+                "executors can join once the leases of their previous cluster have expired; retry",
+            )
+        if heartbeat.joining or is_claim(namespace, heartbeat):
+            return RequiredAction.JOIN
+        return Refused(
+            Reason.INCARNATION_CLOSED,
+            f"unknown incarnation {heartbeat.incarnation!r} of executor {heartbeat.executor!r}:"
+            ' send "joining": true in the first heartbeat',
+            cause=CloseCause.EXPIRED,
+        )
+
     def record_heartbeat(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
         """Renew the lease and record the report. Return False if renewal is blocked."""
         name = (heartbeat.executor, heartbeat.incarnation)
         ttl_s = namespace.info.policy.lease_ttl_s
         if not self.leases.renew(*name, ttl_s, heartbeat.received_at):
             return False
+        self.arrival.observe(namespace, heartbeat.received_at)
         if namespace.info.window is not None:
             self.claims.record_report(namespace, heartbeat)
         self._record_starts(namespace, heartbeat)

@@ -91,9 +91,10 @@ def marked_silent(namespace: NamespaceState) -> frozenset[str]:
     return frozenset(name for name, record in namespace.executors.items() if record.silence)
 
 
-def window_timer(window: ClaimWindow) -> Timer:
-    """The timer of a claim window's current phase."""
-    return Wait.SEALED_WINDOW if window.is_sealed else Wait.WINDOW, window.epoch_floor
+def window_timer(namespace: NamespaceState, window: ClaimWindow) -> Timer:
+    """The timer of a claim window's current phase. The first executor starts it again."""
+    wait = Wait.SEALED_WINDOW if window.is_sealed else Wait.WINDOW
+    return wait, (window.epoch_floor, bool(namespace.executors))
 
 
 def _running(namespace: NamespaceState) -> Iterator[Timer]:
@@ -101,7 +102,7 @@ def _running(namespace: NamespaceState) -> Iterator[Timer]:
     yield Wait.SHORTENED_LEASE, info.policy_version
     yield Wait.SAME_SILENT, marked_silent(namespace)
     if info.window is not None:
-        yield window_timer(info.window)
+        yield window_timer(namespace, info.window)
     for name, record in namespace.executors.items():
         if record.silence is not None:
             yield Wait.SILENT, (name, record.silence)

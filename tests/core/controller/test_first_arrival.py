@@ -1,0 +1,63 @@
+"""A namespace that another cluster may serve waits one lease from its first executor."""
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.controller import Controller
+from coordinator.core.state.claims import clock_epoch
+from coordinator.core.tracking.heartbeat import RequiredAction
+from coordinator.core.tracking.timers import ClusterTimers
+from tests.core.builders import NS, applied, empty, join, space
+from tests.core.controller.test_claim_window import LEASE_S, NOW, OFF, WINDOW_S, beat, begun
+from tests.core.controller_world import WALL_MS, World
+
+RESTORED = c.EndRestore(namespace=NS, by="ops", at_ms=0)
+
+
+def is_closed(world):
+    return world.space.info.window is None
+
+
+def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
+    world = World(0, 2, policy=OFF, is_recovering=True)
+    world.order(RESTORED)
+    world.run(3 * LEASE_S).add("e1")
+    assert world.run_until(is_closed, 2 * LEASE_S) == pytest.approx(WINDOW_S, abs=0.3)
+    assert world.state.next_epoch > clock_epoch(WALL_MS + round(world.now * 1000) - 1_000)
+
+
+@pytest.mark.parametrize(("last_held", "waits_s"), [({}, WINDOW_S - 8.0), ({"0": 7}, WINDOW_S)])
+def test_only_a_survivor_prolongs_the_window_of_a_new_namespace(last_held, waits_s):
+    world = World(0, 2, policy=OFF, is_recovering=True)
+    world.run(8.0).add("e1").last_held = last_held
+    assert world.run_until(is_closed, 2 * LEASE_S) == pytest.approx(waits_s, abs=0.3)
+
+
+def test_a_new_leader_counts_from_the_first_arrival():
+    state, timers = empty(2, is_recovering=True), ClusterTimers()
+    applied(state, RESTORED)
+    timers.observe(state, 1, 0.0)
+    applied(state, join("e1"))
+    timers.observe(state, 1, NOW)
+    timers.observe(state, 2, NOW + 1.0)
+    controller = Controller(state, NOW + 1.0, timers)
+    assert not controller.step(state, NOW + WINDOW_S - 0.1, WALL_MS).commands
+    assert controller.step(state, NOW + WINDOW_S + 0.1, WALL_MS).commands
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(is_restored):
+    state = empty(2)
+    soft = begun(state)
+
+    def verdict(after_s, **fields):
+        return soft.validate_heartbeat(space(state), beat(received_at=NOW + after_s, **fields))
+
+    assert verdict(0.0, joining=True) is RequiredAction.JOIN
+    if is_restored:
+        applied(state, RESTORED)
+    first = {"joining": True} if is_restored else {"lease_s": LEASE_S}
+    for began_s in (0.0, 100.0):  # the first executor went away again
+        assert verdict(began_s, **first).reason is c.Reason.RECOVERING
+        assert verdict(began_s + WINDOW_S - 0.1, joining=True).reason is c.Reason.RECOVERING
+        assert verdict(began_s + WINDOW_S + 0.1, joining=True) is RequiredAction.JOIN

@@ -1,0 +1,97 @@
+"""Real processes tell a loss of log entries from a restart that loses nothing."""
+
+import shutil
+import signal
+
+from coordinator.demo.ownership import epoch_faults, overlaps
+from tests.system.cluster import agree
+from tests.system.running import running
+from tests.system.test_survivor import can_be_looked_up, running_shards
+from tests.waiting import until
+
+LEASE_S = 6.0
+LONG_LEASE_S = 20.0
+"""Outlasts the restart of the nodes."""
+WITHIN_S = 60.0
+
+
+async def incarnation_of(fleet, name):
+    views = await fleet.operator.executors(fleet.namespace)
+    return next((view.incarnation for view in views if view.executor == name), None)
+
+
+async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path):
+    options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
+    async with running(tmp_path, executors=2, shards=6, **options) as fleet:
+        nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
+        former = (await nodes.sight("n3")).cluster_id
+        crashed = await incarnation_of(fleet, "executor-1")
+        await processes.kill("executor-1")
+        await operator.change_policy(fleet.namespace, {"lease_ttl_s": LONG_LEASE_S})
+        await fleet.start_executor("executor-1")
+
+        async def has_restarted():
+            return await incarnation_of(fleet, "executor-1") not in (crashed, None)
+
+        def successor_runs():
+            live = (one for one in fleet.tenures() if one.ended_at is None)
+            return {
+                one.key
+                for one in live
+                if one.executor == "executor-1" and one.incarnation != crashed
+            }
+
+        await until(has_restarted, WITHIN_S)
+        await until(lambda: agree(nodes), WITHIN_S)
+        await nodes.kill("n3")  # it knows the successor only as waiting
+        await until(successor_runs, WITHIN_S)
+        key = next(key for key in fleet.keys if fleet.owner_of(key) == "executor-2")
+        await operator.move_shard(fleet.namespace, key, "executor-1", reason="test")
+        await until(lambda: key in successor_runs(), WITHIN_S)
+        before = running_shards(fleet)
+
+        for name in ("n1", "n2"):
+            await nodes.kill(name)
+            shutil.rmtree(nodes.journal(name))
+        await nodes.start("n3", "--force-new-cluster", former)
+        for name in ("n1", "n2"):
+            await nodes.start(name)
+        await nodes.ready(nodes.names, WITHIN_S)
+        await until(lambda: can_be_looked_up(fleet), WITHIN_S)
+
+        assert (await operator.shard(fleet.namespace, key)).executor == "executor-1"
+        assert running_shards(fleet) == before
+        live = [one for one in fleet.tenures() if one.incarnation != crashed]
+        assert (overlaps(live), epoch_faults(live)) == ([], [])
+
+
+async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_path):
+    options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
+    async with running(tmp_path, executors=2, shards=6, **options) as fleet:
+        nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
+        key = next(key for key in fleet.keys[1:] if fleet.owner_of(key) == "executor-1")
+        cluster_id = (await nodes.sight("n1")).cluster_id
+        frozen = await incarnation_of(fleet, "executor-1")
+        processes.send("executor-1", signal.SIGSTOP)
+        await operator.retire_shard(fleet.namespace, key)
+
+        async def keys():
+            return {shard.key async for shard in operator.shards(fleet.namespace)}
+
+        async def is_deleted():
+            return key not in await keys()
+
+        async def has_rejoined():
+            return await incarnation_of(fleet, "executor-1") not in (frozen, None)
+
+        await until(is_deleted, WITHIN_S)
+        for name in nodes.names:
+            await nodes.kill(name)
+        await nodes.start_all()
+        processes.send("executor-1", signal.SIGCONT)
+        await until(has_rejoined, WITHIN_S)
+        await until(lambda: can_be_looked_up(fleet), WITHIN_S)
+
+        assert (await nodes.sight(await nodes.leader())).cluster_id == cluster_id
+        assert await is_deleted()
+        assert sum(tenure.key == key for tenure in fleet.tenures()) == 1
