@@ -360,6 +360,7 @@ class EpochFloor(Struct, frozen=True):
 
     next_epoch: int
     shards: int = 0  # how many received a new epoch
+    clock_epoch: int = 0  # the first epoch of a cluster founded now; 0 from older nodes
 
 
 class NodeView(Struct, frozen=True):

@@ -36,6 +36,8 @@ BATCH_BYTES: Final = 128 << 10
 CONCURRENT_REMOVALS: Final = 16
 READ_ATTEMPTS: Final = 3  # a leader change ends a paged read
 EPOCH_TIMEOUT_S: Final = 120.0  # raising the floor may give every running shard a new epoch
+EPOCHS_PER_SECOND: Final = 1 << 20
+EPOCH_MARGIN: Final = 1 << 26  # as in a recovery of the nodes
 
 
 class Send(Protocol):
@@ -91,8 +93,7 @@ async def restore(
     plans = {name: await _plan(send, name, copy, replace=replace) for name, copy in copies.items()}
     changes = [difference for plan in plans.values() for difference in plan.differences]
     reason = f"restore of the backup from {backup.saved_at}"
-    floor = calls.raise_epoch_floor(backup.next_epoch - 1, reason)
-    await send(calls.dry_run(floor))
+    await send(calls.dry_run(calls.raise_epoch_floor(backup.next_epoch - 1, reason)))
     if review is not None:
         review(changes)
     if dry_run:
@@ -101,9 +102,10 @@ async def restore(
     report(Progress(0, 0, total))
     # In the cluster that was saved, the floor would only give running shards needless new epochs.
     is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
-    next_epoch = (await send(calls.raise_epoch_floor(1, reason))).next_epoch  # changes nothing
-    if not is_same or next_epoch < backup.next_epoch:
-        await send(floor, EPOCH_TIMEOUT_S)
+    current = await send(calls.raise_epoch_floor(1, reason))  # changes nothing
+    if not is_same or current.next_epoch < backup.next_epoch:
+        above = _highest_issued(backup.next_epoch, current.clock_epoch)
+        await send(calls.raise_epoch_floor(above, reason), EPOCH_TIMEOUT_S)
     # All namespaces come first: running executors cannot renew their leases until theirs exists.
     for name, plan in plans.items():
         if plan.removals.pauses:  # otherwise the saved pause would not apply
@@ -189,6 +191,16 @@ async def _remove(send: Send, name: str, removed: Removals, reason: str) -> None
         sent = map(send_one, requests[start : start + CONCURRENT_REMOVALS])
         for error in filter(None, await asyncio.gather(*sent, return_exceptions=True)):
             raise error
+
+
+def _highest_issued(saved: int, clock_epoch: int) -> int:
+    """Return a bound on the epochs that the saved cluster issued after the backup.
+
+    A counter stays behind the clock, unless a clock was set back.
+    """
+    if saved > clock_epoch + 2 * EPOCHS_PER_SECOND:
+        return saved + EPOCH_MARGIN
+    return max(clock_epoch, saved + EPOCHS_PER_SECOND)
 
 
 def end_restore(namespace: str) -> Call[None]:

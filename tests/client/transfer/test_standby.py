@@ -12,13 +12,14 @@ LEASE_S = 10.0
 
 
 class Redirect:
-    """A transport that an operator points at another cluster, as with a DNS change."""
+    """A transport that an operator points at another cluster, as a proxy would."""
 
     def __init__(self, cluster):
-        self.cluster = cluster
+        self.cluster, self._first_url = cluster, cluster.url
 
-    async def request(self, *args, **options):
-        return await self.cluster.transport().request(*args, **options)
+    async def request(self, method, url, **options):
+        url = url.replace(self._first_url, self.cluster.url)
+        return await self.cluster.transport().request(method, url, **options)
 
     async def close(self):
         pass
@@ -97,8 +98,8 @@ async def test_a_new_process_on_a_standby_waits_too(tmp_path):
 async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
     log = CallbackLog()
     async with (
-        LocalCluster() as first,
-        second_cluster() as standby,
+        LocalCluster() as standby,
+        second_cluster() as first,
         three_executors(first, log) as routes,
     ):
         await standby.declare("a", "b", "c")
