@@ -150,6 +150,17 @@ groups:
         annotations:
           summary: "Two live executors in {{ $labels.namespace }} report holding the same shard."
           runbook: docs/runbook.md#shardcoordinatordoubleowned
+      - alert: ShardCoordinatorStopFailed
+        # The second term covers a new leader, whose first sample may already be above zero.
+        expr: >-
+          sum by (job, cluster, namespace) (
+            increase(shard_coordinator_stops_failed_total[15m]) > 0
+            or (shard_coordinator_stops_failed_total unless shard_coordinator_stops_failed_total offset 15m) > 0
+          )
+        labels: { severity: page }
+        annotations:
+          summary: "Shards in {{ $labels.namespace }} stopped without a complete save, so state may be lost."
+          runbook: docs/runbook.md#shardcoordinatorstopfailed
       - alert: ShardCoordinatorHeldAstray
         expr: max by (job, cluster, namespace) (shard_coordinator_shards_held_astray) > 0
         for: 2m

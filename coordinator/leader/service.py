@@ -20,6 +20,7 @@ from coordinator.core.commands import (
     InheritShards,
     Outcome,
     Reason,
+    RecordFailedStops,
     Refused,
     UpdateExecutor,
 )
@@ -28,7 +29,7 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.membership import close_command, join_command
 from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.shard import Fate, Shard
-from coordinator.core.model.types import CloseCause
+from coordinator.core.model.types import CloseCause, ExecutorStatus
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, unowned_keys
@@ -57,6 +58,8 @@ class HeartbeatResult(NamedTuple):
     not_renewed: tuple[str, ...]
     idle_shard_ttl_s: float | None
     report_interval_s: float
+    release_timeout_s: float
+    can_hand_off: bool
 
 
 class ConfirmedTerm(NamedTuple):
@@ -218,6 +221,8 @@ class LeaderService:
                     outcome = await self._join(state, soft, heartbeat)
                     soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
                 case RequiredAction.UPDATE:
+                    # The first handoffs of a leaving executor follow this commit at once.
+                    soft.reports.stopping[heartbeat.executor] = heartbeat.stopping
                     outcome = await self._update(state, heartbeat)
                 case RequiredAction.INHERIT:
                     outcome = await self._inherit(state, soft, heartbeat)
@@ -434,6 +439,22 @@ class LeaderService:
 
         return await _run_shielded(commit())
 
+    async def record_failed_stops(self, command: RecordFailedStops) -> None:
+        """Log and count failed stops, and commit their events if every node reads format 3."""
+        if (view := self.view(command.namespace)) is None:
+            return
+        await self._store.execute(command)
+        for stop in command.stops:
+            view[1].stats.failed_stops_total[stop.cause] += 1
+            log.error(
+                "stop_failed namespace=%s executor=%s shard=%s cause=%s error=%s",
+                command.namespace,
+                command.executor,
+                stop.key,
+                stop.cause,
+                stop.error,
+            )
+
     def expects_room(self, namespace: str) -> bool:
         """Whether the namespace's shards end by themselves, so that it does not stay full."""
         view = self.view(namespace)
@@ -523,4 +544,7 @@ def _heartbeat_result(
         not_renewed=(*state.overdue_of(heartbeat.executor), *unowned),
         idle_shard_ttl_s=policy.idle_shard_ttl_s,
         report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
+        release_timeout_s=policy.handoff.release_timeout_s,
+        can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
+        or any(map(state.accepts, state.executors.values())),
     )

@@ -97,6 +97,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "PrepareShards": commands.PrepareShards,
     "MarkSilent": commands.MarkSilent,
     "EndShards": commands.EndShards,
+    "RecordFailedStops": commands.RecordFailedStops,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -116,7 +117,7 @@ _FORMAT_2: Final[tuple[type[Command], ...]] = (
 )
 """The commands that format 2 introduced."""
 
-_FORMAT_3: Final[tuple[type[Command], ...]] = ()
+_FORMAT_3: Final[tuple[type[Command], ...]] = (commands.RecordFailedStops,)
 """The commands that format 3 introduced."""
 
 COMMAND_TAGS: Final = {kind: tag for tag, kind in _COMMANDS.items()}

@@ -18,6 +18,7 @@ from coordinator.core.commands import (
     DeleteNamespace,
     Entry,
     ExpireActions,
+    FinishOverdue,
     MoveMember,
     Once,
     Outcome,
@@ -215,7 +216,7 @@ class ReplicatedStore:
             usable = self.consensus.format_for_all if entry.pins else self.state.format
             if usable < NAMED_PINS_FORMAT:
                 return await self._pin_expiry.run(entry)
-        if isinstance(entry, CloseIncarnation):  # older nodes reserve all shards in one command
+        if isinstance(entry, CloseIncarnation | FinishOverdue):  # their added fields are optional
             entry = added_fields.limited_to(entry, self.consensus.format_for_all)
         if (
             isinstance(command, CreateNamespace | BeginRestore)

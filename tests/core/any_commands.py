@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from coordinator.core import commands as c
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
@@ -56,6 +57,12 @@ _POOLS: dict[str, Sequence[Any]] = {
     "note": ("", "why"),
     "replaces_auto_park": (False, True),
     "are_temporary": (False, True, True),
+    "records_failures": (False, True),
+    "stops": (
+        (),
+        (c.FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
+        tuple(c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in FRESH),
+    ),
     "is_idle": (False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),

@@ -105,6 +105,7 @@ SCENARIOS: Final = {
     ),
     "SeriesLeftOut": Scenario(15, {f"{P}namespaces_unlisted{_N1}": 3}),
     "DoubleOwned": Scenario(0, {f"{P}shards_double_owned{NS}": 1}, labels=IN_ORDERS),
+    "StopFailed": Scenario(1, {}, growing={f"{P}stops_failed_total{NS}": 1}, labels=IN_ORDERS),
     "HeldAstray": Scenario(2, {f"{P}shards_held_astray{NS}": 1}, labels=IN_ORDERS),
     "Unassigned": Scenario(
         2,

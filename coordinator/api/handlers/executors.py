@@ -23,8 +23,9 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
     HeartbeatResponse,
 )
-from coordinator.core.commands import Acknowledge, EndShards, Refused
+from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
+from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
 from coordinator.core.model.types import Claim, CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.rules.retirement import is_kept
@@ -114,6 +115,7 @@ def _to_heartbeat(
         profile=_profile(body),
         shards=body.shards,
         starting=body.shards.keys() & body.starting if body.starting and body.shards else (),
+        stopping=body.stopping,
         memory=body.memory,
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),
@@ -136,6 +138,8 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         not_renewed=result.not_renewed,
         idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
         report_interval_s=result.report_interval_s,
+        release_timeout_s=result.release_timeout_s,
+        can_hand_off=UNSET if result.can_hand_off else False,
     )
 
 
@@ -328,6 +332,8 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     _check_keys("failed", [claim.key for claim in body.failed])
     _check_keys("idle", [claim.key for claim in body.idle])
     _check_keys("finished", [claim.key for claim in body.finished])
+    _check_keys("failed_stops", [stop.key for stop in body.failed_stops])
+    await _record_failed_stops(ctx)  # first, so that whoever sees a release also sees its failure
     command = Acknowledge(
         namespace=namespace.info.name,
         executor=ctx.executor,
@@ -338,7 +344,7 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
         at_ms=ctx.app.clock.wall_ms(),
     )
     ends_shards = bool(body.idle or body.finished)
-    if body.released or body.prepared or body.failed or not ends_shards:
+    if body.released or body.prepared or body.failed or not (ends_shards or body.failed_stops):
         outcome = await ctx.app.store.execute(command)
         if isinstance(outcome, Refused):
             raise refused(outcome)
@@ -346,6 +352,19 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     kept += await _end_shards(ctx, body.idle, is_idle=True)
     cursor = ctx.cursor_of(ctx.namespace)
     return ctx.respond(CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET))
+
+
+async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> None:
+    stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
+    for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
+        await ctx.app.leader.record_failed_stops(
+            RecordFailedStops(
+                namespace=ctx.namespace_name,
+                executor=ctx.executor,
+                stops=tuple(stops[at : at + EVENTS_PER_KIND_MAX]),
+                at_ms=ctx.app.clock.wall_ms(),
+            )
+        )
 
 
 async def _end_shards(

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from coordinator.config.policy import LeaseSeconds, ShardCount
+from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
 from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
@@ -65,6 +66,10 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     starting: tuple[str, ...] = ()
     """Keys in `shards` whose start has not completed; other keys are ignored. Send it only after a
     response with `accepts_starting`: older nodes reject the field."""
+    stopping: tuple[str, ...] = ()
+    """Keys whose stop is waiting for its turn, or began less than `release_timeout_s` ago. Their
+    release is not overdue. With `leaving`, list all held keys in the order in which to move them.
+    Send it only after a response with `release_timeout_s`: older nodes reject the field."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -88,6 +93,10 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     report_interval_s: float = 0.0
     """While the shards are unchanged, heartbeats may omit `shards` for this many seconds after the
     last one that had it. With 0, the leader needs the list now. Older nodes omit this."""
+    release_timeout_s: float | UnsetType = UNSET
+    """The time for one stop. Older nodes omit this, and reject `stopping` and `failed_stops`."""
+    can_hand_off: bool | UnsetType = UNSET
+    """False if the executor is leaving and no other executor takes shards. Otherwise omitted."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):
@@ -122,6 +131,15 @@ class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
 
 
+class FailedStopRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A run of a shard whose state may not have been saved."""
+
+    key: ShardKey  #: Shard key.
+    epoch: Epoch  #: The epoch under which it ran.
+    cause: StopFailure  #: What went wrong.
+    error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
+
+
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An executor's acknowledgements. Late and repeated entries are harmless."""
 
@@ -131,6 +149,8 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     failed: list[FailedClaim] = []  #: Shards that failed to start or warm up.
     idle: list[ClaimRecord] = []  #: Running shards to retire, unused for `idle_shard_ttl_s`.
     finished: list[ClaimRecord] = []  #: Running shards to retire, because their work is done.
+    failed_stops: Annotated[list[FailedStopRecord], Meta(max_length=1000)] = []
+    """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):

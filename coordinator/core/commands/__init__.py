@@ -47,9 +47,11 @@ from coordinator.core.commands.handoffs import (
     AbortHandoffs,
     Acknowledge,
     AssignShards,
+    FailedStop,
     FinishOverdue,
     MarkOverdue,
     MoveShard,
+    RecordFailedStops,
     StartHandoffs,
 )
 from coordinator.core.commands.loads import RecordLoads
@@ -112,6 +114,7 @@ __all__ = [
     "Entry",
     "EvictExecutor",
     "ExpireActions",
+    "FailedStop",
     "FinishDrains",
     "FinishOverdue",
     "ForceNewCluster",
@@ -137,6 +140,7 @@ __all__ = [
     "RaiseEpochFloor",
     "RaiseMassFailure",
     "Reason",
+    "RecordFailedStops",
     "RecordLoads",
     "RecordMemory",
     "RecoverCluster",
@@ -176,6 +180,7 @@ NamespaceCommand = (
     | AbortHandoffs
     | MarkOverdue
     | FinishOverdue
+    | RecordFailedStops
     | Acknowledge
     | MoveShard
     | DeclareShards

@@ -1,7 +1,9 @@
 """Commands that assign shards and move them between executors."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from coordinator.core.model.events import StopFailure
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Claim, HandoffStart, Placement
 
@@ -49,6 +51,28 @@ class FinishOverdue:
 
     namespace: str
     claims: tuple[Claim, ...]
+    at_ms: int
+    records_failures: bool = field(default=False, metadata=since_format(3))
+    """Whether each of them also gets a `stop_failed` event."""
+
+
+@dataclass(frozen=True, slots=True)
+class FailedStop:
+    """A run of a shard whose state may not have been saved."""
+
+    key: str
+    epoch: int
+    cause: StopFailure
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordFailedStops:
+    """Record an executor's failed stops as events."""
+
+    namespace: str
+    executor: str
+    stops: tuple[FailedStop, ...]
     at_ms: int
 
 

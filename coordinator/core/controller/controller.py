@@ -13,6 +13,7 @@ from coordinator.core.commands import (
     CloseIncarnation,
     CloseWindow,
     Command,
+    FinishOverdue,
     InheritShards,
     MarkSilent,
     Outcome,
@@ -48,6 +49,7 @@ from coordinator.core.controller.required_moves import (
     plan_required_moves,
 )
 from coordinator.core.controller.strays import plan_strays
+from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Namespace
 from coordinator.core.state.namespace import NamespaceState
@@ -210,13 +212,14 @@ class Controller:
             case AdoptClaims() | CloseWindow():
                 if isinstance(outcome, Applied):
                     soft.record_claims(namespace, command, outcome, now)
+            case FinishOverdue() if isinstance(outcome, Applied):
+                soft.stats.failed_stops_total[StopFailure.LATE] += outcome.count
             case MarkSilent():
                 record_silence_marks(namespace, soft, outcome, now)
             case RecordLoads():
                 soft.checkpoint.record_outcome(command, now, is_applied=is_applied)
-            case StartHandoffs():
-                if is_applied:
-                    self._record_moves(command, soft, namespace, now)
+            case StartHandoffs() if is_applied:
+                self._record_moves(command, soft, namespace, now)
             case _:
                 pass
 

@@ -14,6 +14,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.model.actions import Target, targets_of
+from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
 from coordinator.core.rules.expiry import expired_pins
@@ -41,11 +42,12 @@ def plan_deadlines(
     stuck: list[HandoffId] = []
     hung: list[HandoffId] = []
     withheld = _withheld(namespace, soft, now)
+    spared = withheld | _in_time(namespace, soft, now)
     for handoff, (state, _) in sorted(soft.handoffs.open.items()):
         if state is ShardState.PREPARING:
             if handoff in late or not _is_target_open(namespace, handoff):
                 stuck.append(handoff)
-        elif handoff in late and handoff not in soft.handoffs.overdue and handoff not in withheld:
+        elif handoff in late and handoff not in soft.handoffs.overdue and handoff not in spared:
             hung.append(handoff)
     over = sorted(
         handoff
@@ -60,17 +62,21 @@ def plan_deadlines(
     if hung:
         commands.append(MarkOverdue(namespace=name, claims=_claims(hung), at_ms=at_ms))
     if over:
-        commands.append(FinishOverdue(namespace=name, claims=_claims(over), at_ms=at_ms))
+        claims = _claims(over[:EVENTS_PER_KIND_MAX])  # a merged event would not name the shards
+        commands.append(
+            FinishOverdue(namespace=name, claims=claims, at_ms=at_ms, records_failures=True)
+        )
     return commands
 
 
 def next_deadline(namespace: NamespaceState, soft: SoftState, now: float) -> float | None:
     """When the next handoff times out."""
     withheld = _withheld(namespace, soft, now)
+    spared = withheld | _in_time(namespace, soft, now)
     times = [
         since + namespace.info.policy.handoff.release_timeout_s
         for handoff, (_, since) in soft.handoffs.open.items()
-        if handoff not in soft.handoffs.overdue and handoff not in withheld
+        if handoff not in soft.handoffs.overdue and handoff not in spared
     ]
     bound_s = namespace.info.lease_bound_s
     times += [
@@ -79,6 +85,24 @@ def next_deadline(namespace: NamespaceState, soft: SoftState, now: float) -> flo
         if handoff not in withheld
     ]
     return min((max(at, now) for at in times), default=None)
+
+
+def _in_time(namespace: NamespaceState, soft: SoftState, now: float) -> set[HandoffId]:
+    """The releases that the owner reports as queued or within their time.
+
+    A new leader also assumes that of owners that it has not heard from.
+    """
+    by_owner: dict[str, list[HandoffId]] = {}
+    for handoff, (state, _) in soft.handoffs.open.items():
+        if state is ShardState.RELEASING and (shard := namespace.shards.get(handoff[0])):
+            by_owner.setdefault(shard.executor or "", []).append(handoff)
+    in_time: set[HandoffId] = set()
+    reports, info = soft.reports.stopping, namespace.info
+    is_new = now - soft.began_at < min(info.lease_bound_s, info.policy.handoff.release_timeout_s)
+    for owner, handoffs in by_owner.items():
+        is_unheard, keys = is_new and owner not in reports, {*reports.get(owner, ())}
+        in_time.update(handoff for handoff in handoffs if is_unheard or handoff[0] in keys)
+    return in_time
 
 
 def _withheld(namespace: NamespaceState, soft: SoftState, now: float) -> frozenset[HandoffId]:

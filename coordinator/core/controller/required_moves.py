@@ -5,6 +5,7 @@ These moves do not use the balancer's budget. `drain_in_flight` limits them inst
 
 from collections.abc import Iterator
 from itertools import islice
+from math import inf
 from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
@@ -198,6 +199,8 @@ def _start_handoffs(
     """Choose targets for the shards, and start at most `count` handoffs."""
     causes = {shard.key: cause for shard, cause in pending}
     placements = choose_executors(soft, fleet, [shard for shard, _ in pending])
+    if turns := _stop_turns(soft, pending):
+        placements.sort(key=lambda placement: turns.get(placement.key, inf))
     moves = [
         _start(
             namespace, namespace.shards[placement.key], placement.executor, causes[placement.key]
@@ -209,6 +212,15 @@ def _start_handoffs(
     if not moves:
         return []
     return [StartHandoffs(namespace=namespace.info.name, moves=tuple(moves), at_ms=at_ms)]
+
+
+def _stop_turns(soft: SoftState, pending: list[tuple[Shard, Cause]]) -> dict[str, int]:
+    """The position of each shard in the order in which its leaving owner stops them, if known."""
+    owners = {shard.executor or "" for shard, cause in pending if cause is Cause.LEAVING}
+    orders = {name: order for name in owners if (order := soft.reports.stopping.get(name))}
+    turns = {key: turn for order in orders.values() for turn, key in enumerate(order)}
+    # A shard that is missing from its owner's list has already stopped.
+    return {shard.key: turns.get(shard.key, -1) for shard, _ in pending if shard.executor in orders}
 
 
 def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -> HandoffStart:

@@ -73,6 +73,8 @@ class EventKind(StrEnum):
     HANDOFF_OVERDUE = "handoff_overdue"
     """The owner missed the release deadline, so its lease on this shard is no longer renewed."""
     START_FAILED = "start_failed"
+    STOP_FAILED = "stop_failed"
+    """The shard's state may not have been saved. `cause` is a `StopFailure`. Needs format 3."""
     SHARD_PARKED = "shard_parked"
     SHARD_UNPARKED = "shard_unparked"
     STRIKES_FORGOTTEN = "strikes_forgotten"
@@ -108,6 +110,19 @@ class EventKind(StrEnum):
     RESTORE_STARTED = "restore_started"
     RESTORE_ENDED = "restore_ended"
     EPOCH_FLOOR_RAISED = "epoch_floor_raised"
+
+
+class StopFailure(StrEnum):
+    """Why a shard's state may not have been saved."""
+
+    ERROR = "error"
+    """The stop raised an error."""
+    CRASHED = "crashed"
+    """The shard's code failed while it was running, so its stop will not run."""
+    LATE = "late"
+    """The stop had not ended when the shard's lease did."""
+    UNFINISHED = "unfinished"
+    """The executor exited before the stop ended."""
 
 
 ROUTINE: Final = (

@@ -12,6 +12,7 @@ from coordinator.core.commands import (
     Acknowledge,
     Applied,
     AssignShards,
+    FailedStop,
     FinishOverdue,
     MarkOverdue,
     MoveShard,
@@ -22,7 +23,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.actions import UndoState
-from coordinator.core.model.events import EventKind
+from coordinator.core.model.events import EventKind, StopFailure
 from coordinator.core.model.shard import (
     HANDOFF_STATES,
     VACANT,
@@ -34,6 +35,7 @@ from coordinator.core.model.shard import (
     StrikeKind,
 )
 from coordinator.core.model.types import Claim, CloseCause
+from coordinator.core.rules.failed_stops import emit_failed_stop
 from coordinator.core.rules.poison import add_strike
 from coordinator.core.state.transaction import Transaction
 
@@ -206,6 +208,9 @@ def finish_overdue(txn: Transaction, command: FinishOverdue) -> Outcome:
     for claim in command.claims:
         shard = _in_handoff(txn, claim)
         if shard is not None and shard.overdue:
+            if command.records_failures:
+                stop = FailedStop(shard.key, shard.epoch, StopFailure.LATE)
+                emit_failed_stop(txn, shard.executor, stop, command.at_ms)
             complete(txn, shard, command.at_ms)
             count += 1
     return Applied(count=count)

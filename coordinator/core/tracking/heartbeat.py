@@ -1,6 +1,6 @@
 """A heartbeat as the core sees it, and the results of validating one."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Protocol
@@ -40,6 +40,8 @@ class Heartbeat:
     shards: Mapping[str, ReportedShard] | None
     starting: Collection[str] = ()
     """Keys in `shards` whose start has not completed. Older kits report none."""
+    stopping: Sequence[str] = ()
+    """Keys whose stop is waiting for its turn or within its time, in the order of their stops."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     declares_capacity: bool = False

@@ -1,6 +1,6 @@
 """Records the contents of accepted heartbeats."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from coordinator.core.model.shard import ShardState
@@ -38,6 +38,8 @@ class ExecutorReports:
         add 0.1 s to each garbage collection."""
         self.steady: dict[str, int] = {}
         """By executor, the assignment revision at which it owned every shard that it reported."""
+        self.stopping: dict[str, Sequence[str]] = {}
+        """`Heartbeat.stopping` of each executor that this leader has heard from."""
         self.totals = ExecutorTotals(loads, self.steady)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -45,6 +47,7 @@ class ExecutorReports:
         name = (heartbeat.executor, heartbeat.incarnation)
         is_repeated = self.sequences.get(name) == heartbeat.sequence
         self.sequences[name] = heartbeat.sequence
+        self.stopping[heartbeat.executor] = heartbeat.stopping
         if heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.leaving.add(name)
         if heartbeat.process is not None:
@@ -71,6 +74,7 @@ class ExecutorReports:
         self._loads.restart(executor)
         self.keys.pop(executor, None)
         self.steady.pop(executor, None)
+        self.stopping.pop(executor, None)
         self._strays.forget(executor)
 
     def interval_s(self, namespace: NamespaceState, executor: str) -> float:

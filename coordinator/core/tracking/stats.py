@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import Final
 
 from coordinator.core.histogram import LONG_S, Histogram
+from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import Plan
@@ -51,6 +52,9 @@ class LeaderStats:
     moves_total: dict[str, int] = field(default_factory=dict)
     ended_total: dict[str, int] = field(default_factory=dict)
     """Shards retired at their owner's request, by cause."""
+    failed_stops_total: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(StopFailure, 0)  # an alert needs the first increase
+    )
     expirations_total: int = 0
     _opened: dict[HandoffId, tuple[float, str]] = field(default_factory=dict)
     _unowned: int = 0

@@ -33,6 +33,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: Caller):
         "not_renewed": [],
         "accepts_starting": True,
         "report_interval_s": 0.0,
+        "release_timeout_s": 30.0,
     }
 
 

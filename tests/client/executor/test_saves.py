@@ -3,13 +3,17 @@
 import asyncio
 import contextlib
 import contextvars
+import itertools
+import json
 import sqlite3
 import threading
 
 import pytest
 
-from shard_coordinator import Executor, Switchboard
+from shard_coordinator import Executor, IncarnationClosed, Switchboard
 from shard_coordinator.testing import LocalCluster
+from tests.client.fake_coordinator import FakeCoordinator, refusal
+from tests.waiting import until
 
 
 class Counters:
@@ -102,7 +106,7 @@ async def test_saves_do_not_wait_for_a_reservation():
 
 async def test_an_evicted_executor_uses_its_whole_time_and_the_rest_of_its_lease():
     async with service(2) as (cluster, counters):
-        with pytest.raises(Exception, match="evicted"):  # noqa: PT012
+        with pytest.raises(IncarnationClosed, match="evicted"):  # noqa: PT012
             async with counters.executor("a") as a:
                 await counters.fill(a, 100)
                 shard = a.owned("k0000")
@@ -158,13 +162,13 @@ def plain_executor(cluster, run, **options):
 async def test_both_halves_of_a_plain_generator_share_a_thread_and_a_context():
     saved, threads = [], set()
     variable = contextvars.ContextVar("key")
-    together = threading.Barrier(4)
+    together, turns = threading.Barrier(4), itertools.count()
 
     def run(shard):
         token, database = variable.set(shard.key), sqlite3.connect(":memory:")
         threads.add(threading.current_thread())
         yield
-        if len(saved) < 4:
+        if next(turns) < 4:
             together.wait(30)
         database.close()
         saved.append(variable.get())
@@ -203,3 +207,189 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
     returns.set()
     assert "stop_changes_thread" in caplog.text
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
+
+
+async def failed_stops(cluster):
+    return (await cluster.operator().events("test", kinds=["stop_failed"], limit=1000)).events
+
+
+@pytest.mark.parametrize("how", ["drain", "pins", "parks", "deletes"])
+async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(how):
+    async with (
+        service(25) as (cluster, counters),
+        counters.executor("a", max_concurrent_callbacks=2) as a,
+    ):
+        keys, operator = await counters.fill(a, 8), cluster.operator()
+        async with counters.executor("b") as b:
+            for key in keys:
+                if how == "pins":
+                    await operator.pin_shard("test", key, "b", reason="test")
+                elif how == "parks":
+                    await operator.drain_shard("test", key, reason="test")
+                elif how == "deletes":
+                    await operator.retire_shard("test", key)
+            if how == "drain":
+                await operator.drain_executor("test", "a", reason="test")
+            await cluster.advance(52)
+            await cluster.elect()
+            serving = [*filter(None, map(a.owned, keys))]
+            assert len(serving) == 2
+            for shard in serving:
+                await counters.add(shard)
+            await cluster.until(lambda: "a" not in cluster.owners().values())
+            assert counters.saved == counters.counted
+            assert counters.saving_max == 2
+            assert not (await operator.events("test", kinds=["handoff_overdue"])).events
+            for shard in filter(None, map(b.owned, keys)):
+                await counters.add(shard)
+            counters.save_s = 0
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_peer, caplog):
+    async with service(2) as (cluster, counters), counters.executor("a", leave_timeout_s=5) as a:
+        keys = await counters.fill(a, 200)
+        async with counters.executor("b") if has_peer else contextlib.nullcontext():
+            began_at = cluster.now()
+            await a.leave()
+            assert min(counters.began_at.values()) - began_at < 0.1
+            assert sorted(counters.saved) == keys[-32:]
+            assert [k for k in keys if cluster.owners()[k] == "b"] == keys[-32:] * has_peer
+            events = await failed_stops(cluster)
+            assert sorted(key for one in events for key in json.loads(one.detail)) == keys[:-32]
+            assert {(one.executor, one.cause) for one in events} == {("a", "unfinished")}
+            assert [key for key in keys if repr(key) in caplog.text] == keys[:-32]
+
+
+async def test_hung_stops_are_reported_and_do_not_block_the_others():
+    async with (
+        service(1000) as (cluster, counters),
+        counters.executor("a", max_concurrent_callbacks=1) as a,
+    ):
+        waiting, hung = await counters.fill(a, 2)
+        async with counters.executor("b"):
+            await cluster.operator().drain_executor("test", "a", reason="test")
+            await cluster.advance(1)
+            counters.save_s = 1
+            await cluster.until(lambda: set(cluster.owners().values()) == {"b"}, within_s=50)
+            assert list(counters.saved) == [waiting]
+            assert [(e.shard, e.cause) for e in await failed_stops(cluster)] == [(hung, "late")]
+
+
+async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reported():
+    async with service(4) as (cluster, counters):
+
+        async def run_old():
+            async with counters.executor("a", max_concurrent_callbacks=1) as old:
+                keys.extend(await counters.fill(old, 4))
+                await cluster.advance(60)
+
+        keys, old = [], asyncio.create_task(run_old())
+        await cluster.until(lambda: keys)
+        async with counters.executor("a") as new:
+            await cluster.until(new.running)
+            unsaved = set(keys) - counters.saved.keys()
+            with pytest.raises(IncarnationClosed):
+                await old
+            assert {(e.shard, e.cause) for e in await failed_stops(cluster)} == {
+                (key, "late") for key in unsaved
+            }
+            assert 0 < len(unsaved) < len(keys)
+
+
+async def test_shards_are_saved_when_their_namespace_is_deleted():
+    async with service(2) as (cluster, counters), counters.executor("a") as a:
+        await counters.fill(a, 100)
+        await cluster.operator().delete_namespace("test", force=True)
+        await cluster.until(lambda: counters.saved == counters.counted)
+
+
+async def failing_save(_shard):
+    yield
+    raise OSError("disk full \udcff" + "!" * 2000)
+
+
+@pytest.mark.parametrize("how", ["park", "finish", "exit"])
+async def test_a_save_that_raises_is_an_event(how):
+    async with LocalCluster() as cluster, plain_executor(cluster, failing_save) as a:
+        await cluster.declare("k")
+        await cluster.until(a.running)
+        epoch = a.running()["k"]
+        if how == "park":
+            await cluster.operator().drain_shard("test", "k", reason="test")
+        elif how == "finish":
+            a.owned("k").finish()
+        else:
+            await a.leave()
+        await cluster.until(lambda: not cluster.owners())
+        (event,) = await failed_stops(cluster)
+        assert (event.shard, event.epoch, event.executor, event.cause) == ("k", epoch, "a", "error")
+        assert event.detail == "OSError: disk full ?".ljust(256, "!")
+
+
+async def test_a_generator_that_fails_while_running_is_an_event():
+    async def fail():
+        await asyncio.sleep(1)
+        raise OSError("connection lost")
+
+    async def run(_shard):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+            yield
+
+    async with LocalCluster(shard_count=1) as cluster, plain_executor(cluster, run):
+        await cluster.advance(5)
+        (event,) = await failed_stops(cluster)
+        assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
+
+
+async def test_before_format_3_failed_stops_are_logged_and_counted(caplog):
+    async def run(shard):
+        yield
+        await asyncio.sleep(1000 * int(shard.key))
+        raise OSError("disk full")
+
+    async with LocalCluster(shard_count=2) as cluster, plain_executor(cluster, run) as a:
+        cluster._node.consensus.format_for_all = 2
+        await cluster.until(a.running)
+        for key in "01":
+            await cluster.operator().drain_shard("test", key, reason="test")
+        await cluster.until(lambda: not cluster.owners())
+        assert cluster._node.state.format < 3
+        assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
+        metrics = await cluster.transport().request(
+            "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
+        )
+        for cause, count in {"error": 1, "late": 1, "unfinished": 0}.items():
+            assert f'stops_failed_total{{namespace="test",reason="{cause}"}} {count}' in (
+                metrics.body.decode()
+            )
+
+
+@pytest.mark.parametrize("is_advertised", [False, True])
+async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_time, is_advertised):
+    class OlderNode(FakeCoordinator):
+        async def request(self, method, url, *, body, **options):
+            if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
+                assert is_advertised
+                return refusal(422, "invalid")
+            return await super().request(method, url, body=body, **options)
+
+        def _ok(self, body):  # as if a newer node had led a moment ago
+            return super()._ok(body | {"release_timeout_s": 30} if is_advertised else body)
+
+    async def stop(_shard):
+        await asyncio.sleep(1.5)
+        raise OSError("disk full")
+
+    fake = OlderNode(virtual_time)
+    fake.assign(a=(5, "run"), b=(6, "run"))
+    async with fake.executor(on_stop=stop, max_concurrent_callbacks=1) as executor:
+        await until(executor.running)
+        fake.assign(a=(5, "release"), b=(6, "release"))
+        await asyncio.sleep(0.1)
+        fake.not_renewed = ["a", "b"]  # its deadline includes the wait, so both stop at once
+        await asyncio.sleep(1.6)
+        assert {ref["key"] for ack in fake.acks for ref in ack["released"]} == {"a", "b"}
+        sequence = fake.beats[-1]["sequence"]
+        await until(lambda: fake.beats[-1]["sequence"] > sequence)

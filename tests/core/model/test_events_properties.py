@@ -9,7 +9,7 @@ from tests.core.test_properties import WALKS, begun, walk
 
 SILENT = (c.DeclareShards, c.SettleReserved, c.RestoreRecords, c.ImportShards, c.ReissueEpochs)
 """These need not emit an event, because there can be a million shards."""
-REPORTS = (c.NoteStrays, c.EndRestore)
+REPORTS = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
 """These emit an event without changing a table."""
 
 
