@@ -39,7 +39,7 @@ class Fleet:
     async def start(self, worker, lifespan="on", **options):
         app = build_app(worker, self.events, self.gate)
         defaults = {"key": "/k/{key}", "state": self.state, "ready_path": "/readyz", "name": worker}
-        defaults |= {"namespace": NAMESPACE, "endpoints": self.endpoints}
+        defaults |= {"namespace": NAMESPACE, "endpoints": self.endpoints, "finish_timeout_s": 20}
         app.add_middleware(ShardMiddleware, **defaults | options)
         await self.serve(worker, app, lifespan=lifespan)
 

@@ -74,8 +74,8 @@ async def websocket(socket):
 
 
 async def pid(request):
-    if not ballast:
-        ballast.extend(bytearray(b"x") * 2**20 for _ in range(int(request.query_params["grow_mb"])))
+    if str(os.getpid()) in request.query_params.getlist("grow") and not ballast:
+        ballast.append(bytearray(b"x") * 200 * 2**20)
     return JSONResponse(os.getpid())
 
 

@@ -5,6 +5,7 @@ import collections
 import contextlib
 import dataclasses
 import itertools
+import os
 import signal
 from pathlib import Path
 
@@ -26,36 +27,49 @@ GUNICORN = "gunicorn -w 2 -b 127.0.0.1:{port} --no-control-socket -k "
 class Server:
     command: str
     recycling: str | None  # the options that turn it on
-    grow_mb: int = 0  # for a server that recycles by memory, not by requests
+    reloading: str = ""
+    recycles_by_memory: bool = False
     instances: int = 1  # for two workers in all
+    can_break_off: bool = True  # an unfinished response
 
 
 SERVERS = {
     "uvicorn": Server(
-        "uvicorn --workers 2 --port {port} --timeout-worker-healthcheck 60",
-        "--limit-max-requests 150",
+        "uvicorn --workers 2 --port {port}",
+        "--limit-max-requests 300",
+        reloading="--timeout-worker-healthcheck 60",  # also limits a replacement's startup
     ),
-    "gunicorn": Server(GUNICORN + "asgi", "--max-requests 150"),
-    "gunicorn+uvicorn": Server(GUNICORN + "uvicorn.workers.UvicornWorker", "--max-requests 150"),
+    "gunicorn": Server(GUNICORN + "asgi --asgi-disconnect-grace-period 60", "--max-requests 300"),
+    "gunicorn+uvicorn": Server(GUNICORN + "uvicorn.workers.UvicornWorker", "--max-requests 300"),
     "hypercorn": Server(
-        "hypercorn -w 2 -b 127.0.0.1:{port} --graceful-timeout 30", "--max-requests 150"
+        "hypercorn -w 2 -b 127.0.0.1:{port} --graceful-timeout 30", "--max-requests 300"
     ),
     "granian": Server(
         "granian --interface asgi --workers 2 --port {port} --respawn-interval 0",
         "--workers-max-rss 200 --rss-sample-interval 1",
-        grow_mb=200,
+        recycles_by_memory=True,
     ),
-    "daphne": Server("daphne -b 127.0.0.1 -p {port}", None, instances=2),
+    "daphne": Server("daphne -b 127.0.0.1 -p {port}", None, instances=2, can_break_off=False),
 }
-# Daphne is one process without a supervisor, so it can neither reload nor recycle.
+# Starting a server is the main cost, so each run has several steps. The last one ends the server.
+RUNS = {
+    "evict": ["evict", "evict busy", "stop"],
+    "reload": ["reload", "reload busy", "stop busy"],
+    "recycle": ["recycle", "recycle busy", "interrupt"],
+}
 CASES = [
-    (name, event)
-    for name in SERVERS
-    for event in ("stop", "reload", "recycle", "evict")
-    if name != "daphne" or event in {"stop", "evict"}
+    pytest.param(server, steps, id=f"{name}-{run}")
+    for name, server in SERVERS.items()
+    for run, steps in RUNS.items()
+    if server.recycling
+]
+# Daphne is one process without a supervisor, so it can neither reload nor recycle.
+CASES += [
+    pytest.param(SERVERS["daphne"], steps, id=f"daphne-{steps[0].split()[0]}")
+    for steps in (RUNS["evict"], ["stop busy"], ["interrupt"])
 ]
 KINDS = ("idle", "events", "ndjson", "websocket", "poll", "background")
-# With several keys of each kind, both workers own some, and some requests are forwarded.
+# Each worker owns two keys of each kind. Chance decides which requests are forwarded.
 KEYS = ["slow", *(f"{kind}-{number}" for kind in KINDS for number in range(4))]
 
 
@@ -66,7 +80,7 @@ class Service:
         self.servers, self.operator, self.http = servers, operator, http
         self.acknowledged = collections.Counter()
         self.open_work = []
-        self.pids = set()  # of the first two workers
+        self.pids = set()
         self._turns = itertools.count()
 
     def url(self, path):
@@ -88,21 +102,22 @@ class Service:
             await self.servers.start(f"web-{number}", port, *argv, NAMESPACE=NAMESPACE)
         self.pids = await self.find_workers()
 
-    async def get_pid(self, grow_mb=0):
+    async def get_pid(self, grow=()):
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+            parameters = [("grow", pid) for pid in grow]
             async with (
                 asyncio.timeout(1),
-                self.http.get(self.url(f"/pid?grow_mb={grow_mb}")) as got,
+                self.http.get(self.url("/pid"), params=parameters) as got,
             ):
                 return await got.json()
 
-    async def find_workers(self, besides=()):
+    async def find_workers(self):
         """Wait until two workers have joined and respond."""
         found = set()
         async with asyncio.timeout(WAIT_S):
             while len(found) < 2:
                 found |= set(await asyncio.gather(self.get_pid(), self.get_pid()))
-                found -= {None, *besides}
+                found.discard(None)
                 await asyncio.sleep(0.3)  # few requests, because they count towards recycling
         return found
 
@@ -111,11 +126,27 @@ class Service:
             self.acknowledged[key] += 1
             assert await response.json() == self.acknowledged[key], key
 
+    async def spread(self):
+        """Count each key once, and divide the keys between the workers."""
+        await asyncio.gather(*map(self.count, KEYS))
+        names = sorted(view.executor for view in await self.operator.executors(NAMESPACE))
+        await asyncio.gather(*map(self._move, KEYS, itertools.cycle(names)))
+        await asyncio.gather(*map(self.count, KEYS))
+        assert set({key: pid for key, _, pid in self.journal("load")}.values()) == self.pids
+
+    async def _move(self, key, name):
+        async with asyncio.timeout(WAIT_S):
+            while (shard := await self.operator.shard(NAMESPACE, key)).executor != name:
+                if shard.next is None:
+                    await self.operator.move_shard(NAMESPACE, key, to=name, reason="test")
+                await asyncio.sleep(0.2)
+
     async def begin_work(self, key):
         kind = key.partition("-")[0]
         if kind == "poll":
+            before = self._count_polls(key)
             self.open_work.append(asyncio.create_task(self._poll(key)))
-            await until(lambda: key in {row[0] for row in self.journal("poll")}, WAIT_S)
+            await until(lambda: self._count_polls(key) > before, WAIT_S)
             return
         if kind == "background":
             async with self.http.get(self.url(f"/k/{key}/background")) as response:
@@ -129,18 +160,25 @@ class Service:
             media_type = "text/event-stream" if kind == "events" else "application/x-ndjson"
             response = await self.http.get(self.url(f"/k/{key}/stream?type={media_type}"))
             await response.content.readline()
-            self.open_work.append(asyncio.create_task(self._read_to_the_end(response)))
+            self.open_work.append(asyncio.create_task(self._read_stream(kind, response)))
         else:
             return
         self.acknowledged[key] += 1
 
-    async def _poll(self, key):
-        with contextlib.suppress(aiohttp.ClientError):
-            await self._read_to_the_end(await self.http.get(self.url(f"/k/{key}/poll")))
+    def _count_polls(self, key):
+        return [row[0] for row in self.journal("poll")].count(key)
 
-    async def _read_to_the_end(self, response):
-        with contextlib.suppress(aiohttp.ClientError), contextlib.closing(response):
-            await response.read()
+    async def _poll(self, key):
+        with pytest.raises(aiohttp.ClientResponseError, match="504"):
+            await self.http.get(self.url(f"/k/{key}/poll"))
+
+    async def _read_stream(self, kind, response):
+        with contextlib.closing(response):
+            if kind == "events":
+                await response.read()
+            elif self.server.can_break_off:
+                with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
+                    await response.read()
 
     async def _wait_for_close(self, socket):
         await socket.receive()
@@ -149,15 +187,24 @@ class Service:
     async def stop(self):
         await asyncio.gather(*map(self.servers.stop, list(self.servers.processes.running)))
 
+    async def interrupt(self):
+        """Press Ctrl-C, which signals the workers too."""
+        processes = self.servers.processes.running.values()
+        for process in processes:
+            os.killpg(process.pid, signal.SIGINT)
+        await until(lambda: all(one.returncode is not None for one in processes), WAIT_S)
+
     async def reload(self):
         self.servers.processes.send("web-0", signal.SIGHUP)
         await self._wait_for_replacements()
 
     async def recycle(self):
+        earlier = len(self.journal("save"))
+        grow = self.pids if self.server.recycles_by_memory else ()
         async with asyncio.timeout(WAIT_S):
-            while not self.pids <= {pid for _, _, pid in self.journal("save")}:
-                if await self.get_pid(self.server.grow_mb) not in self.pids:
-                    await asyncio.sleep(0.3)
+            while not self.pids <= {pid for _, _, pid in self.journal("save")[earlier:]}:
+                if await self.get_pid(grow) not in self.pids or grow:
+                    await asyncio.sleep(0.1)
         await self._wait_for_replacements()
 
     async def evict(self):
@@ -176,7 +223,7 @@ class Service:
 
     async def _wait_for_replacements(self):
         await until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in self.pids), WAIT_S)
-        await self.find_workers(besides=self.pids)
+        self.pids = await self.find_workers()
 
 
 @pytest.fixture
@@ -188,26 +235,22 @@ async def service(fleet, servers):
         yield Service(servers, fleet.operator, http)
 
 
-@pytest.mark.parametrize("work", ["idle", "busy"])
-@pytest.mark.parametrize(("name", "event"), CASES)
-async def test_saved_counts_equal_acknowledged_counts(service, name, event, work):
-    server = SERVERS[name]
-    await service.start(server, server.recycling if event == "recycle" else "")
-    await asyncio.gather(*map(service.count, KEYS))
-    assert {pid for _, _, pid in service.journal("load")} == service.pids
-    if work == "busy":
-        await asyncio.gather(*map(service.begin_work, KEYS))
-
-    await getattr(service, event)()
-    async with asyncio.timeout(WAIT_S):
-        await asyncio.gather(*service.open_work)
-    if event != "stop":
-        await asyncio.gather(*map(service.count, KEYS))
-        await service.stop()
+@pytest.mark.parametrize(("server", "steps"), CASES)
+async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
+    options = {"recycle": server.recycling, "reload": server.reloading}
+    await service.start(server, options.get(steps[0], ""))
+    for step in steps:
+        event, _, is_busy = step.partition(" ")
+        await service.spread()
+        if is_busy:
+            await asyncio.gather(*map(service.begin_work, KEYS))
+        await getattr(service, event)()
+        async with asyncio.timeout(WAIT_S):
+            await asyncio.gather(*service.open_work)
 
     assert {key: count for key, count, _ in service.journal("save")} == service.acknowledged
+    rows = read_journal(service.servers.folder)
     for key in KEYS:
-        rows = read_journal(service.servers.folder)
         actions = [action for action, of, _, _ in rows if of == key and action != "poll"]
         assert actions == ["load", "save"] * (len(actions) // 2), key
     assert await service.operator.executors(NAMESPACE) == []

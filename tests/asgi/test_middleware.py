@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from shard_coordinator import Executor, Misdirected, shard_for
-from shard_coordinator.asgi import local, worker
+from shard_coordinator.asgi import exchange, worker
 from shard_coordinator.asgi.identity import Credentials
 from shard_coordinator.asgi.peers import PeerClient
 from tests.client.conftest import NAMESPACE, POLICY, Cluster
@@ -99,7 +99,7 @@ async def test_a_handoff_finishes_requests_and_holds_new_ones(pair, via):
 
 @both_ways
 async def test_a_handoff_ends_streams_and_websockets(pair, via, monkeypatch):
-    monkeypatch.setattr(local, "STREAM_GRACE_S", 0.1)
+    monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
     async with (
         pair.http.get(pair.url(via, "/k/x/stream")) as events,
         pair.http.get(pair.url(via, "/k/x/stream?kind=text/csv")) as download,

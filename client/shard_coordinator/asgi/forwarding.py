@@ -73,7 +73,7 @@ async def forward(
     """
     channel = link.open((key, scope, first))
     upload: asyncio.Task[Exception | None] | None = None
-    sent = channel.relayed
+    sent = Progress()
     try:
         while True:
             kind, payload = await channel.get()

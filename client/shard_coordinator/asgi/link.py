@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from shard_coordinator.asgi.messages import Message, Progress
+from shard_coordinator.asgi.messages import Message
 from shard_coordinator.asgi.portable import to_builtin
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
@@ -52,8 +52,6 @@ class Channel:
         self._waiters: Final[list[asyncio.Future[None]]] = []
         self._window = WINDOW_BYTES
         self._consumed = 0
-        self.relayed: Final = Progress()
-        """What the forwarding worker has sent to its client."""
         self.last: tuple[Kind, Any] | None = None
         """The frame that closed the channel."""
 

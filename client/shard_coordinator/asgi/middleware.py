@@ -10,6 +10,7 @@ from typing import Final, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.exchange import TimeLimits
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     added_state,
@@ -38,7 +39,7 @@ from shard_coordinator.asgi.messages import (
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.asgi.signals import exits_only_by_signal
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
-from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
+from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX, LEAVE_TIMEOUT_S
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -113,7 +114,9 @@ class ShardMiddleware:
             self._read_key = key_reader(key)
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             leave_timeout_s = executor_options.get("leave_timeout_s", LEAVE_TIMEOUT_S)
-            self._shards = LocalShards(state, finish_timeout_s, leave_timeout_s, recorder)
+            concurrency = executor_options.get("max_concurrent_callbacks", CONCURRENT_CALLBACKS_MAX)
+            limits = TimeLimits(finish_timeout_s, leave_timeout_s)
+            self._shards = LocalShards(state, limits, concurrency, recorder)
         except (TypeError, ValueError) as error:
             # FastAPI builds its middleware in the lifespan call. A server takes an exception from
             # that call for a lack of lifespan support, and starts anyway.
@@ -238,7 +241,8 @@ class ShardMiddleware:
 
         async def there(owner: Owner) -> None:
             link = await worker.peers.link(owner.address, worker.name)
-            await forward(link, key, portable, receive, send, first=first)
+            relay = functools.partial(forward, link, key, portable, receive, first=first)
+            await worker.relays.run(scope, send, relay)
 
         try:
             shard = await self._deliver(worker, key, there)

@@ -114,14 +114,6 @@ class PeerClient:
             raise Misdirected("the connection was closed")
         return link
 
-    def end_event_streams(self) -> None:
-        """End the event streams that this worker relays."""
-        for pending in self._links.values():
-            if pending.done() and isinstance(link := pending.result(), Link):
-                for channel in list(link.channels.values()):
-                    if channel.relayed.is_open_event_stream:
-                        channel.close(Kind.ABORT)
-
     async def close(self) -> None:
         """Close all links."""
         await cancel_tasks(self._tasks)

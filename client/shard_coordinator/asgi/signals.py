@@ -28,6 +28,8 @@ class ExitSignals:
         self._delayed: Final[set[int]] = set()
         self._is_released = False
         if threading.current_thread() is threading.main_thread():
+            if os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
+                _make_quick_exits_orderly(self._loop)
             for number in (signal.SIGTERM, signal.SIGINT):
                 self._wrap(number, has_lifespan=has_lifespan)
 
@@ -74,6 +76,13 @@ class ExitSignals:
         else:
             signal.signal(number, original)
             signal.raise_signal(number)
+
+
+def _make_quick_exits_orderly(loop: asyncio.AbstractEventLoop) -> None:
+    """Treat Ctrl-C like SIGTERM in a gunicorn worker, which would skip the lifespan's shutdown."""
+    for number in (signal.SIGINT, signal.SIGQUIT):
+        if loop.remove_signal_handler(number):
+            loop.add_signal_handler(number, signal.raise_signal, signal.SIGTERM)
 
 
 def exits_only_by_signal() -> bool:

@@ -17,6 +17,7 @@ from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
+from shard_coordinator.asgi.exchange import Relays
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.link import Channel, Kind
@@ -67,7 +68,8 @@ class Worker:
         self._app: Final = app
         self._settings: Final = settings
         self.shards: Final = shards
-        shards.exit_began_at = math.inf  # a test can run the lifespan several times
+        shards.limits.exit_began_at = math.inf  # a test can run the lifespan several times
+        self.relays: Final = Relays(shards.limits)
         self.lifespan: Final = lifespan
         self._prefix: Final = settings.name or socket.gethostname()
         self._credentials: Final = Credentials()
@@ -157,7 +159,7 @@ class Worker:
     def _leave(self) -> None:
         if not self._should_leave.is_set():
             self._should_leave.set()
-            self.shards.exit_began_at = lease_now_s()
+            self.shards.limits.exit_began_at = lease_now_s()
             if not self._is_member:
                 self._task.cancel()
 
@@ -173,7 +175,7 @@ class Worker:
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
-                self.peers.end_event_streams()
+                self.relays.wind_down()
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
@@ -185,7 +187,7 @@ class Worker:
         except Exception as error:
             if self._is_starting:
                 raise
-            # This worker can never join, so ask the server to replace it.
+            # Joining again would not help, so ask the server to replace it.
             _log.error("worker_exits executor=%s error=%r", self.name, error)
             if not self._should_leave.is_set():
                 self._should_leave.set()
@@ -238,15 +240,8 @@ class Worker:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
                 await self._should_leave.wait()
-                if self._is_alone():  # no handoff can begin, so stop the shards without waiting
-                    reserve_s = self._settings.executor_options.get("back_within_s") or 0.0
-                    await executor.leave(back_within_s=reserve_s)
         finally:
             self._is_member = False
-
-    def _is_alone(self) -> bool:
-        executors = self.router.executors()
-        return all(name == self.name or row.status != "active" for name, row in executors.items())
 
     async def _serve_forwarded(self, channel: Channel, payload: object) -> None:
         reason: object

@@ -1,0 +1,159 @@
+"""What delays a save, and for how long. `test_matrix.py` has the servers' own processes."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sqlite3
+
+import aiohttp
+import pytest
+from fastapi import FastAPI
+
+from shard_coordinator.asgi import ShardMiddleware, exchange
+from shard_coordinator.asgi.listeners import find_listeners
+from shard_coordinator.asgi.signals import ExitSignals
+from tests.asgi.service import build_app
+from tests.client.conftest import NAMESPACE
+from tests.waiting import until
+
+
+@pytest.mark.long
+async def test_a_move_ends_long_polls_and_waits_for_writes(fleet, monkeypatch):
+    monkeypatch.setattr(exchange, "POLL_GRACE_S", 0.1)
+    await fleet.start("a", finish_timeout_s=None)
+    await fleet.json("a")
+    await fleet.start("b")
+
+    async def slow_body():
+        yield b"begin"
+        await may_end.wait()
+
+    may_end = asyncio.Event()
+    polls = asyncio.gather(*(fleet.get(via, "/k/x/slow") for via in "ab"))
+    write = asyncio.ensure_future(fleet.http.post(fleet.url("b", "/k/x/digest"), data=slow_body()))
+    await until(lambda: fleet.events.count("begun") == 2 and "digest" in fleet.events)
+    await fleet.move("b")
+    assert [poll.status for poll in await polls] == [504, 504]
+    assert "stop" not in fleet.events
+    may_end.set()
+    async with await write as response:
+        assert response.status == 200
+    assert (await fleet.json("a"))["worker"] == "b"
+
+
+@pytest.mark.long
+async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, monkeypatch):
+    monkeypatch.setattr(exchange, "STREAM_GRACE_S", 2.0)
+    await fleet.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
+    urls = [fleet.url("a", f"/k/{key}/stream?kind=application/x-ndjson") for key in range(60)]
+    streams = await asyncio.gather(*map(fleet.http.get, urls))
+    await fleet.stop("a")  # no signal: the server only closes its socket, as when it recycles
+    assert (fleet.events.count("stop"), fleet.events[-1]) == (60, "shutdown")
+    for stream in streams:
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await stream.read()
+
+
+@pytest.mark.long
+async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(pair, monkeypatch):
+    monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
+    pair.worker("b").shards.limits.poll_s = 0.1
+    poll = asyncio.create_task(pair.get("b", "/k/x/slow"))
+    stream = await pair.http.get(pair.url("b", "/k/x/stream?kind=application/x-ndjson"))
+    await until(lambda: "begun" in pair.events)
+    await pair.stop("b")
+    assert (await poll).status == 504
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await stream.read()
+    assert "stop" not in pair.events
+
+
+@pytest.mark.long
+async def test_a_use_that_cannot_be_cancelled_does_not_prevent_the_save(fleet, caplog):
+    await fleet.start("a", finish_timeout_s=0.1)
+    await fleet.json("a")
+    with fleet.worker("a").executor.owned("x").in_use():
+        await fleet.operator.drain_shard(NAMESPACE, "x", reason="test")
+        await until(lambda: "stop" in fleet.events)
+    assert "shard_stops_while_in_use shard='x'" in caplog.text
+
+
+@pytest.mark.long
+async def test_a_plain_generator_keeps_its_sqlite_connection(fleet):
+    def state(shard):
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            yield shard.key
+            fleet.events.extend(database.execute("SELECT 'saved'").fetchone())
+
+    await fleet.start("a", state=state)
+    await asyncio.gather(*(fleet.json("a", f"/k/{key}") for key in range(40)))
+    await fleet.stop("a")
+    assert fleet.events.count("saved") == 40
+
+
+@pytest.mark.long
+async def test_a_mounted_application_with_state_is_refused(fleet, caplog):
+    parent, app = FastAPI(), build_app("a", fleet.events, fleet.gate)
+    options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": "a"}
+    app.add_middleware(ShardMiddleware, key="/k/{key}", state=fleet.state, **options)
+    parent.mount("/api", app)
+    await fleet.serve("a", parent)
+    assert (await fleet.get("a", "/api/k/x")).status == 500
+    assert "add ShardMiddleware to the outermost application" in caplog.text
+    assert await fleet.operator.executors(NAMESPACE) == []
+    server, task = fleet.servers.pop("a")
+    server.should_exit = True
+    await task
+
+
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
+def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    is_unix = family == socket.AF_UNIX
+    with (
+        socket.create_server("web" if is_unix else ("127.0.0.1", 0), family=family) as server,
+        socket.create_server("other" if is_unix else ("127.0.0.1", 0), family=family),
+        socket.socket(family) as client,
+    ):
+        client.connect(server.getsockname())
+        with server.accept()[0]:
+            found = find_listeners({"server": None if is_unix else server.getsockname()})
+        (listener,) = [one for one in found if one.descriptor == server.fileno()]
+        assert (found, listener.is_closed) == ([listener], False)
+        server.close()
+        with socket.socket():  # reuses the descriptor
+            assert listener.is_closed
+
+
+@pytest.fixture
+def handled():
+    """The signals that have reached the server's handler."""
+    received = []
+    numbers = (signal.SIGTERM, signal.SIGINT)
+    originals = [signal.signal(one, lambda number, _: received.append(number)) for one in numbers]
+    yield received
+    for number, original in zip(numbers, originals, strict=True):
+        signal.signal(number, original)
+
+
+async def test_without_a_lifespan_only_a_second_ctrl_c_does_not_wait(handled):
+    notified = asyncio.Event()
+    with contextlib.closing(ExitSignals(notified.set, has_lifespan=False)) as signals:
+        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
+            signal.raise_signal(number)
+        await notified.wait()
+        assert handled == []
+        signal.raise_signal(signal.SIGINT)
+        assert handled == [signal.SIGINT]
+        signals.release()
+        assert signal.SIGTERM in handled
+
+
+async def test_a_forked_child_delays_no_signal(handled, monkeypatch):
+    with contextlib.closing(ExitSignals(pytest.fail, has_lifespan=False)):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", os.getppid)
+            signal.raise_signal(signal.SIGTERM)
+        assert handled == [signal.SIGTERM]
