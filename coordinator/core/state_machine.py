@@ -1,7 +1,7 @@
 """The replicated state of the cluster, which changes only through `ClusterState.apply`.
 
-Every node applies every entry, so `apply` must be deterministic and never raise. It reads no clock
-and iterates over no set, and it returns `Refused` for an invalid command.
+Every node applies every entry, so `apply` must be deterministic and never raise. It reads no clock,
+does not rely on the order of a set or an index, and returns `Refused` for an invalid command.
 """
 
 from collections.abc import Iterable
