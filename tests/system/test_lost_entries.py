@@ -3,14 +3,18 @@
 import shutil
 import signal
 
+import pytest
+
 from coordinator.demo.ownership import epoch_faults, overlaps
 from tests.system.cluster import agree
 from tests.system.running import running
 from tests.system.test_survivor import can_be_looked_up, running_shards
 from tests.waiting import until
 
+pytestmark = pytest.mark.timeout(240)
+
 LEASE_S = 6.0
-LONG_LEASE_S = 20.0
+LONG_LEASE_S = 15.0
 """Outlasts the restart of the nodes."""
 WITHIN_S = 60.0
 

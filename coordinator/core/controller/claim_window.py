@@ -54,6 +54,15 @@ def plan_window(
     return reissues or [replace(close, only_seals=info.window.needs_seal)]
 
 
+def plan_arrival_floor(soft: SoftState, at_ms: int) -> list[Command]:
+    """Raise the counter to the clock for executors that came too late to claim their epochs."""
+    if not soft.arrival.needs_floor:
+        return []
+    soft.arrival.needs_floor = False
+    reason = "executors came from another cluster"
+    return [RaiseEpochFloor(above=clock_epoch(at_ms), at_ms=at_ms, reason=reason)]
+
+
 def _floor(
     namespace: NamespaceState, soft: SoftState, counter: int, at_ms: int
 ) -> RaiseEpochFloor | None:

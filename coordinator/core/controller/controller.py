@@ -22,7 +22,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.sampling import take_sample
-from coordinator.core.controller.claim_window import plan_window, window_ends_at
+from coordinator.core.controller.claim_window import plan_arrival_floor, plan_window, window_ends_at
 from coordinator.core.controller.deadlines import (
     next_deadline,
     old_leases_end_at,
@@ -149,6 +149,7 @@ class Controller:
             or plan_expiries(namespace, soft, now, at_ms)
             or plan_returns(namespace, soft, now, at_ms)
             or plan_lease_bound(namespace, soft, now)
+            or plan_arrival_floor(soft, at_ms)
             or plan_silence_marks(namespace, soft, now)
         )
         if namespace.info.window is not None:

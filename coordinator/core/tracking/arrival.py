@@ -17,6 +17,8 @@ class FirstArrival:
     def __init__(self, namespace: NamespaceState) -> None:
         self.joined_at: float | None = None
         """When this leader saw the first executor after a time without any."""
+        self.needs_floor = False
+        """Whether executors are coming from a cluster that may have issued higher epochs."""
         self._is_awaited = not namespace.executors
         self._turned_away_at = -inf
         self._lease_s = 0.0
@@ -40,7 +42,7 @@ class FirstArrival:
         if is_survivor or (not namespace.closed and was_restored(namespace)):
             # If none joined after an earlier wait, that was not the move to this cluster.
             if heartbeat.received_at > self._turned_away_at + 2.0 * self._lease_s:
-                self._turned_away_at = heartbeat.received_at
+                self._turned_away_at, self.needs_floor = heartbeat.received_at, True
             self._lease_s = max(self._lease_s, heartbeat.lease_s, namespace.info.lease_bound_s)
         return self._turned_away_at, self._lease_s
 

@@ -103,10 +103,11 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
         three_executors(first, log) as routes,
     ):
         await standby.declare("a", "b", "c")
+        highest = log.shards["e3", "c"].epoch
         first.down()
         routes["e1"].cluster = routes["e2"].cluster = standby
         await assert_one_owner(standby, log, 2 * LEASE_S)
-        assert standby.owners().keys() == {"a", "b", "c"}
+        assert log.shards[standby.owners()["c"], "c"].epoch > highest
         routes["e3"].cluster = standby
 
 

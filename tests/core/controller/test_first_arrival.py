@@ -61,3 +61,10 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
         assert verdict(began_s, **first).reason is c.Reason.RECOVERING
         assert verdict(began_s + WINDOW_S - 0.1, joining=True).reason is c.Reason.RECOVERING
         assert verdict(began_s + WINDOW_S + 0.1, joining=True) is RequiredAction.JOIN
+
+
+def test_a_late_survivor_raises_the_epochs_once():
+    world = World(0, 2, policy=OFF)
+    world.soft.validate_heartbeat(world.space, beat(lease_s=LEASE_S, received_at=world.now))
+    (floor,) = world.run(3.0).sent(c.RaiseEpochFloor)
+    assert floor.above == clock_epoch(WALL_MS + 100_000)
