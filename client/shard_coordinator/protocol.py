@@ -77,10 +77,10 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     last_held: dict[str, int] = {}  # epochs that were held when the lease was lost
     lease_ttl_s: float | UnsetType = UNSET  # from the last response to this incarnation
     starting: list[str] = []  # keys in `shards` whose start has not completed
-    stopping: list[str] = []  # keys whose stop is waiting for its turn, or still within its time
     max_shards: int | None = None
     max_memory: int | None = None
     memory: dict[str, int] = {}  # by key, for the shards that report it
+    stopping: list[str] = []  # keys whose stop is waiting for its turn, or still within its time
 
 
 class EpochRef(Struct, frozen=True):

@@ -12,6 +12,7 @@ NOT_FOUND: Final = 3
 CONFLICT: Final = 4
 UNREACHABLE: Final = 5
 WAIT_TIMED_OUT: Final = 6
+STOP_FAILED: Final = 7
 INTERRUPTED: Final = 130
 
 _EXIT_CODES: Final[tuple[tuple[type[Exception], int], ...]] = (

@@ -1,7 +1,7 @@
 """Implements `--wait`: polls an operation and shows its progress on stderr.
 
 The leader performs the operation, so it continues after a timeout or Ctrl-C. Each `wait_*` function
-returns an exit code.
+reports the stops that failed during its `period`, and returns an exit code.
 """
 
 import asyncio
@@ -17,6 +17,8 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
+from shard_coordinator.cli import failed_stops
+from shard_coordinator.cli.failed_stops import Period
 from shard_coordinator.cli.session import Session, print_status
 from shard_coordinator.cli.targets import Target, executors_of, require_seen
 from shard_coordinator.cli.times import DURATION
@@ -86,13 +88,21 @@ def timeout_option(function: F) -> F:
 
 async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int:
     """Wait until the target of a drain has released every shard."""
+    period: Period | None = None
+    names: set[str] = set()  # the target's executors, including those that have left since
 
     async def poll(show: ProgressCallback) -> bool:
+        nonlocal period
         view = await session.operator.drain(session.namespace, drain_id)
         reasons = sorted({shard.reason for shard in view.blocked})
         detail = f" ({', '.join(reasons)})" if reasons else ""
         total = view.shards_moved + view.shards_left
         kind, _, name = view.target.partition("/")
+        if kind == "executor":
+            names.add(name)
+        elif period is None or view.state == "drained":
+            names.update(one.executor for one in await executors_of(session, Target(kind, name)))
+        period = Period(since=view.since)
         if not total:
             await require_seen(
                 session, Target(kind, name), "the drain stays in effect for any that join"
@@ -101,18 +111,23 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
         return view.state == "drained"
 
     hint = _progress_hint(session, "drain", "wait", drain_id)
-    return await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
+    status = await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
+    return await failed_stops.report(session, period, status, lambda _, name: name in names)
 
 
-async def wait_undrained(session: Session, target: Target, *, timeout_s: float) -> int:
+async def wait_undrained(
+    session: Session, target: Target, *, timeout_s: float, period: Period | None = None
+) -> int:
     """Wait until all executors of the target are active and have no outgoing handoffs."""
     total = 0
+    names: set[str] = set()
 
     async def poll(show: ProgressCallback) -> bool:
         nonlocal total
         executors = await executors_of(session, target)
         if not executors:
             await require_seen(session, target, "there is nothing to wait for")
+        names.update(executor.executor for executor in executors)
         releasing = sum(executor.releasing for executor in executors)
         total = max(total, releasing)
         inactive = [
@@ -127,10 +142,19 @@ async def wait_undrained(session: Session, target: Target, *, timeout_s: float) 
     hint = _progress_hint(
         session, "executor", "list", *(("--host", target.name) if target.kind == "host" else ())
     )
-    return await _poll_until_done(f"undrain of {target.name}", poll, timeout_s, hint)
+    status = await _poll_until_done(f"undrain of {target.name}", poll, timeout_s, hint)
+    return await failed_stops.report(session, period, status, lambda _, name: name in names)
 
 
-async def wait_moved(session: Session, key: str, to: str, *, is_pin: bool, timeout_s: float) -> int:
+async def wait_moved(
+    session: Session,
+    key: str,
+    to: str,
+    *,
+    is_pin: bool,
+    timeout_s: float,
+    period: Period | None = None,
+) -> int:
     """Wait until executor `to` owns a shard. Raises `Conflict` if the move is cancelled."""
 
     async def poll(show: ProgressCallback) -> bool:
@@ -146,11 +170,14 @@ async def wait_moved(session: Session, key: str, to: str, *, is_pin: bool, timeo
             )
         return has_arrived
 
-    hint = _progress_hint(session, "shard", "show", key)
-    return await _poll_until_done(f"move of {key} to {to}", poll, timeout_s, hint)
+    return await _wait_for_shard(
+        session, key, f"move of {key} to {to}", poll, timeout_s=timeout_s, period=period
+    )
 
 
-async def wait_parked(session: Session, key: str, timeout_s: float) -> int:
+async def wait_parked(
+    session: Session, key: str, timeout_s: float, period: Period | None = None
+) -> int:
     """Wait until a shard is parked. Raises `Conflict` if it is unparked first."""
 
     async def poll(show: ProgressCallback) -> bool:
@@ -161,9 +188,47 @@ async def wait_parked(session: Session, key: str, timeout_s: float) -> int:
             raise errors.Conflict(f"{key} was unparked while waiting", reason="conflict")
         return is_parked
 
-    return await _poll_until_done(
-        f"parking of {key}", poll, timeout_s, _progress_hint(session, "shard", "show", key)
+    return await _wait_for_shard(
+        session, key, f"parking of {key}", poll, timeout_s=timeout_s, period=period
     )
+
+
+async def wait_deleted(session: Session, key: str, timeout_s: float, period: Period | None) -> int:
+    """Wait until a retired shard has stopped. A lookup may have created it again by then."""
+
+    async def poll(show: ProgressCallback) -> bool:
+        try:
+            is_stopping = (
+                await session.operator.shard(session.namespace, key)
+            ).state == "releasing"
+        except errors.NotFound:
+            is_stopping = False
+        show("releasing" if is_stopping else "deleted", int(not is_stopping), 1)
+        return not is_stopping
+
+    return await _wait_for_shard(
+        session, key, f"deletion of {key}", poll, timeout_s=timeout_s, period=period
+    )
+
+
+async def _wait_for_shard(
+    session: Session,
+    key: str,
+    name: str,
+    poll: Callable[[ProgressCallback], Awaitable[bool]],
+    *,
+    timeout_s: float,
+    period: Period | None,
+) -> int:
+    async def report(status: int) -> int:
+        return await failed_stops.report(session, period, status, lambda found, _: found == key)
+
+    hint = _progress_hint(session, "shard", "show", key)
+    try:
+        return await report(await _poll_until_done(name, poll, timeout_s, hint))
+    except errors.Conflict:  # the shard may have been stopped all the same
+        await report(cli_errors.CONFLICT)
+        raise
 
 
 def _progress_hint(session: Session, *arguments: str) -> str:

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.callbacks import CallbackThread, run_callback
@@ -40,16 +40,12 @@ def in_one_thread(
     async def run(shard: Shard) -> AsyncGenerator[T, None]:
         generator, context = function(shard), contextvars.copy_context()
 
-        def advance() -> list[Any]:  # in a list, because the value may be awaitable
+        def advance() -> list[Any]:  # in a list, because `run_callback` awaits an awaitable
             return [context.run(next, generator, _ENDED)]
 
         with pool.thread_for(shard) as thread:
-            try:
-                while (value := (await _run_in(thread, advance, shard))[0]) is not _ENDED:
-                    yield value
-            finally:
-                if isinstance(generator, Generator) and generator.gi_suspended:  # type: ignore[attr-defined]
-                    await _run_in(thread, lambda: context.run(generator.close), shard)
+            while (value := (await _run_in(thread, advance, shard))[0]) is not _ENDED:
+                yield value
 
     return run
 

@@ -7,7 +7,7 @@ import msgspec
 
 from shard_coordinator import calls, errors, views
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli import output, waits
+from shard_coordinator.cli import failed_stops, output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
 from shard_coordinator.cli.output import Column, TableLayout, field_column
 from shard_coordinator.cli.session import Session, command, print_data, print_status
@@ -119,18 +119,19 @@ async def now(session: Session, *, wait: bool, timeout_s: float) -> int:
     if not wait or session.is_dry_run:
         await session.change(calls.balance_now(name), "mode", f"rebalance of {name} started")
         return cli_errors.DONE
+    period = await failed_stops.from_now(session, wait=wait)
     try:
         view = await session.operator.balance_now(name, wait=True, timeout_s=timeout_s)
     except errors.TimedOut as error:
         print_status(f"shardctl: {error}; follow it with `shardctl -n {name} balance status`")
-        return cli_errors.WAIT_TIMED_OUT
+        return await failed_stops.report(session, period, cli_errors.WAIT_TIMED_OUT)
     print_status(f"rebalance of {name} finished")
     for hold in view.holds:
         if hold.needs_attention:
             print_status(f"{hold.message} {hold.remedy}")
     if not session.is_table:
         session.print_item(msgspec.json.encode(view), "mode")
-    return cli_errors.DONE
+    return await failed_stops.report(session, period, cli_errors.DONE)
 
 
 @command(balance, "plan")

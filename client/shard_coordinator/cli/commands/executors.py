@@ -7,7 +7,7 @@ import click
 
 from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
-from shard_coordinator.cli import output, prompts, waits
+from shard_coordinator.cli import failed_stops, output, prompts, waits
 from shard_coordinator.cli.session import Session, command, print_status
 from shard_coordinator.cli.targets import Target, warn_if_no_executors, warn_if_still_closed
 from shard_coordinator.cli.times import DURATION
@@ -153,13 +153,14 @@ async def undrain(
     """End a drain, so that the target can receive shards again."""
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "undrain", reason)
+    period = await failed_stops.from_now(session, wait=wait)
     result = await session.change(call, target.kind, f"{target.name} is no longer drained")
     await warn_if_no_executors(session, target)
     if result is not None:
         await warn_if_still_closed(session, target)
     if result is None or not wait:
         return 0
-    return await wait_undrained(session, target, timeout_s=timeout_s)
+    return await wait_undrained(session, target, timeout_s=timeout_s, period=period)
 
 
 @command(executor, "cordon", is_change=True)

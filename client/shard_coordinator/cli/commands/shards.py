@@ -9,11 +9,11 @@ import click
 import msgspec
 
 from shard_coordinator import calls
-from shard_coordinator.cli import output
+from shard_coordinator.cli import failed_stops, output
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command, print_data, print_status
 from shard_coordinator.cli.times import DURATION, TIMESTAMP
-from shard_coordinator.cli.waits import wait_moved, wait_options, wait_parked
+from shard_coordinator.cli.waits import wait_deleted, wait_moved, wait_options, wait_parked
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
 
@@ -173,10 +173,11 @@ async def move(
     """
     target = _resolve_key(key, key_option)
     call = calls.shard_verb(session.namespace, target, "move", {"to": to, "reason": reason})
+    period = await failed_stops.from_now(session, wait=wait)
     result = await session.change(call, "key", f"moving {target} to {to}")
     if result is None or not wait:
         return 0
-    return await wait_moved(session, target, to, is_pin=False, timeout_s=timeout_s)
+    return await wait_moved(session, target, to, is_pin=False, timeout_s=timeout_s, period=period)
 
 
 @command(shard, "pin", is_change=True)
@@ -204,10 +205,11 @@ async def pin(
     target = _resolve_key(key, key_option)
     body = {"executor": to, "reason": reason, "expires_in_s": expires_in_s}
     call = calls.shard_verb(session.namespace, target, "pin", body)
+    period = await failed_stops.from_now(session, wait=wait)
     result = await session.change(call, "key", f"{target} is pinned to {to}")
     if result is None or not wait:
         return 0
-    return await wait_moved(session, target, to, is_pin=True, timeout_s=timeout_s)
+    return await wait_moved(session, target, to, is_pin=True, timeout_s=timeout_s, period=period)
 
 
 @command(shard, "drain", aliases=("park",), is_change=True)
@@ -226,10 +228,11 @@ async def drain(
     """Park a shard: stop it and leave it unassigned until `undrain`."""
     target = _resolve_key(key, key_option)
     call = calls.shard_verb(session.namespace, target, "drain", {"reason": reason})
+    period = await failed_stops.from_now(session, wait=wait)
     result = await session.change(call, "key", f"{target} is parked")
     if result is None or not wait:
         return 0
-    return await wait_parked(session, target, timeout_s)
+    return await wait_parked(session, target, timeout_s, period)
 
 
 def _register_action(
@@ -283,12 +286,23 @@ def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
 @command(shard, "delete", is_change=True)
 @_key_options
 @yes_option
-async def delete(session: Session, key: str | None, key_option: str | None, *, yes: bool) -> None:
+@wait_options
+async def delete(
+    session: Session,
+    key: str | None,
+    key_option: str | None,
+    *,
+    yes: bool,
+    wait: bool,
+    timeout_s: float,
+) -> int:
     """Stop a shard and remove it from an open namespace. A router's lookup creates it again."""
     target = _resolve_key(key, key_option)
     call = calls.retire_shard(session.namespace, target)
     confirm(f"This stops and deletes {target}.", target, skip=yes or session.is_dry_run)
+    period = await failed_stops.from_now(session, wait=wait)
     await session.change(call, "key", f"{target} is deleted once its owner has stopped it")
+    return 0 if period is None else await wait_deleted(session, target, timeout_s, period)
 
 
 @command(shard, "lookup")

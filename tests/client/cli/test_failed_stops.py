@@ -1,0 +1,66 @@
+"""Commands that wait report the stops that failed meanwhile."""
+
+import asyncio
+
+import pytest
+
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+FAILURE = "may have lost state on e1: its stop raised: OSError: disk \N{REPLACEMENT CHARACTER}full"
+
+
+async def fail(_shard):
+    raise OSError("disk \x1bfull")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "shard move a --to e2",
+        "shard pin a --to e2",
+        "shard park a --reason r",
+        "shard delete a --yes",
+        "executor drain e1 --reason r",
+        "executor drain --host host-e1 --reason r",
+        "balance now",
+    ],
+)
+async def test_a_failed_save_is_printed_and_changes_the_exit_code(
+    shardctl, cluster, namespace, *, operator, diary, command
+):
+    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
+        await operator.declare_shards(namespace, list("abcdef"))
+        await until(lambda: len(first.running()) == 6)
+        async with diary.executor(cluster.endpoints, namespace, "e2"):
+            if command == "balance now":
+                await operator.change_policy(namespace, {"balancer": {"mode": "on"}})
+            result = await shardctl(*command.split(), "--wait")
+    assert (result.status, FAILURE in result.err) == (7, True), result.err
+
+
+async def test_earlier_failures_and_those_of_others_do_not_count(
+    shardctl, cluster, namespace, operator, diary
+):
+    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
+        await operator.declare_shards(namespace, ["a"])
+        await until(first.running)
+        async with diary.executor(cluster.endpoints, namespace, "e2") as second:
+            drain = await operator.drain_executor(namespace, "e1", reason="test")
+            await until(second.running)
+            assert (await shardctl("drain", "wait", drain.id)).status == 7
+            assert (await shardctl("shard", "park", "a", "--reason", "r", "--wait")).status == 0
+
+
+@pytest.mark.long
+async def test_a_stop_that_never_ends_is_reported(shardctl, cluster, namespace, operator, diary):
+    async def hang(_shard):
+        await asyncio.Event().wait()
+
+    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
+        await operator.declare_shards(namespace, ["a"])
+        await until(first.running)
+        result = await shardctl("shard", "park", "a", "--reason", "r", "--wait")
+    assert result.status == 7
+    assert "a may have lost state on e1: its lease ended before its stop did" in result.err
