@@ -94,6 +94,7 @@ def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, verb):
     [
         ("renew n1 n33", 2, "has no node 'n33'"),
         ("renew --days 0", 2, "--days must be"),
+        ("renew --days 3650", 1, "ca.pem is valid for only 3649 more days"),
         ("renew --dir cluster/n1", 2, "not a folder that init wrote"),
         ("issue n33 b.example", 2, "add --new"),
         ("issue n1 b.example --new", 2, "n1 exists"),

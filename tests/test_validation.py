@@ -234,6 +234,13 @@ async def test_a_certificate_for_another_host_can_be_renewed_but_not_by_an_expir
         assert node.store.stats.api_certificate_left_s() > 86_400
 
 
+async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
+    issue("api", "localhost", authority.SERVER, -1)()
+    async with running(settings()) as (node,):
+        copy("api-ca.pem", "api.key", "api.pem")()
+        await until(lambda: not faults(node))
+
+
 async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private_one(monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "clients/api-ca.pem")
     edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")

@@ -10,9 +10,11 @@ import ipaddress
 import os
 import re
 import secrets
+import ssl
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
@@ -82,6 +84,12 @@ def issue(ca: Path, certificate: Path, names: Sequence[str], usage: str, days: i
 def verify(certificate: Path, trusted: Path) -> None:
     """Raise ProvisionError unless the CA file `trusted` accepts the certificate now."""
     _openssl("verify", "-CAfile", str(trusted.absolute()), str(certificate.absolute()))
+
+
+def days_left(certificate: Path) -> float:
+    """Return the days until a certificate expires."""
+    text = _openssl("x509", "-noout", "-enddate", "-in", str(certificate.absolute()))
+    return (ssl.cert_time_to_seconds(text.partition("=")[2].strip()) - time.time()) / 86_400
 
 
 def names_in(certificate: Path) -> list[str]:

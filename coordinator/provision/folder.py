@@ -46,6 +46,10 @@ def write_certificate(folder: Path, staging: Path, certificate: Certificate, day
     path.parent.mkdir(exist_ok=True)
     usage = authority.SERVER if certificate.is_api else authority.PEER
     authority.issue(ca, path, certificate.names, usage, days)
+    if (left := authority.days_left(ca)) < days:
+        raise ProvisionError(
+            f"{ca} is valid for only {max(int(left), 0)} more days; lower --days, or replace the CA"
+        )
     trusted = folder / certificate.path.with_name(ca.name)
     if not trusted.exists():
         trusted = path.with_name(ca.name)
@@ -55,8 +59,7 @@ def write_certificate(folder: Path, staging: Path, certificate: Certificate, day
         authority.verify(path, trusted)
     except ProvisionError as error:
         raise ProvisionError(
-            f"{trusted} rejects certificates from {ca}, which has expired or belongs to another "
-            f"cluster ({error})"
+            f"{trusted} rejects certificates from {ca}, which belongs to another cluster ({error})"
         ) from None
 
 

@@ -5,9 +5,12 @@ import grp
 import os
 import pwd
 import re
+import shlex
 import shutil
 import ssl
+import subprocess
 import sys
+import sysconfig
 import tempfile
 from pathlib import Path
 
@@ -142,6 +145,19 @@ async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_vali
     assert await typed(verify, tmp_path) == "api.pem: OK\n"
 
 
+def write_launcher(path):
+    """Write a `shard-coordinator` for nobody, who may be unable to reach this interpreter."""
+    packages = f"{ROOT}:{ROOT / 'client'}:{sysconfig.get_path('purelib')}"
+    for python in (sys.executable, f"/usr/bin/python{sysconfig.get_python_version()}"):
+        command = ["env", f"PYTHONPATH={packages}", python, "-P", "-m", "coordinator"]
+        probe = ["runuser", "-u", "nobody", "--", *command, "--version"]
+        if subprocess.run(probe, capture_output=True, check=False).returncode == 0:
+            path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+            path.chmod(0o755)
+            return
+    pytest.skip("the user nobody cannot run this checkout")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs a command as another user")
 async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
     """Runs them below a temporary root, as nobody. tests/installed covers pip and systemd."""
@@ -152,12 +168,13 @@ async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
     start = "runuser -u shard-coordinator -- " + re.search(r"ExecStart=(.*)", unit)[1]
     user = pwd.getpwnam("nobody")
     with tempfile.TemporaryDirectory() as root:
+        write_launcher(Path(root, "shard-coordinator"))
 
         def relocated(text):
             text = re.sub(r" (/etc|/usr/lib)/", rf" {root}\1/", text)
             return (
                 text.replace(" && systemd-sysusers", "")
-                .replace("/opt/shard-coordinator/bin", str(Path(sys.executable).parent))
+                .replace("/opt/shard-coordinator/bin", root)
                 .replace("-g shard-coordinator", f"-g {grp.getgrgid(user.pw_gid).gr_name}")
                 .replace("runuser -u shard-coordinator", "runuser -u nobody")
             )

@@ -5,6 +5,7 @@ Only TLS 1.3 is allowed: current clients support it, and it has no weak options.
 
 import contextlib
 import ssl
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -18,6 +19,7 @@ from coordinator.runtime.secure_files import (
 )
 
 _FILE_BYTES_MAX: Final = 1 << 20
+_EXPIRED: Final = "certificate has expired"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,17 +90,17 @@ def read_tls(settings: Settings, *, replaces: ApiTls | None = None) -> ApiTls:
         known = replaces.faults()
         if added := [fault for reason, fault in tls.faults().items() if reason not in known]:
             raise TlsFileError("; ".join(added))
-        _check_same_trust(security, replaces.server, server, was_valid=not known)
+        _check_same_trust(security, replaces.server, server, known)
     return tls
 
 
 def _check_same_trust(
-    security: SecuritySettings, old: ssl.SSLContext, new: ssl.SSLContext, *, was_valid: bool
+    security: SecuritySettings, old: ssl.SSLContext, new: ssl.SSLContext, known: Container[str]
 ) -> None:
     """Refuse a change of CA in one step, because clients still trust only the old one."""
     trust = _verifier(security.api_ca, None, "")
     if security.api_ca:
-        if was_valid and trust.rejection(old):
+        if (reason := trust.rejection(old)) and reason not in known and _EXPIRED not in known:
             raise TlsFileError(
                 f"{security.api_ca} lacks the CA of the certificate in use; to replace a CA, "
                 "first put both in that file"
