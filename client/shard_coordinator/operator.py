@@ -10,7 +10,7 @@ from typing import Final, Literal, Self, TypeVar, Unpack
 
 import msgspec
 
-from shard_coordinator import calls, errors, views
+from shard_coordinator import calls, errors, members, views
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import Key, as_list
 from shard_coordinator._support.retry import full_jitter_s, poll_wait_s
@@ -651,6 +651,7 @@ class Operator:
 
     async def add_member(self, node: str, *, api: str, raft: str) -> views.ClusterView:
         """Add a node. Its role is `learner` until it has started and caught up."""
+        await members.check_add(self.connection, node, raft, self._timeout_s)
         return await self._send(calls.move_member(node, api, raft))
 
     async def remove_member(self, node: str) -> None:
@@ -661,4 +662,5 @@ class Operator:
         self, node: str, *, api: str, raft: str | None = None
     ) -> views.ClusterView:
         """Register new addresses for a stopped node. Do this before restarting it."""
+        await members.check_move(self.connection, node, self._timeout_s)
         return await self._send(calls.move_member(node, api, raft))

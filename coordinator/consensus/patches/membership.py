@@ -61,13 +61,14 @@ class MembershipChanges(RaftPatch):
         """Restore the members from the journal."""
         super().attach(raft)
         log = raft.engine.log
-        self._warn(peers_warnings(raft.name, raft.config.peers, log.notes))
+        warnings = peers_warnings(raft.name, raft.config.peers, log.notes)
         if "members" in log.notes:
             # Edited addresses are stored, in case a later version of the settings lacks a member.
             stored = decode_membership(log.notes["members"]).at(raft.config.peers)
             raft.quorum.set_members(stored, stored, raft.links, raft.now)
         if "members" in log.notes or was_admitted(log.notes):
             log.note("members", raft.quorum.committed.to_json())
+        self._warn(warnings)
         self._track(log[:])
 
     def members_changed(self, _previous: Membership) -> None:
@@ -78,8 +79,9 @@ class MembershipChanges(RaftPatch):
     def _warn(self, warnings: list[str]) -> None:
         if warnings != self._warnings:
             self._warnings = warnings
+            name, members = self.raft.name, ",".join(sorted(self.raft.quorum.committed.addresses))
             for warning in warnings:
-                logger.warning("peers_outdated node=%s why=%r", self.raft.name, warning)
+                logger.warning("peers_outdated node=%s members=%s why=%r", name, members, warning)
 
     def incoming(self) -> Mapping[str, MessageFilter]:
         """Learn committed lists from peers."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from coordinator.config.settings import ApiSettings, NodeSettings, Settings, StorageSettings
 from coordinator.node import Node
-from shard_coordinator import Operator
+from shard_coordinator import Operator, errors
 from tests.api.nodes import running, settings_of
 from tests.client.cli_run import run
 from tests.ports import free_port
@@ -98,6 +98,11 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
         name = await stop(leader, other)
         result = await shardctl(follower, "add-member", name, "--api", api, "--raft", raft)
         assert f"{name} is already a member" in result.err
+        async with Operator(follower.settings.api_url) as operator:
+            with pytest.raises(errors.Conflict, match="not one of the members"):
+                await operator.move_member("n11", api=api, raft=raft)
+            with pytest.raises(errors.Conflict, match="already a member"):
+                await operator.add_member(name, api=api, raft=raft)
         assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
         # Version 0.2.0 sends this for both commands.
         assert (await call("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
