@@ -23,6 +23,7 @@ from shard_coordinator.transfer.records import (
     Difference,
     ImportReport,
     Page,
+    Part,
     Progress,
     Records,
     ShardRecord,
@@ -34,6 +35,9 @@ JOIN_TIMEOUT_S: Final = 600.0  # long enough for a rolling deploy
 BATCH_RECORDS: Final = 500  # the API's limit
 BATCH_BYTES: Final = 128 << 10
 CONCURRENT_REMOVALS: Final = 16
+COMPARED_IN_RECOVERY_MAX: Final = 10_000
+"""A larger namespace in its claim window is restored without reading its shards first. After a
+total loss, its parked shards would start meanwhile."""
 READ_ATTEMPTS: Final = 3  # a leader change ends a paged read
 EPOCH_TIMEOUT_S: Final = 120.0  # raising the floor may give every running shard a new epoch
 EPOCHS_PER_SECOND: Final = 1 << 20
@@ -90,8 +94,14 @@ async def restore(
 ) -> list[Difference]:
     """Check that the cluster accepts every namespace, restore them, and return what changed."""
     copies = backup.by_namespace()
-    plans = {name: await _plan(send, name, copy, replace=replace) for name, copy in copies.items()}
+    plans = {
+        name: await _plan(send, name, copy, replace=replace, dry_run=dry_run)
+        for name, copy in copies.items()
+    }
     changes = [difference for plan in plans.values() for difference in plan.differences]
+    is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
+    if not is_same:
+        changes.append(_only("*", "raise all epochs above those of the saved cluster"))
     reason = f"restore of the backup from {backup.saved_at}"
     await send(calls.dry_run(calls.raise_epoch_floor(backup.next_epoch - 1, reason)))
     if review is not None:
@@ -101,7 +111,6 @@ async def restore(
     report, applied, total = on_progress or _ignore, 0, backup.summary().shards
     report(Progress(0, 0, total))
     # In the cluster that was saved, the floor would only give running shards needless new epochs.
-    is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
     current = await send(calls.raise_epoch_floor(1, reason))  # changes nothing
     if not is_same or current.next_epoch < backup.next_epoch:
         above = _highest_issued(backup.next_epoch, current.clock_epoch)
@@ -124,7 +133,7 @@ async def restore(
     return changes
 
 
-async def _plan(send: Send, name: str, copy: Backup, *, replace: bool) -> _Plan:
+async def _plan(send: Send, name: str, copy: Backup, *, replace: bool, dry_run: bool) -> _Plan:
     """Check that the cluster accepts a namespace, and compare it with the existing one."""
     begin = _restore_call("PUT", name, bytes(copy.parts[0].settings))
     try:
@@ -136,6 +145,15 @@ async def _plan(send: Send, name: str, copy: Backup, *, replace: bool) -> _Plan:
         check = await send(calls.dry_run(begin))
     if check.creates:
         return _Plan(begin, Removals(), [_only(name, "create the namespace")])
+    view = await send(calls.namespace(name))
+    if view.recovering and view.shards > COMPARED_IN_RECOVERY_MAX and not (replace or dry_run):
+        settings = Part(name, msgspec.Raw(encoded({"policy": view.policy})))
+        saved, live = (
+            Contents.of(msgspec.structs.replace(copy, parts=[part]), copy.saved_at)
+            for part in (copy.parts[0], settings)
+        )
+        rest = _only(name, "add the saved shards and actions")
+        return _Plan(begin, Removals(), [*differences(view, saved, live, Removals()), rest])
     path = f"{calls.namespace_path(name)}/export"
     try:
         current = await fetch_backup(send, path)
@@ -147,7 +165,6 @@ async def _plan(send: Send, name: str, copy: Backup, *, replace: bool) -> _Plan:
                 raise error from None
             return _Plan(begin, Removals(), [_only(name, "finish the restore")])
     saved, live = (Contents.of(one, current.saved_at) for one in (copy, current))
-    view = await send(calls.namespace(name))
     removed = removals(saved, live, has_executors=bool(view.executors)) if replace else Removals()
     return _Plan(begin, removed, differences(view, saved, live, removed))
 

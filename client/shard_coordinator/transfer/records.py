@@ -43,7 +43,7 @@ class Progress(Struct, frozen=True):
 class Difference(Struct, frozen=True):
     """One kind of change that a restore makes to a namespace."""
 
-    namespace: str
+    namespace: str  # "*" for the whole cluster
     change: str  # such as "delete pools"
     count: int
     items: list[str]  # the first 1,000

@@ -154,7 +154,8 @@ async def test_epochs_end_above_those_of_the_backup(file, is_same_cluster):
         saved, _ = read_backup(file)
         ahead, name = saved.next_epoch + (600 << 20), saved.cluster_id if is_same_cluster else "old"
         write_backup(file, Backup(name, saved.saved_at, ahead, saved.parts), force=True)
-        await operator.restore_backup(file)
+        summary = await operator.restore_backup(file)
+        assert any("epochs" in change for change in listed(summary)) != is_same_cluster
         assert (await operator.shard(NS, "a")).epoch >= ahead
 
 
@@ -324,7 +325,13 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
         assert ("e1", "stop", "later") not in log.lines
 
 
-async def test_a_restore_into_a_namespace_that_was_just_created_is_not_destructive(file):
+@pytest.mark.parametrize(
+    ("limit", "change"), [(2, "park"), (1, "add the saved shards and actions")]
+)
+async def test_a_namespace_that_was_just_created_is_restored_without_delay(
+    file, monkeypatch, limit, change
+):
+    monkeypatch.setattr(operations, "COMPARED_IN_RECOVERY_MAX", limit)
     async with LocalCluster() as cluster:
         operator = cluster.operator()
         await operator.create_namespace("fixed", kind="fixed", shard_count=2)
@@ -333,7 +340,8 @@ async def test_a_restore_into_a_namespace_that_was_just_created_is_not_destructi
         await operator.delete_namespace("fixed")
         await operator.create_namespace("fixed", kind="fixed", shard_count=2)
         (difference,) = (await operator.restore_backup(file)).differences
-        assert (difference.change, difference.is_destructive) == ("park", False)
+        assert (difference.change, difference.is_destructive) == (change, False)
+        assert (await operator.shard("fixed", "1")).state == "parked"
 
 
 @pytest.mark.parametrize("fails_after", [None, 1, 2, 3, 5, 7, 9])

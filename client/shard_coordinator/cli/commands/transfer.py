@@ -107,7 +107,7 @@ def _review(differences: list[Difference], *, asks: bool) -> None:
         names = f": {_names(items, difference.count)}" if items else ""
         print_status(f"{mark} {difference.namespace}: {difference.change}{names}")
     if not differences:
-        print_status("only loads, preferred owners and epochs can change")
+        print_status("no differences, except for loads, preferred owners and epochs")
     if asks and any(difference.is_destructive for difference in differences):
         raise _ConfirmationNeededError(differences)
 

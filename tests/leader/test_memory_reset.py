@@ -1,0 +1,28 @@
+"""A shard that outgrew its executor starts again, through the real API, leader and kit."""
+
+import pytest
+
+from coordinator.core.controller.limits import RESET_INTERVAL_S
+from shard_coordinator.testing import LocalCluster
+
+
+@pytest.mark.parametrize(("has_election", "wait_s"), [(False, 20), (True, RESET_INTERVAL_S + 20)])
+async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
+    def executor(name, memory):
+        async def start(shard):
+            shard.set_memory(memory)
+
+        async def stop(_):
+            pass
+
+        return cluster.executor(name, max_memory=100, on_start=start, on_stop=stop)
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with executor("old", 150):
+            await cluster.advance(20)
+        if has_election:
+            await cluster.elect()
+        async with executor("new", 5) as new:
+            await cluster.advance(wait_s)
+            assert list(new.running()) == ["0"]
+            assert not [hold for hold in await cluster.operator().holds() if hold.needs_attention]
