@@ -10,7 +10,9 @@ from bench.cluster import Nodes
 from bench.processes import Processes, free_ports
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.core.model.load_checkpoint import unpack_chunk
+from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS, encode_snapshot
+from coordinator.store.digests import compute_digest
 from coordinator.store.store import StateMachine
 from shard_coordinator import Owner, Router
 from shard_coordinator.table_file import read_table
@@ -29,6 +31,10 @@ each_release = pytest.mark.parametrize("version", VERSIONS)
 
 def plain(value):
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
+
+
+def digest_of(state):
+    return run_to_completion(compute_digest(state.image()))
 
 
 def without_message(outcome):
@@ -98,6 +104,8 @@ def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
         assert changes == [], f"entry {index}: {msgspec.msgpack.decode(step['entry'])}"
         if "state" in step:
             assert_replayed_state(version, step["state"], machine)
+            # After an upgrade, one node may replay what another loads from a released snapshot.
+            assert digest_of(decode_snapshot(step["state"])) == digest_of(machine.state)
 
 
 def restore_journal(version, folder, ending):
