@@ -201,9 +201,9 @@ class HandoffPolicy:
     )
     release_timeout_s: float = _setting(
         30.0,
-        "Time allowed for the old owner to stop a shard. After that, its lease on this shard is no "
-        "longer renewed, and the shard moves when that lease ends. A warm-up that takes this long "
-        "is aborted.",
+        "Time allowed for the old owner to stop a shard, once it is that shard's turn. After that, "
+        "its lease on this shard is no longer renewed, and the shard moves when that lease ends. A "
+        "warm-up that takes this long is aborted.",
         ge=0.05,
         le=3600,
     )
