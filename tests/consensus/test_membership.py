@@ -134,7 +134,11 @@ async def test_the_check_reads_the_members_of_a_running_node(grown):
     lacks, moved = grown.check("n1", {"n1": grown.addresses["n1"], "n2": "elsewhere:1"})
     assert "lacks members: n3" in lacks
     assert f"is elsewhere:1, but n2 was last at {grown.addresses['n2']}" in moved
-    assert "was not compared" in check_peers("n2", grown.addresses, str(grown.folder / "n1"))[0]
+    with pytest.raises(ConsensusError, match="belongs to node 'n1', not 'n2'"):
+        check_peers("n2", grown.addresses, str(grown.folder / "n1"))
+    (grown.folder / "n4").mkdir()
+    (grown.folder / "n4" / "journal.sqlite").write_text("not a journal")
+    assert "was not compared" in grown.check("n4", grown.addresses)[0]
 
 
 @pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
