@@ -20,7 +20,6 @@ from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.http.query import boolean, shard_key
 from coordinator.api.schemas.transfer import (
     RECORDS_MAX,
-    ImportPreviewRequest,
     ImportRequest,
     ImportResponse,
     PinnedTotal,
@@ -167,7 +166,7 @@ async def import_shards(ctx: RequestContext[ImportRequest]) -> web.Response:
     errors=(*_BATCH_ERRORS, "conflict", "too_large"),
     body_bytes_max=LIST_BYTES,
 )
-async def preview_import(ctx: RequestContext[ImportPreviewRequest]) -> web.Response:
+async def preview_import(ctx: RequestContext[ImportRequest]) -> web.Response:
     """Check a batch of shards and show what importing it would do."""
     command = _import_command(ctx)
     outcome = ctx.app.store.check(command)
@@ -211,7 +210,7 @@ def _pin(row: ImportedShard) -> str:
     return row.pin or ""
 
 
-def _import_command(ctx: RequestContext[Any]) -> ImportShards:
+def _import_command(ctx: RequestContext[ImportRequest]) -> ImportShards:
     if deleted := being_deleted(ctx.namespace, (row.key for row in ctx.body.shards)):
         raise ApiError("conflict", deleted[0])
     fields = origin_fields(ctx)
@@ -219,7 +218,7 @@ def _import_command(ctx: RequestContext[Any]) -> ImportShards:
     return ImportShards(**fields, shards=_imported(ctx.body.shards), wait_until_ms=until_ms)
 
 
-def _import_effect(ctx: RequestContext[Any]) -> ImportResponse:
+def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
     created = preferred = owned_elsewhere = 0
     at_ms = ctx.app.clock.wall_ms()

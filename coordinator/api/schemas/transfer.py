@@ -23,7 +23,6 @@ RECORDS_MAX: Final = 500
 """Records per page and per request, which bounds how long each blocks a node."""
 
 UnixMs = Annotated[int, Meta(ge=0, le=253_402_300_799_000)]  # up to the year 9999
-_JoinTimeout = Annotated[float, Meta(ge=0, le=7 * 86_400)]
 _BATCH: Final = Meta(max_length=RECORDS_MAX)
 
 
@@ -124,17 +123,10 @@ class ImportRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """A batch of shards to import."""
 
     shards: Annotated[tuple[ShardRecord, ...], _BATCH]  #: The shards.
-    join_timeout_s: _JoinTimeout = 600.0
+    join_timeout_s: Annotated[float, Meta(ge=0, le=7 * 86_400)] = 600.0
     """How long the namespace's imported shards wait from now for their executors to join."""
-
-
-class ImportPreviewRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A batch of shards to check."""
-
-    shards: Annotated[tuple[ShardRecord, ...], _BATCH]  #: The shards.
-    join_timeout_s: _JoinTimeout = 600.0  #: As in the import.
     pinned: Annotated[dict[str, PinnedTotal], _BATCH] = {}
-    """The latest `pinned` totals of the file's earlier batches, for this batch's pin targets."""
+    """For a preview, the latest `pinned` totals of earlier batches, by this batch's pin targets."""
 
 
 class ImportResponse(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from coordinator.core import commands as c
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.planner import run_to_completion
+from coordinator.core.rules.limits import pin_conflicts
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
 from tests.core import builders as b
 from tests.core.builders import applied, owners, refused, space
@@ -66,6 +67,7 @@ def test_a_policy_that_contradicts_a_pin_is_refused():
     assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(EU)).detail
     one = Policy(max_shards_per_executor=1)
     assert "pinned to 'e1'" in refused(state, b.set_policy(one)).detail
+    assert dict(pin_conflicts(space(state), replace(EU, max_shards_per_executor=1))).keys() == {"0"}
     applied(state, b.set_policy(TWO))
 
 

@@ -78,6 +78,10 @@ def test_immediate_undo_restores_state() -> None:
         state, chance = begun(), random.Random(seed)
         for command in mixed_commands(seed, state):
             before = active_actions(space(state))
+            shard = space(state).shards.get(getattr(command, "key", ""))
+            if shard is not None and shard.is_ending:  # An action cancels its end for good.
+                owner, _, *rest = before["shard", shard.key]
+                before["shard", shard.key] = (owner, None, *rest)
             event = apply_action(state, command)
             # Some are left in force, or there would be nothing to end.
             if event is None or chance.random() < 0.5 or apply_action(state, undo(event)) is None:
