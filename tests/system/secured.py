@@ -84,7 +84,7 @@ class SecuredNodes(Nodes):
         return ssl.create_default_context(cafile=self.certs / "ca.pem")
 
     @contextlib.asynccontextmanager
-    async def running(self):
+    async def started(self):
         """Start the nodes. On exit, close the connections; `Processes` stops the processes."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self.tls),

@@ -148,7 +148,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
         nodes.add(*WORKERS)
         nodes.add("router", "--role", "router")
         heard = Heard(nodes)
-        async with nodes.running():
+        async with nodes.started():
             await use(nodes)
             await misuse(nodes, heard)
             printed = [
