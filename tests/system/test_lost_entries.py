@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from coordinator.demo.ownership import epoch_faults, overlaps
+from shard_coordinator._support.clock import lease_now_s
 from tests.system.cluster import agree
 from tests.system.running import running
 from tests.system.test_survivor import can_be_looked_up, running_shards
@@ -30,8 +31,11 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
         former = (await nodes.sight("n3")).cluster_id
         crashed = await incarnation_of(fleet, "executor-1")
+        policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
+        await operator.change_policy(fleet.namespace, policy)
+        renewed = lease_now_s() + LONG_LEASE_S - 1.0
+        await until(lambda: min(one.valid_until for one in fleet.tenures()) > renewed, WITHIN_S)
         await processes.kill("executor-1")
-        await operator.change_policy(fleet.namespace, {"lease_ttl_s": LONG_LEASE_S})
         await fleet.start_executor("executor-1")
 
         async def has_restarted():
@@ -47,7 +51,8 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
 
         await until(has_restarted, WITHIN_S)
         await until(lambda: agree(nodes), WITHIN_S)
-        await nodes.kill("n3")  # it knows the successor only as waiting
+        await nodes.kill("n3")
+        assert not successor_runs(), "n3 must know the successor only as waiting"
         await until(successor_runs, WITHIN_S)
         key = next(key for key in fleet.keys if fleet.owner_of(key) == "executor-2")
         await operator.move_shard(fleet.namespace, key, "executor-1", reason="test")
