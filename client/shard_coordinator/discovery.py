@@ -69,9 +69,10 @@ class Discovery:
         self._endpoints.expire(self._monotonic())
         if url in self._endpoints.urls or self._endpoints.is_confirmed(url):
             return
-        probe = await self._probe(f"{url}/livez", timeout_s)
-        if probe is None:
-            raise errors.Unreachable(f"coordinator {url}: no response, or an untrusted certificate")
+        try:
+            probe = await self._get(f"{url}/livez", timeout_s)
+        except TransportFailed as failure:
+            raise errors.Unreachable(f"coordinator {url}: {failure}") from failure
         # An older or empty node sends no hash.
         if not (self._is_ours(probe) or (_lacks_hash(probe) and probe.body == b"ok\n")):
             raise _other_cluster(url)
@@ -133,11 +134,12 @@ class Discovery:
 
     async def _probe(self, url: str, timeout_s: float) -> Response | None:
         try:
-            return await self._transport.request(
-                "GET", url, headers={}, body=None, timeout_s=timeout_s
-            )
+            return await self._get(url, timeout_s)
         except TransportFailed:
             return None
+
+    async def _get(self, url: str, timeout_s: float) -> Response:
+        return await self._transport.request("GET", url, headers={}, body=None, timeout_s=timeout_s)
 
 
 def _probe_s(timeout_s: float) -> float:
