@@ -31,3 +31,17 @@ async def test_an_open_websocket_keeps_its_shard(pair):
         await asyncio.sleep(2)
         assert "stop" not in pair.events
     await until(lambda: "stop" in pair.events)
+
+
+@pytest.mark.parametrize("via", ["a", "b"])
+async def test_a_shard_that_is_finished_before_its_yield_serves_the_request(fleet, via):
+    async def state(shard):
+        fleet.events.append("start")
+        shard.finish()
+        yield
+
+    await fleet.start("a", state=state)
+    await fleet.start("b", state=state)
+    await fleet.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
+    assert (await fleet.json(via))["worker"] == "a"
+    assert fleet.events == ["start"]

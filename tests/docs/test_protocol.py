@@ -68,6 +68,7 @@ def test_json_examples_match_their_schemas():
         AssignmentsResponse,
         AssignmentsResponse,
         AcksRequest,
+        AcksRequest,
         RoutingResponse,
     )
     for example, schema in zip(examples, schemas, strict=True):

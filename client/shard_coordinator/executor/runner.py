@@ -30,7 +30,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX
+from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX, HUNG_STOP
 from shard_coordinator.executor.reconciler import Reconciler
 from shard_coordinator.executor.stop_queue import StopQueue
 from shard_coordinator.lease import Lease, LeaseState
@@ -337,7 +337,9 @@ class ShardRunner:
                 self._shards[key].is_granted = False
             case Stop(key, _):
                 self._queue_stop(self._shards[key])
-            case Acknowledge():
+            case Acknowledge(key=key, error=error):
+                if error == HUNG_STOP:  # the key now starts elsewhere
+                    self.report_failure(self._handle(self._shards[key]), "late")
                 self._acknowledge(action)
             case _:
                 assert_never(action)

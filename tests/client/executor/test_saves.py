@@ -297,6 +297,18 @@ async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reporte
             assert 0 < len(unsaved) < len(keys)
 
 
+async def test_a_stop_that_is_given_up_after_a_regained_lease_is_reported():
+    async with service(60) as (cluster, counters), counters.executor("a") as a:
+        (key,) = await counters.fill(a, 1)
+        async with counters.executor("b") as b:
+            cluster.down()
+            await cluster.advance(11)
+            counters.save_s = 0
+            cluster.up()
+            await cluster.until(b.running)
+            assert [(e.shard, e.cause) for e in await failed_stops(cluster)] == [(key, "late")]
+
+
 async def test_shards_are_saved_when_their_namespace_is_deleted():
     async with service(2) as (cluster, counters), counters.executor("a") as a:
         await counters.fill(a, 100)
