@@ -61,6 +61,10 @@ class Heartbeat:
         """The epochs of the listed shards, which include those that are still stopping."""
         return {key: shard.epoch for key, shard in (self.shards or {}).items()}
 
+    def reported_epochs(self) -> dict[str, int]:
+        """The epochs of the listed shards and of those in `last_held`."""
+        return {**self.last_held, **self.running_epochs()}
+
 
 class RequiredAction(StrEnum):
     """What must be committed before a heartbeat can be acknowledged."""

@@ -112,7 +112,7 @@ class RestartGuard:
         if has_window:  # much higher epochs are claims from another cluster
             highest = min(highest, self.first_epoch + EPOCH_MARGIN)
         owned, suspects = namespace.owned(heartbeat.executor), {}
-        for key, epoch in (heartbeat.last_held | heartbeat.running_epochs()).items():
+        for key, epoch in heartbeat.reported_epochs().items():
             if epoch > highest or owned.get(key) == epoch:
                 continue
             # A node that caught up late has seen new entries reuse some of the lost epochs.
@@ -130,7 +130,7 @@ class RestartGuard:
         info, record = namespace.info, namespace.executors.get(heartbeat.executor)
         if record is None or record.incarnation != heartbeat.incarnation:
             # One with earlier epochs is from a deleted namespace, or was closed long ago.
-            epochs = (heartbeat.last_held | heartbeat.running_epochs()).values()
+            epochs = heartbeat.reported_epochs().values()
             is_earlier = any(epoch < self.first_epoch for epoch in epochs)
             return "" if is_earlier else "has an unknown incarnation"
         # An executor that lost its lease may have missed that the policy shortened it.
