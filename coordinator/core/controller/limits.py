@@ -12,7 +12,7 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import Placement
-from coordinator.core.state.limits import current_room, live_limits
+from coordinator.core.state.limits import accepting, current_room, live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.limits import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
@@ -24,7 +24,7 @@ RECORD_INTERVAL_S: Final = 1.0
 """Time between commands that are not full."""
 
 RESET_INTERVAL_S: Final = 300.0
-"""Time for a larger executor to return, before a shard is tried on one that seems too small."""
+"""Time for memory to become free, before a shard is tried where it does not seem to fit."""
 
 
 def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
@@ -38,37 +38,54 @@ def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[
 
 
 def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
-    """Reset the memory of unassigned shards that exceed the ceiling of every executor.
+    """Reset the memory of unassigned shards that fit nowhere because of their last report.
 
-    Only a running shard reports its memory, so they would wait forever. One that outgrew its owner
-    was smaller at its start, and is reset at once. Others may really need a larger executor that is
-    gone, so they are tried one at a time.
+    Only a running shard reports its memory, so they would wait forever. One that outgrew every
+    executor was smaller at its start, and is reset at once. Others may really need that much, so
+    they are tried one at a time, smallest first.
     """
     limits = soft.limits
     if limits.index is None or now < limits.next_reset_check_at:
         return []
     limits.next_reset_check_at = now + RECORD_INTERVAL_S
     limits.outgrown = set(filter(namespace.shards.__contains__, limits.outgrown))
-    floors = _oversize_floors(namespace) if limits.index.unassigned else {}
-    oversized = [
-        group
-        for (pool, _), group in sorted(limits.index.unassigned.items())
+    ceilings = _oversize_floors(namespace) if limits.index.unassigned else {}
+    floors = _trial_floors(namespace, ceilings) if ceilings else {}
+    stalled = [
+        (group, floors[pool])
+        for (pool, _), group in limits.index.unassigned.items()
         if group.sizes[-1] > floors.get(pool, inf)
     ]
-    if not oversized:
+    if not stalled:
         limits.next_reset_at = inf
         return []
     keys = sorted(
         key
         for key in limits.outgrown
-        if any(key in group for group in oversized)
-        and namespace.memory.by_key.get(key, 0) > floors[namespace.pools.of_key(key)]
+        if any(key in group for group, _ in stalled)
+        and namespace.memory.by_key.get(key, 0) > ceilings[namespace.pools.of_key(key)]
     )[:BATCH_SHARDS]
     limits.outgrown.difference_update(keys)
     if now >= limits.next_reset_at:
-        keys, limits.next_reset_at = keys or [next(oversized[0].up_to(inf))], inf
+        _, smallest = min(group.smallest_above(floor) for group, floor in stalled)
+        keys, limits.next_reset_at = keys or [smallest], inf
     limits.next_reset_at = min(limits.next_reset_at, now + RESET_INTERVAL_S)
     return [RecordMemory(namespace=namespace.info.name, reset=tuple(keys))] if keys else []
+
+
+def _trial_floors(namespace: NamespaceState, ceilings: Mapping[str, float]) -> dict[str, float]:
+    """Lower the oversize floors to the free memory, where a reset shard would start.
+
+    Not while an executor is above its ceiling: trials must not keep adding to a full pool.
+    """
+    room = Room(live_limits(namespace))
+    full = {usage.pool for usage in map(room.usage, namespace.executors) if usage.is_over}
+    full |= {pool for pool in ceilings if full and pool in room.limits.unrestricted}
+    fits, default = room.largest_fits(accepting(namespace)), room.limits.default_memory
+    return {
+        pool: ceiling if pool in full or fits[pool] < default else fits[pool]
+        for pool, ceiling in ceilings.items()
+    }
 
 
 def _oversize_floors(namespace: NamespaceState) -> dict[str, float]:

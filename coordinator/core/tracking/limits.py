@@ -59,6 +59,11 @@ class UnassignedShards:
         for index in reversed(range(bisect_right(self.sizes, size))):
             yield from self._by_size[self.sizes[index]]
 
+    def smallest_above(self, size: float) -> tuple[int, str]:
+        """Return the memory and key of the smallest shard with more than this. One must exist."""
+        found = self.sizes[bisect_right(self.sizes, size)]
+        return found, next(iter(self._by_size[found]))
+
     def count_above(self, size: float) -> int:
         """Count the shards with more memory than this."""
         larger = self.sizes[bisect_right(self.sizes, size) :]
@@ -147,7 +152,7 @@ class LimitTracker:
     """The shards whose last report alone exceeded their owner's memory ceiling."""
     next_reset_check_at: float = -inf
     next_reset_at: float = inf
-    """When to reset the memory of one more shard that is larger than every executor."""
+    """When to reset the memory of one more shard that fits nowhere."""
 
     @property
     def is_indexing(self) -> bool:

@@ -295,6 +295,30 @@ def test_shards_whose_large_executor_is_gone_are_tried_slowly():
     assert world.run(RESET_INTERVAL_S).counts == {"small": 2}
 
 
+def waiting_for_free_memory():
+    """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
+    world = started("e1 e2", 3, max_memory_per_executor=100, mass_failure_ratio=1.0)
+    for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
+        world.order(b.pin(key, executor))
+    world.run(5).memory = {"0": 70, "1": 40, "2": 40}
+    world.run(5).order(b.unpin("1"))
+    world.order(b.unpin("2"))
+    world.members["e2"].die(world.now)
+    assert world.run(RESET_INTERVAL_S - 10).counts == {"e1": 1}
+    return world
+
+
+def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
+    world = waiting_for_free_memory()
+    world.memory |= {"1": 5, "2": 5}
+    assert world.run(60).counts == {"e1": 2}
+    assert world.run(RESET_INTERVAL_S).counts == {"e1": 3}
+
+
+def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
+    assert waiting_for_free_memory().run(3 * RESET_INTERVAL_S).counts == {"e1": 2}
+
+
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     world = started("e1", 1, max_memory_per_executor=100)
     world.memory = {"0": 50}
