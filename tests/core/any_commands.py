@@ -56,6 +56,7 @@ _POOLS: dict[str, Sequence[Any]] = {
     "key": KEYS,
     "note": ("", "why"),
     "replaces_auto_park": (False, True),
+    "replaces_expiry": (False, True),
     "are_temporary": (False, True, True),
     "records_failures": (False, True),
     "stops": (

@@ -38,6 +38,7 @@ from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
 BLOCKED_LISTED_MAX: Final = 100
+_REPLACED_EXPIRY_FORMAT: Final = 3
 
 _ERRORS: Final = ("drain_not_found", "quota_exceeded", "would_overload")
 _executor_action = partial(routes.action, statuses=(200, 202), errors=(*_ERRORS, *NO_EXECUTOR))
@@ -54,15 +55,17 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
     """
     namespace, fields = ctx.namespace, action_fields(ctx)
     kind, name = target = _target(ctx)
+    existing, until_ms = namespace.drains.get(target), expiry_ms(fields, ctx.body.expires_in_s)
     command = StartDrain(
         **fields,
         id=f"d-{secrets.token_hex(6)}",
         kind=kind,
         target=name,
-        until_ms=expiry_ms(fields, ctx.body.expires_in_s),
+        until_ms=until_ms,
+        replaces_expiry=_replaces_expiry(ctx, existing, until_ms),
     )
     drained = {executor.id for executor in namespace.covered(target)}
-    if target not in namespace.drains:  # Repeating an active drain changes nothing.
+    if existing is None:  # Repeating an active drain moves no further shards.
         check_headroom(ctx, drained, force=ctx.body.force)
 
     def respond(applied: Applied) -> web.Response:
@@ -76,7 +79,7 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         respond,
         would=would,
         preview=lambda: preview_drain(ctx, drained),
-        warnings=_kept_expiry(namespace.drains.get(target), command.until_ms, "drain"),
+        warnings=_other_expiry(existing, command, "drain"),
     )
 
 
@@ -101,9 +104,16 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     """Keep current shards but assign no new ones."""
     fields, (kind, name) = action_fields(ctx), _target(ctx)
     until_ms = expiry_ms(fields, ctx.body.expires_in_s)
-    command = StartCordon(**fields, kind=kind, target=name, until_ms=until_ms)
+    existing = ctx.namespace.cordons.get((kind, name))
+    command = StartCordon(
+        **fields,
+        kind=kind,
+        target=name,
+        until_ms=until_ms,
+        replaces_expiry=_replaces_expiry(ctx, existing, until_ms),
+    )
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
-    warnings = _kept_expiry(ctx.namespace.cordons.get((kind, name)), until_ms, "cordon")
+    warnings = _other_expiry(existing, command, "cordon")
     return await submit_command(
         ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
     )
@@ -146,13 +156,25 @@ def _target(ctx: RequestContext[Any]) -> Target:
     return TargetKind.EXECUTOR, ctx.executor
 
 
-def _kept_expiry(existing: Drain | Cordon | None, until_ms: int | None, what: str) -> Iterator[str]:
-    if existing is not None and existing.until_ms != until_ms:
+def _replaces_expiry(
+    ctx: RequestContext[Any], existing: Drain | Cordon | None, until_ms: int | None
+) -> bool:
+    """Whether the request changes an expiry. During an upgrade it cannot, but must not fail."""
+    is_writable = ctx.app.store.consensus.format_for_all >= _REPLACED_EXPIRY_FORMAT
+    return is_writable and existing is not None and existing.until_ms != until_ms
+
+
+def _other_expiry(
+    existing: Drain | Cordon | None, command: StartDrain | StartCordon, what: str
+) -> Iterator[str]:
+    if existing is not None and existing.until_ms != command.until_ms:
         end = "never" if existing.until_ms is None else timestamp(existing.until_ms)
-        yield (
-            f"{existing.kind} {existing.target} already has a {what}, which keeps its expiry"
-            f" ({end}); to change that, un{what} it first"
+        result = (
+            f"this replaces its expiry ({end})"
+            if command.replaces_expiry
+            else f"it keeps its expiry ({end}) because not every node is upgraded"
         )
+        yield f"{existing.kind} {existing.target} already has a {what}; {result}"
 
 
 def _nothing_to_end(

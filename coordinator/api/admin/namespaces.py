@@ -24,10 +24,12 @@ from coordinator.core.commands import CreateNamespace, DeleteNamespace, SetPolic
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.pools import placement_warnings
+from coordinator.core.rules.admin import policy_differences
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store import added_fields
 
 routes: Final = RouteTable()
+_SKIPPED_CHARACTERS_MAX: Final = 500
 
 
 @routes.read(
@@ -70,8 +72,12 @@ async def create_namespace(ctx: RequestContext[NamespaceRequest]) -> web.Respons
     state = ctx.app.store.state
     existing, warning = state.namespaces.get(name), None
     if existing is not None:
-        if merged(existing.info.policy, body.policy) != existing.info.policy:
-            warning = f"namespace {name} exists and keeps its different policy; update it instead"
+        kept = existing.info.policy
+        if skipped := ", ".join(policy_differences(kept, merged(kept, body.policy))):
+            warning = (
+                f"namespace {name} exists and keeps its different policy; update it to apply"
+                f" {skipped[:_SKIPPED_CHARACTERS_MAX]}"
+            )
         # An existing namespace keeps its policy, so this request must not raise the cluster's
         # format.
         policy = added_fields.limited_to(policy, state.format)

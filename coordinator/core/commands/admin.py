@@ -29,7 +29,7 @@ class SettleLease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartDrain:
-    """Move all shards off an executor or host. No effect if it already has a drain."""
+    """Move all shards off an executor or host."""
 
     namespace: str
     id: str
@@ -39,6 +39,8 @@ class StartDrain:
     by: str
     at_ms: int
     until_ms: int | None = None
+    replaces_expiry: bool = field(default=False, metadata=since_format(3))
+    """Give an existing drain this expiry. Otherwise it is unchanged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +66,8 @@ class StartCordon:
     by: str
     at_ms: int
     until_ms: int | None = None
+    replaces_expiry: bool = field(default=False, metadata=since_format(3))
+    """Give an existing cordon this expiry. Otherwise it is unchanged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,7 @@ def set_policy(txn: Transaction, command: SetPolicy) -> Outcome:
             command.at_ms,
             by=command.by,
             reason=command.reason,
-            detail=", ".join(_differences(info.policy, command.policy)),
+            detail=", ".join(policy_differences(info.policy, command.policy)),
             former=UndoState(policy=info.policy, policy_version=info.policy_version),
         )
     return Applied(resource=info.name)
@@ -73,10 +73,14 @@ def settle_lease(txn: Transaction, command: SettleLease) -> Outcome:
 
 
 def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
-    """Start a drain and cancel the target's reservations. An existing drain is unchanged."""
+    """Start a drain and cancel the target's reservations. An existing one keeps its ID."""
     target = (command.kind, command.target)
     existing = txn.base.drains.get(target)
     if existing is not None:
+        if command.replaces_expiry and existing.until_ms != command.until_ms:
+            txn.drains[target] = replace(existing, until_ms=command.until_ms)
+            former = UndoState(drain=existing)
+            _emit_target_event(txn, EventKind.DRAIN_STARTED, command, former, detail=existing.id)
         return Applied(resource=existing.id)
     refusal = _check_target(txn, command.kind, command.target)
     if refusal is not None:
@@ -115,9 +119,13 @@ def end_drain(txn: Transaction, command: EndDrain) -> Outcome:
 
 
 def start_cordon(txn: Transaction, command: StartCordon) -> Outcome:
-    """Cordon the target. An existing cordon is unchanged."""
+    """Cordon the target. Of an existing cordon, only the expiry can change."""
     target = (command.kind, command.target)
-    if target in txn.base.cordons:
+    existing = txn.base.cordons.get(target)
+    if existing is not None:
+        if command.replaces_expiry and existing.until_ms != command.until_ms:
+            txn.cordons[target] = replace(existing, until_ms=command.until_ms)
+            _emit_target_event(txn, EventKind.CORDON_STARTED, command, UndoState(cordon=existing))
         return Applied(resource=command.target)
     refusal = _check_target(txn, command.kind, command.target)
     if refusal is not None:
@@ -227,12 +235,12 @@ def owned_on(txn: Transaction, target: Target) -> int:
     return sum(len(txn.base.owned(record.id)) for record in txn.base.covered(target))
 
 
-def _differences(before: object, after: object, prefix: str = "") -> Iterator[str]:
+def policy_differences(before: object, after: object, prefix: str = "") -> Iterator[str]:
     """Describe each field that differs between two dataclasses."""
     for name in (field.name for field in fields(before)):  # type: ignore[arg-type]
         old, new = getattr(before, name), getattr(after, name)
         if is_dataclass(old):
-            yield from _differences(old, new, f"{prefix}{name}.")
+            yield from policy_differences(old, new, f"{prefix}{name}.")
         elif name == "pools":
             changed = sorted({pool.name for pool in {*old} ^ {*new}})
             yield from (f"pool {pool}" for pool in changed)

@@ -110,6 +110,10 @@ def _same_subject(event: Event, other: Event) -> bool:
 
 
 def _end_drain(action: _Action) -> Outcome:
+    """End the drain, or restore its former expiry if the action only changed that."""
+    former = action.former.drain
+    if former is not None and not _has_expired(former.until_ms, action.command):
+        return _start_drain(action)
     kind, target = _target(action.event)
     return admin.end_drain(
         action.txn,
@@ -130,11 +134,16 @@ def _start_drain(action: _Action) -> Outcome:
             target=drain.target,
             reason=action.command.reason or drain.reason,
             until_ms=drain.until_ms,
+            replaces_expiry=action.event.kind is EventKind.DRAIN_STARTED,
         ),
     )
 
 
 def _end_cordon(action: _Action) -> Outcome:
+    """End the cordon, or restore its former expiry if the action only changed that."""
+    former = action.former.cordon
+    if former is not None and not _has_expired(former.until_ms, action.command):
+        return _start_cordon(action)
     kind, target = _target(action.event)
     return admin.end_cordon(
         action.txn,
@@ -154,6 +163,7 @@ def _start_cordon(action: _Action) -> Outcome:
             target=cordon.target,
             reason=action.command.reason or cordon.reason,
             until_ms=cordon.until_ms,
+            replaces_expiry=action.event.kind is EventKind.CORDON_STARTED,
         ),
     )
 

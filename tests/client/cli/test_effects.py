@@ -30,12 +30,12 @@ def warnings(result):
         ("", "pool set eu --prefix eu/ --zone typo", "no executor accepts shards in pool 'eu'"),
         ("", "pool set eu --prefix eu/ --zone eu", "no executor accepts shards in pool 'default'"),
         ("", "namespace update {} --set max_shards_per_executor=1", "leaves room for 1"),
-        ("", "namespace create {} --set lease_ttl_s=60", "keeps its different policy"),
-        ("executor cordon e1", "executor cordon e1 --expires-in 1h", "keeps its expiry (never)"),
+        ("", "namespace create {} --set lease_ttl_s=60", "to apply lease_ttl_s 1.5 -> 60"),
+        ("executor cordon e1", "executor cordon e1 --expires-in 1h", "replaces its expiry (never)"),
         (
             "executor drain e1 --reason r --expires-in 1h --force --yes",
             "executor drain e1 --reason r",
-            "keeps its expiry (20",
+            "replaces its expiry (20",
         ),
         ("", "executor undrain e1", "had no drain"),
         ("", "executor uncordon e1", "had no cordon"),
@@ -62,6 +62,22 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
     (warning,) = warnings(real)
     assert expected in warning
     assert warnings(predicted) == [warning]
+
+
+@pytest.mark.parametrize("action", ["drain", "cordon"])
+@pytest.mark.parametrize("is_upgraded", [True, False])
+async def test_a_repeated_action_sets_the_expiry_once_every_node_is_upgraded(
+    shardctl, cluster, namespace, monkeypatch, *, action, is_upgraded
+):
+    node = cluster.nodes["n1"]
+    if not is_upgraded:
+        monkeypatch.setattr(type(node.consensus), "format_for_all", 2)
+    words = ("executor", action, "--host", "h1", "--reason", "r")
+    await shardctl(*words, "--expires-in", "1h")
+    result = await shardctl(*words)
+    (record,) = getattr(node.store.state.namespaces[namespace], f"{action}s").values()
+    assert (result.status, record.until_ms is None) == (0, is_upgraded)
+    assert ("keeps its expiry" in result.err) != is_upgraded
 
 
 @pytest.mark.parametrize("action", ["drain", "cordon"])

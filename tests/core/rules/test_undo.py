@@ -302,3 +302,20 @@ def test_undo_without_effect_is_refused() -> None:
     space(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
     space(state).vacant["0"] = None
     assert "is over" in refused(state, undo(event)).detail
+
+
+@pytest.mark.parametrize(("build", "table"), [(drain, "drains"), (cordon, "cordons")])
+@pytest.mark.parametrize("former_ms", [None, LATER + 1, LATER])
+def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_ms):
+    state, target = fleet(), (TargetKind.HOST, "h")
+    first = replace(build("h", TargetKind.HOST), until_ms=former_ms, replaces_expiry=True)
+    applied(state, first)
+    records = getattr(space(state), table)
+    original, second = records[target], replace(first, until_ms=2 * LATER, reason="longer")
+    for unchanging in (first, replace(second, replaces_expiry=False)):
+        applied(state, unchanging)
+        assert records[target] is original
+    event = apply_action(state, second)
+    assert records[target] == replace(original, until_ms=2 * LATER)
+    apply_undo(state, event)
+    assert records.get(target) == (None if former_ms == LATER else original)
