@@ -207,6 +207,7 @@ REQUESTS: list[tuple[Record, Record, set[str]]] = [
     (protocol.Heartbeat, data_plane.HeartbeatRequest, set()),
     (protocol.EpochRef, data_plane.ClaimRecord, set()),
     (protocol.FailedStart, data_plane.FailedClaim, set()),
+    (protocol.FailedStop, data_plane.FailedStopRecord, set()),
     (protocol.Acks, data_plane.AcksRequest, set()),
 ]
 

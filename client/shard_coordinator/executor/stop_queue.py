@@ -95,8 +95,8 @@ class StopQueue:
         """Yield shards for the free slots, skipping those whose thread is in use."""
         hung_after_s = min(self.release_timeout_s, self._hurried_s)
         active = [shard for shard, at in self._began_at.items() if now - at < hung_after_s]
-        for thread in filter(None, map(thread_of, self._began_at)):
-            thread.mark_if_hung(hung_after_s)
+        for needed in filter(None, map(thread_of, self._began_at)):
+            needed.mark_if_hung(hung_after_s)
         if (free := self._slots - len(active) - len(ahead)) <= 0:
             return
         taken = {thread_of(shard) for shard in (*active, *ahead)}
