@@ -71,10 +71,20 @@ SYSTEM: Final = Scope(
     run_seed=system.run_seed,
     script=lambda seed, _, only: system.Scenario(seed, only).script,
     outcome=system.Outcome,
-    counted=("starts", "orders", "answers", "terms", "member_changes"),
+    counted=("starts", "orders", "answers", "reads", "comparisons", "terms", "member_changes"),
     sources=("coordinator", "client", "tests/sim"),
     rules=tuple(rules.RULES),
 )
-LIMITS: Final = replace(SYSTEM, name="limits", run_seed=limits.run_seed)
-ENDING: Final = replace(SYSTEM, name="ending", run_seed=ending.run_seed)
+LIMITS: Final = replace(
+    SYSTEM,
+    name="limits",
+    run_seed=limits.run_seed,
+    script=lambda seed, _, only: limits.LimitedScenario(seed, only).script,
+)
+ENDING: Final = replace(
+    SYSTEM,
+    name="ending",
+    run_seed=ending.run_seed,
+    script=lambda seed, _, only: ending.scenario_of(seed, only).script,
+)
 SCOPES: Final[Mapping[str, Scope]] = {one.name: one for one in (CONSENSUS, SYSTEM, LIMITS, ENDING)}

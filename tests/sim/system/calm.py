@@ -13,6 +13,7 @@ from tests.sim.system.programs import (
     OperatorProgram,
     RouterProgram,
 )
+from tests.sim.system.visitor import DECLARED, Visitor
 from tests.sim.system.witness import Witness
 
 
@@ -32,6 +33,8 @@ class Calm:
         self._routers = routers
         self._operator = operator
         self._witness = witness
+        self.visitor: Visitor | None = None
+        """Set in an open namespace."""
 
     def leader(self) -> Node | None:
         """Return the leader, or None unless exactly one node considers itself leader."""
@@ -51,14 +54,26 @@ class Calm:
     def lacks(self) -> str | None:
         """Return why the system has not converged, or None if it has."""
         if not self._operator.is_undone:
-            return "the operator is not through"
+            return "the operator has not reverted its actions"
         if self.leader() is None:
             return "there is not one leader"
         if not all(place.is_admitted for place in self._nodes.values() if place.is_member):
             return "a node is not admitted"
         if (namespace := self.namespace()) is None:
             return "there is no namespace"
-        return self._lacks_owners(namespace) or self._lacks_agreement(namespace)
+        return (
+            self._lacks_owners(namespace)
+            or self._lacks_agreement(namespace)
+            or self._lacks_retirements(namespace)
+        )
+
+    def _lacks_retirements(self, namespace: NamespaceState) -> str | None:
+        if self.visitor is None:
+            return None
+        if not self.visitor.is_done:
+            return "a key was not served again"
+        keys = sorted(namespace.shards)
+        return None if keys == [DECLARED] else f"the remaining shards are {keys}"
 
     def may_wait(self, _shard: Shard, /) -> bool:
         """Whether a converged system may leave this shard without an owner."""

@@ -6,7 +6,7 @@ place only if no eligible executor has room for it.
 
 import random
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from math import ceil
 
 from coordinator.core.controller.health import backed_off
@@ -62,7 +62,7 @@ class LimitedCalm(Calm):
 
 class LimitedScenario(Scenario):
     def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
-        rng, mix = random.Random(f"limits {seed}"), draw_mix(seed)
+        rng, mix = random.Random(f"limits {seed}"), replace(draw_mix(seed), idle_ttl_s=None)
         super().__init__(seed, only, LimitedMix(**asdict(mix), limits=draw_limits(rng, mix)))
         self.calm = LimitedCalm(
             self.nodes, self.executors, self.routers, self.operator, self.witness

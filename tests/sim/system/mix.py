@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from tests.sim.system.programs import NAMESPACE
+from tests.sim.system.visitor import USE_S
 
 BOOT_S: Final = 2.0
 """All processes have started by this time."""
-FAULTS_S: Final = 20.0
-"""About ten lease periods, because a fault in one period has effects in the next."""
+IDLE_TTLS_S: Final = (0.5, 1.0, 2.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +39,23 @@ class Mix:
     nodes: int
     spares: int
     """How many of the nodes are not members at first. Ignored without disks."""
-    faults_s: float = FAULTS_S
+    idle_ttl_s: float | None
+    """The idle timeout of an open namespace, or None for a fixed namespace."""
+    faults_s: float
+    """Several leases, because a fault in one lease period has effects in the next."""
+    has_reads: bool = True
+    """Whether a client makes linearizable lookups."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether lookups create the shards, which end when they are idle or finished."""
+        return self.idle_ttl_s is not None
 
     @property
     def policy(self) -> dict[str, object]:
         """A namespace policy fast enough for many leases, passes and handoffs in a short run."""
-        return {
+        idle = {"idle_shard_ttl_s": self.idle_ttl_s} if self.is_open else {}
+        return idle | {
             "lease_ttl_s": self.lease_s,
             "heartbeat_interval_s": self.lease_s / 5,
             "initial_hold_s": 0.5,
@@ -68,16 +79,19 @@ class Mix:
     @property
     def kind_settings(self) -> str:
         """The lines of the namespace's settings that say which shards it has."""
-        return f'kind = "fixed"\nshard_count = {self.shards}'
+        return 'kind = "open"' if self.is_open else f'kind = "fixed"\nshard_count = {self.shards}'
 
     @property
     def bound_s(self) -> float:
         """The time allowed from the last fault until every shard runs again.
 
         Covers an election, the new leader's full lease, a hung release, that shard's lease,
-        placement and startup.
+        placement and startup. In an open namespace, it also covers the last lookups, a request, the
+        idle timeout and a stop.
         """
-        return 6.0 + (3.0 + self.release_timeout_leases) * self.lease_s * 1.5 + 3.0 * self.lease_s
+        leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
+        ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + 4.0
+        return 6.0 + leases * self.lease_s + ending_s
 
 
 def draw_mix(seed: int) -> Mix:
@@ -93,7 +107,7 @@ def draw_mix(seed: int) -> Mix:
         chunk_bytes=rng.choice([256, 2048]),
         compaction_entries=rng.choice([20, 80, 100_000]),
         fault_every_s=rng.choice([(0.1, 0.6), (0.3, 1.5), (0.3, 1.5)]),
-        has_disks=rng.random() < 0.4,
+        has_disks=rng.random() < 0.5,
         skew=rng.choice([0.0, 0.01, 0.01]),
         stray_ratio=rng.choice([0.0, 0.05]),
         executors=rng.choice([3, 3, 4]),
@@ -106,6 +120,8 @@ def draw_mix(seed: int) -> Mix:
         mass_failure_ratio=rng.choice([0.5, 1.0]),
         nodes=(nodes := rng.choice([3, 3, 5])),
         spares=rng.choice([0, 2] if nodes == 5 else [0, 0, 0, 2]),
+        idle_ttl_s=rng.choice(IDLE_TTLS_S) if rng.random() < 0.3 else None,
+        faults_s=7.0 + 3.0 * lease_s,
     )
 
 

@@ -123,6 +123,8 @@ class NodePlace:
         """Whether the next process starts with `--bootstrap`."""
         self.past: list[tuple[Process, Node]] = []
         """Every process started so far, with its node."""
+        self.on_applied: Callable[[Node], None] = lambda _node: None
+        """Called after each batch of entries that the node applies."""
         self._wires = wires
         self.settings = settings
         self._seed = seed
@@ -178,6 +180,7 @@ class NodePlace:
             rng=random.Random(f"{self._seed} {process.name}"),
         )
         self.node = node
+        node.store.on_change(lambda: self.on_applied(node))
         self.bootstrap = False
         self.past.append((process, node))
         await node.start()

@@ -1,64 +1,137 @@
-"""Operator actions sent through the client library during faults.
+"""Operator actions sent through the client library during faults, and their reversal.
 
 An action need not be valid in the current state: a rejection is an acceptable result.
 """
 
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final
+import random
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
 from shard_coordinator import Operator
+from shard_coordinator.transfer.records import ShardRecord
 from tests.sim.faults import Event
-from tests.sim.system.programs import NAMESPACE
+from tests.sim.system.loop import Machine
+from tests.sim.system.mix import Mix
+from tests.sim.system.programs import NAMESPACE, Order
 
-Order = Callable[[Operator], Coroutine[Any, Any, Any]]
-
-# Relative frequency of each action.
+# How likely a seed is to use each action, and how often it then does.
 ORDERS: Final = {
     "drain": 3,
     "undrain": 2,
+    "brief_drain": 3,
     "cordon": 1,
     "uncordon": 1,
     "drain_host": 1,
     "undrain_host": 1,
     "move": 6,
     "pin": 2,
+    "brief_pin": 2,
     "unpin": 1,
     "park": 2,
     "unpark": 2,
+    "retire": 4,
     "evict": 1,
     "lease": 1,
     "proceed": 1,
+    "import": 3,
+    "backup": 0.5,
+    "restore": 2,
 }
 WHY: Final = "sim"
 
 
-def order_of(event: Event, keys: Sequence[str], lease_s: float, *, may_lengthen: bool) -> Order:
-    """Return a script line's action, on one of its executors or a shard chosen by `share`."""
-    name, to = event.names or ("", "")
-    key = key_of(event, keys)
-    if event.kind == "lease":
-        is_longer = may_lengthen and event.share > 0.6
-        changed_s = lease_s * (1.5 if is_longer else 0.5)
-        fields = {"lease_ttl_s": changed_s, "heartbeat_interval_s": changed_s / 5}
-        return lambda o: o.change_policy(NAMESPACE, fields)
-    orders: dict[str, Order] = {
-        "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=WHY, force=True),
-        "undrain": lambda o: o.undrain_executor(NAMESPACE, name),
-        "cordon": lambda o: o.cordon_executor(NAMESPACE, name),
-        "uncordon": lambda o: o.uncordon_executor(NAMESPACE, name),
-        "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=WHY, force=True),
-        "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
-        "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=WHY),
-        "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=WHY),
-        "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
-        "park": lambda o: o.drain_shard(NAMESPACE, key, reason=WHY),
-        "unpark": lambda o: o.undrain_shard(NAMESPACE, key),
-        "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=WHY),
-        "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=WHY),
-    }
-    return orders[event.kind]
+class Orders:
+    """Turns script lines into actions, and remembers what must be reverted."""
 
+    def __init__(self, keys: Sequence[str], mix: Mix, machine: Machine, folder: Path) -> None:
+        self.may_lengthen_lease = True
+        """False if state may be lost. A recovery does not wait for a lease that only the lost
+        entries allowed, which is a documented limit."""
+        self._keys = keys
+        self._mix = mix
+        self._machine = machine
+        self._backup = folder / "backup"
+        self._marked: dict[str, None] = {}
+        """The shards that may be pinned or parked."""
+        self._has_restored = False
 
-def key_of(event: Event, keys: Sequence[str]) -> str:
-    """Return the shard that a line acts on."""
-    return keys[int(event.share * len(keys))]
+    def of(self, event: Event) -> Order:
+        """Return a script line's action, on one of its executors or a shard chosen by `share`."""
+        name, to = event.names or ("", "")
+        key, span_s = self._keys[int(event.share * len(self._keys))], event.span_s
+        if event.kind in ("pin", "brief_pin", "park"):
+            self._marked[key] = None
+        orders: dict[str, Order] = {
+            "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=WHY, force=True),
+            "undrain": lambda o: o.undrain_executor(NAMESPACE, name),
+            "brief_drain": lambda o: o.drain_executor(
+                NAMESPACE, name, reason=WHY, force=True, expires_in_s=max(1.0, span_s)
+            ),
+            "cordon": lambda o: o.cordon_executor(NAMESPACE, name),
+            "uncordon": lambda o: o.uncordon_executor(NAMESPACE, name),
+            "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=WHY, force=True),
+            "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
+            "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=WHY),
+            "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=WHY),
+            "brief_pin": lambda o: o.pin_shard(
+                NAMESPACE, key, to, reason=WHY, expires_in_s=max(1.0, span_s)
+            ),
+            "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
+            "park": lambda o: o.drain_shard(NAMESPACE, key, reason=WHY),
+            "unpark": lambda o: o.undrain_shard(NAMESPACE, key),
+            "retire": lambda o: o.retire_shard(NAMESPACE, key),
+            "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=WHY),
+            "lease": lambda o: self._change_lease(o, event),
+            "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=WHY),
+            "import": lambda o: self._import(o, event),
+            "backup": lambda o: o.save_backup(self._backup, force=True),
+            "restore": self._restore,
+        }
+        return orders[event.kind]
+
+    async def _change_lease(self, operator: Operator, event: Event) -> None:
+        is_longer = self.may_lengthen_lease and event.share > 0.6
+        lease_s = self._mix.lease_s * (1.5 if is_longer else 0.5)
+        fields = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
+        await operator.change_policy(NAMESPACE, fields)
+
+    async def _import(self, operator: Operator, event: Event) -> None:
+        """Import some shards in random order, with preferred owners and pins of one expiry."""
+        rng = random.Random(event.share)
+        keys = rng.sample(self._keys, rng.randint(1, len(self._keys)))
+        self._marked |= dict.fromkeys(keys)
+        until_ms = self._machine.wall_ms() + int(1000 * (1.0 + event.span_s))
+        records = []
+        for key in keys:
+            owner = rng.choice(event.names)
+            pin = {"pin": owner, "pin_until_ms": until_ms} if rng.random() < 0.7 else {}
+            records.append(ShardRecord(key, owner, temporary=self._mix.is_open or None, **pin))
+        await operator.import_shards(NAMESPACE, records, join_timeout_s=self._mix.lease_s)
+
+    async def _restore(self, operator: Operator) -> None:
+        if self._backup.exists():
+            self._has_restored = True
+            await operator.restore_backup(self._backup)
+
+    async def _finish_restore(self, operator: Operator) -> None:
+        """Repeat the restore, as the manual asks after an interruption."""
+        if self._has_restored:
+            await self._restore(operator)
+
+    def reverting(self, executors: Sequence[str]) -> list[list[Order]]:
+        """Return the steps that revert every action."""
+
+        def each(verbs: Sequence[str], names: Sequence[str]) -> list[Order]:
+            return [
+                lambda o, verb=verb, name=name: getattr(o, verb)(NAMESPACE, name)
+                for name in names
+                for verb in verbs
+            ]
+
+        verbs = ("undrain_executor", "uncordon_executor", "undrain_host", "uncordon_host")
+        return [
+            [self._finish_restore],
+            each(verbs, executors) + each(("unpin_shard", "undrain_shard"), list(self._marked)),
+            [lambda o: o.change_policy(NAMESPACE, self._mix.policy)],
+        ]

@@ -4,9 +4,8 @@ Defines callback behavior and restarts. Independent of the network and the invar
 """
 
 import asyncio
-import contextlib
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +13,7 @@ from typing import Any, Final
 from shard_coordinator import Executor, Operator, Router, Shard, ShardCoordinatorError, errors
 from shard_coordinator.transport import Response
 from tests.sim.system.loop import Machine, Process
-from tests.sim.system.transport import SimTransport
+from tests.sim.system.transport import RequestFaults, SimTransport
 from tests.sim.system.wires import Wires
 from tests.sim.system.witness import TableWatch, Witness
 
@@ -23,6 +22,8 @@ RESTART_S: Final = (0.05, 1.5)
 """The range of a supervisor's restart delay."""
 ORDER_S: Final = 6.0
 """Timeout of an operator action."""
+
+Order = Callable[[Operator], Coroutine[Any, Any, Any]]
 
 
 @dataclass(slots=True)
@@ -54,6 +55,7 @@ class Program:
         self.lives = 0
         self.alive: list[Process] = []
         self.is_wanted = True
+        self.request_faults = RequestFaults(around.stray_ratio)
 
     def boot(self) -> Process:
         """Start a process, even if another is running."""
@@ -96,9 +98,7 @@ class Program:
 
     def transport(self, process: Process) -> SimTransport:
         """Create a process's transport to the nodes."""
-        return SimTransport(
-            process, stray_ratio=self.around.stray_ratio, answered=self.around.answered
-        )
+        return SimTransport(process, faults=self.request_faults, answered=self.around.answered)
 
 
 @dataclass(slots=True)
@@ -125,7 +125,7 @@ class ExecutorProgram(Program):
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
         self.memory: dict[str, int] = {}
-        self.work: Callable[[Shard], Coroutine[Any, Any, None]] | None = None
+        self.work: Callable[[Shard, random.Random], Coroutine[Any, Any, None]] | None = None
         """Runs as a task of its own once a shard has started."""
         self._loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
@@ -206,7 +206,7 @@ class ExecutorProgram(Program):
             shard.set_memory(self.memory[shard.key])
         witness.started(life)
         if self.work is not None:
-            process.start(self.work(shard), "work")
+            process.start(self.work(shard, rng), "work")
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
         witness = self.around.witness
@@ -263,7 +263,7 @@ class OperatorProgram(Program):
         )
         await asyncio.get_running_loop().create_future()
 
-    def order(self, what: Callable[[Operator], Coroutine[Any, Any, Any]]) -> None:
+    def order(self, what: Order) -> None:
         """Perform an action. Its effects are checked elsewhere."""
         operator = self._operator
         if operator is None or not self.alive:
@@ -281,13 +281,13 @@ class OperatorProgram(Program):
 
         self.alive[-1].receive(lambda: self.alive[-1].start(give(), "order"))
 
-    def undo(self, executors: list[str], keys: list[str], policy: dict[str, object]) -> None:
-        """Revert every kind of action, retrying as needed."""
+    def undo(self, steps: Sequence[Sequence[Order]]) -> None:
+        """Perform each step's actions concurrently, retrying until they are accepted or refused."""
 
-        async def until_done(what: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        async def until_answered(what: Order, operator: Operator) -> None:
             while True:
                 try:
-                    await what()
+                    await what(operator)
                 except errors.Unavailable:
                     await asyncio.sleep(0.1)
                 except ShardCoordinatorError:
@@ -296,23 +296,12 @@ class OperatorProgram(Program):
                     return
 
         async def undo(operator: Operator) -> None:
-            def one(verb: Any, name: str) -> Callable[[], Coroutine[Any, Any, Any]]:
-                return lambda: verb(NAMESPACE, name)
-
             while self._pending:  # noqa: ASYNC110 - a retry could otherwise follow its own undo
                 await asyncio.sleep(0.1)
-            for name in executors:
-                for verb in (operator.undrain_executor, operator.uncordon_executor):
-                    await until_done(one(verb, name))
-                for verb in (operator.undrain_host, operator.uncordon_host):
-                    await until_done(one(verb, name))
-            for key in keys:
-                for verb in (operator.unpin_shard, operator.undrain_shard):
-                    await until_done(one(verb, key))
-            await until_done(lambda: operator.change_policy(NAMESPACE, policy))
+            for step in steps:
+                await asyncio.gather(*(until_answered(what, operator) for what in step))
             self.is_undone = True
 
-        with contextlib.suppress(IndexError):
-            operator = self._operator
-            assert operator is not None
-            self.alive[-1].receive(lambda: self.alive[-1].start(undo(operator), "undo"))
+        operator, process = self._operator, self.alive[-1]
+        assert operator is not None
+        process.receive(lambda: process.start(undo(operator), "undo"))

@@ -1,35 +1,34 @@
-"""Generates and runs the system simulation's scripts of faults and operator actions.
+"""Generates the system simulation's scripts of faults and operator actions.
+
+Each seed uses only a few kinds of faults, and so each of them often. A failure that needs three
+kinds within one lease would hardly ever occur if every seed used all kinds.
 
 A script depends only on its seed, not on the run, so removing a line leaves the others unchanged.
 """
 
 import random
-from collections.abc import Callable
-from copy import deepcopy
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Mapping
 from typing import Final
 
-from tests.sim.disk import Fault
 from tests.sim.faults import Event
-from tests.sim.system.members import MemberChanges
-from tests.sim.system.nodes import NodePlace, transfer
-from tests.sim.system.orders import ORDERS, order_of
-from tests.sim.system.programs import ExecutorProgram, Mood, OperatorProgram, Program
-from tests.sim.system.wires import Wires
-from tests.sim.world import World
+from tests.sim.system.mix import BOOT_S, Mix
+from tests.sim.system.orders import ORDERS
 
 SPANS_S: Final = (0.2, 0.6, 1.5, 3.0)
 LEASES: Final = (0.3, 0.8, 1.5, 3.0)
 """Durations of executor pauses and partitions, in lease periods."""
 
-# Relative frequency of each kind. Names indicate the target: node, executor, program or order.
-WIRES: Final = {
+BURST_RATIO: Final = 0.25
+"""The fraction of lines that follow at once, while the previous one is taking effect."""
+BURST_GAP_S: Final = (0.0, 0.1)
+
+# How likely a seed is to use each kind, and how often it then does.
+EXECUTOR_WIRES: Final = {"isolate_executor": 5, "hang_polls": 6, "hang_acks": 2}
+WIRES: Final = EXECUTOR_WIRES | {
     "sever": 4,
     "block_pair": 3,
     "block_one_way": 4,
     "isolate_node": 4,
-    "isolate_executor": 5,
     "lose_one_way": 2,
     "slow_one_way": 4,
     "swallow_answers": 4,
@@ -43,22 +42,30 @@ NODES: Final = {
     "freeze_follower": 1,
     "flap": 1,
 }
-MEMORY: Final = {"forget": 4, "lose_all": 1, "forget_two": 2, "clocks_back": 0.3}
+MEMORY: Final = {
+    "forget": 4,
+    "lose_all": 1,
+    "forget_two": 2,
+    "stale_survivor": 4,
+    "clocks_back": 0.3,
+}
 DISKS: Final = {
     "crash": 3,
-    "crash_all": 2,
+    "crash_all": 4,
     "power_cut": 3,
     "disk_breaks": 1,
     "disk_full": 1,
     "old_journals": 1.5,
-    "change_member": 8,
+    "change_member": 5,
 }
+LOSE_STATE: Final = ("lose_all", "forget_two", "stale_survivor", "clocks_back", "old_journals")
 EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
 """Other lines of a random script may remove every executor that knows the highest epoch."""
 PROGRAMS: Final = {
     "pause_executor": 5,
     "suspend_executor": 2,
     "crash_executor": 6,
+    "crash_twice": 3,
     "leave_executor": 3,
     "deploy_executor": 3,
     "twin_executor": 2,
@@ -70,35 +77,51 @@ PROGRAMS: Final = {
 }
 
 
-def draw(
-    seed: int,
-    nodes: list[str],
-    executors: list[str],
-    *,
-    has_disks: bool,
-    lease_s: float,
-    every_s: tuple[float, float],
-    between_s: tuple[float, float],
-) -> tuple[Event, ...]:
+def _choose(rng: random.Random, weights: Mapping[str, float], most: int) -> dict[str, float]:
+    """Choose up to `most` kinds, preferring those with high weights."""
+    ranked = sorted(weights, key=lambda kind: rng.expovariate(weights[kind]))
+    return {kind: weights[kind] for kind in ranked[: rng.randint(0, most)]}
+
+
+def choose_kinds(rng: random.Random, mix: Mix) -> dict[str, float]:
+    """Choose the kinds of one seed, with their relative frequencies."""
+    orders = {kind: weight for kind, weight in ORDERS.items() if kind != "retire" or mix.is_open}
+    kinds: dict[str, float] = {}
+    while len(kinds) < 2:
+        kinds = (
+            _choose(rng, WIRES, 3)
+            | _choose(rng, NODES, 2)
+            | _choose(rng, DISKS if mix.has_disks else MEMORY, 3)
+            | _choose(rng, PROGRAMS, 4)
+            | _choose(rng, orders, 5)
+        )
+    if "restore" in kinds:
+        kinds["backup"] = kinds["restore"]
+        if not kinds.keys().isdisjoint(LOSE_STATE):
+            kinds.pop("lease", None)  # a restore would lengthen it again; see `Orders`
+    return kinds
+
+
+def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[Event, ...]:
     """Generate the script of a seed."""
     rng = random.Random(f"system faults {seed}")
-    weights = WIRES | NODES | (DISKS if has_disks else MEMORY) | PROGRAMS | ORDERS
+    weights = choose_kinds(rng, mix)
     events: list[Event] = []
-    at_s, end_s = between_s
-    at_s += rng.uniform(0.0, 1.0)
-    while at_s < end_s:
+    at_s = BOOT_S + rng.uniform(0.0, 1.0)
+    while at_s < BOOT_S + mix.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         node, other = rng.sample(nodes, 2)
         executor, to = rng.sample(executors, 2)
         # The remote end is equally likely to be a node or an executor.
         far = rng.choice([other, executor])
         near_names = (node, far) if rng.random() < 0.5 else (far, node)
-        about_executor = kind in PROGRAMS or kind in ORDERS or kind == "isolate_executor"
-        span_s = rng.choice(LEASES) * lease_s if about_executor else rng.choice(SPANS_S)
-        if kind in WIRES and not kind.startswith("isolate"):
-            names: tuple[str, ...] = near_names
-        elif about_executor:
-            names = (executor, to)
+        about_executor = kind in PROGRAMS or kind in ORDERS or kind in EXECUTOR_WIRES
+        is_long = about_executor or kind == "stale_survivor"
+        span_s = rng.choice(LEASES) * mix.lease_s if is_long else rng.choice(SPANS_S)
+        if about_executor:
+            names: tuple[str, ...] = (executor, to)
+        elif kind in WIRES and kind != "isolate_node":
+            names = near_names
         else:
             names = (node,)
         events.append(
@@ -111,321 +134,5 @@ def draw(
                 share=rng.random(),
             )
         )
-        at_s += rng.uniform(*every_s)
+        at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else mix.fault_every_s))
     return tuple(events)
-
-
-@dataclass(slots=True)
-class Cast:
-    """The possible targets of faults."""
-
-    world: World
-    wires: Wires
-    nodes: dict[str, NodePlace]
-    executors: dict[str, ExecutorProgram]
-    routers: dict[str, Program]
-    operator: OperatorProgram
-    keys: list[str]
-    lease_s: float
-    remembers_orders: bool
-    """Whether nodes have disks. Without them, losing all nodes also loses an operator's lease
-    extension, and the new cluster does not wait for it. This is a documented limit."""
-
-
-class Injector:
-    """Runs a script's lines, skipping faults outside the supported fault model.
-
-    It wipes nodes only when all have caught up.
-    """
-
-    def __init__(self, cast: Cast) -> None:
-        self.cast = cast
-        self.changes = MemberChanges(cast.nodes, cast.operator)
-        self.crashes = 0
-        self.partitions = 0
-        self.is_over = False
-
-    def carry_out(self, event: Event) -> None:
-        """Run one line, if it is allowed now."""
-        if self.is_over:
-            return
-        if event.kind in ORDERS:
-            cast = self.cast
-            cast.operator.order(
-                order_of(event, cast.keys, cast.lease_s, may_lengthen=cast.remembers_orders)
-            )
-        else:
-            getattr(self, f"_{event.kind}")(event)
-
-    def end(self) -> None:
-        """Clear all faults and bring every process back."""
-        self.is_over = True
-        cast = self.cast
-        cast.wires.heal()
-        for place in cast.nodes.values():
-            if place.disk is not None:
-                place.disk.is_full, place.disk.fault = False, None
-            place.resume()
-            place.boot()
-        for program in cast.executors.values():
-            program.mood = Mood()
-            for process in list(program.alive):
-                process.resume()
-            program.ensure()
-
-    def _later(self, span_s: float, call: Callable[[], object]) -> None:
-        def unless_over() -> None:
-            if not self.is_over:
-                call()
-
-        self.cast.world.after(span_s, unless_over)
-
-    # Network faults.
-
-    def _sever(self, event: Event) -> None:
-        self.cast.wires.sever_between(*event.names)
-
-    def _cut(self, pairs: list[tuple[str, str]], span_s: float) -> None:
-        self.partitions += 1
-        wires = self.cast.wires
-        for here, there in pairs:
-            wires.block(here, there)
-            self._later(span_s, lambda here=here, there=there: wires.unblock(here, there))
-
-    def _block_pair(self, event: Event) -> None:
-        one, other = event.names
-        self._cut([(one, other), (other, one)], event.span_s)
-
-    def _block_one_way(self, event: Event) -> None:
-        one, other = event.names
-        self._cut([(one, other)], event.span_s)
-
-    def _isolate(self, alone: str, span_s: float) -> None:
-        others = [name for name in self.cast.nodes if name != alone]
-        self._cut([(alone, one) for one in others] + [(one, alone) for one in others], span_s)
-
-    def _isolate_node(self, event: Event) -> None:
-        """Partition a node from its peers. Clients can still reach it."""
-        self._isolate(event.names[0], event.span_s)
-
-    def _isolate_executor(self, event: Event) -> None:
-        self._isolate(event.names[0], event.span_s)
-
-    def _lose_one_way(self, event: Event) -> None:
-        pair = (event.names[0], event.names[1])
-        losses = self.cast.wires.losses
-        losses[pair] = event.share * 0.5
-        self._later(event.span_s, lambda: losses.pop(pair, None))
-
-    def _slow_one_way(self, event: Event) -> None:
-        pair = (event.names[0], event.names[1])
-        slow = self.cast.wires.slow
-        slow[pair] = event.share * self.cast.lease_s
-        self._later(event.span_s, lambda: slow.pop(pair, None))
-
-    def _swallow_answers(self, event: Event) -> None:
-        pair = (event.names[0], event.names[1])
-        swallowed = self.cast.wires.swallowed
-        swallowed.add(pair)
-        self._later(event.span_s / 2, lambda: swallowed.discard(pair))
-
-    # Node faults.
-
-    def _pause_node(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        process = place.process
-        if process is not None and not process.is_paused:
-            process.pause()
-            self._later(event.span_s, process.resume)
-
-    def _transfer(self, event: Event) -> None:
-        for place in self.cast.nodes.values():
-            place.order(lambda node: transfer(node, event.names[0]))
-
-    def _compact(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        place.order(lambda node: node.consensus._raft.engine.forceLogCompaction())
-
-    def _may_forget(self, name: str) -> bool:
-        """Allow one failure at a time. A node counts as failed until it has caught up."""
-        places = self.cast.nodes.values()
-        return self.cast.nodes[name].is_up and all(
-            place.remembers and not place.is_leaving for place in places
-        )
-
-    def _down(self, name: str, span_s: float) -> None:
-        place = self.cast.nodes[name]
-        if place.is_up:
-            self.crashes += 1
-            place.kill()
-            self._later(span_s / 2, place.boot)
-
-    def _forget(self, event: Event) -> None:
-        if self._may_forget(event.names[0]):
-            self._down(event.names[0], event.span_s)
-
-    def _lose_all(self, event: Event) -> None:
-        """Wipe all nodes, so that ownership must be rebuilt from executors' claims."""
-        if all(place.is_up and place.is_admitted for place in self.cast.nodes.values()):
-            for name in self.cast.nodes:
-                self._down(name, event.span_s)
-
-    def _forget_two(self, event: Event) -> None:
-        """Restart two nodes empty. With a high `share`, they are followers with `--bootstrap`."""
-        if not self._may_forget(event.names[0]):
-            return
-        nodes, has_flag = self.cast.nodes, event.share > 0.7 and self._is_calm()
-        others = self._followers() if has_flag else [n for n in nodes if n != event.names[0]]
-        for name in others[:2]:
-            nodes[name].bootstrap = has_flag
-            self._down(name, event.span_s)
-
-    def _is_calm(self) -> bool:
-        """Whether all nodes can reach each other, which `--bootstrap` needs to be harmless."""
-        wires, places = self.cast.wires, self.cast.nodes.values()
-        is_paused = any(place.process and place.process.is_paused for place in places)
-        return not (is_paused or wires.blocked or wires.slow or wires.losses or wires.swallowed)
-
-    def _clocks_back(self, event: Event) -> None:
-        """Wipe all nodes, and restart them with their clocks ten minutes back."""
-        self._lose_all(event)
-        for place in self.cast.nodes.values():
-            place.machine.wall_off_s -= 600.0
-
-    def _old_journals(self, event: Event) -> None:
-        """Copy all journals now. Later, kill all nodes and restart them from the copies."""
-        nodes = self.cast.nodes
-        copies = {name: deepcopy(place.disk) for name, place in nodes.items()}
-
-        finished = self.changes.finished
-
-        def restore() -> None:
-            if self.changes.started != finished:
-                return  # the copies belong to other members
-            for name, disk in copies.items():
-                self._down(name, event.share * 4 * self.cast.lease_s)
-                assert disk is not None
-                nodes[name].disk, disk.is_full = disk, False
-
-        if all(place.remembers for place in self.changes.members):
-            self._later(event.span_s * self.cast.lease_s, restore)
-
-    def _change_member(self, event: Event) -> None:
-        self.changes.toggle(event.names[0])
-
-    def _followers(self) -> list[str]:
-        places = self.cast.nodes.values()
-        return [place.name for place in places if not (place.node and place.node.leader.is_leading)]
-
-    def _close_leader_api(self, event: Event) -> None:
-        wires = self.cast.wires
-        for name in sorted(self.cast.nodes.keys() - self._followers()):
-            address = self.cast.nodes[name].settings.api_address
-            wires.close_port(address)
-            reopen = partial(wires.closed_ports.discard, address)
-            self._later(event.span_s * self.cast.lease_s, reopen)
-
-    def _freeze_follower(self, event: Event) -> None:
-        followers = self._followers()
-        name = followers[int(event.share * len(followers))]
-        self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.cast.lease_s))
-
-    def _flap(self, event: Event) -> None:
-        """Change the leader six times, every 0.7 leases."""
-
-        def change() -> None:
-            self._transfer(replace(event, names=tuple(self._followers())))
-
-        for turn in range(6):
-            self._later(0.7 * turn * self.cast.lease_s, change)
-
-    def _crash(self, event: Event) -> None:
-        self._down(event.names[0], event.span_s)
-
-    def _crash_all(self, event: Event) -> None:
-        for name in self.cast.nodes:
-            self._down(name, event.span_s)
-
-    def _restart_node(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        if place.process is None or (place.disk is None and not self._may_forget(place.name)):
-            return
-        place.stop()
-        self.crashes += 1
-        # Restart after the graceful stop, even if the recovery phase has begun by then.
-        place.process.gone.append(lambda: self.cast.world.after(event.span_s / 2, place.boot))
-
-    def _power_cut(self, event: Event) -> None:
-        disk = self.cast.nodes[event.names[0]].disk
-        if disk is not None and self.cast.nodes[event.names[0]].is_up:
-            self.crashes += 1
-            disk.arm(Fault.CUT_BEFORE if event.share < 0.5 else Fault.CUT_AFTER)
-
-    def _disk_breaks(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        if place.disk is not None and place.is_up:
-            self.crashes += 1
-            place.has_broken_disk = True
-            place.disk.arm(Fault.BROKEN, keeps=event.share < 0.5)
-
-    def _disk_full(self, event: Event) -> None:
-        disk = self.cast.nodes[event.names[0]].disk
-        if disk is not None:
-            disk.is_full = True
-            self._later(event.span_s, lambda: setattr(disk, "is_full", False))
-
-    # Client program faults.
-
-    def _pause_executor(self, event: Event) -> None:
-        for process in self.cast.executors[event.names[0]].alive[-1:]:
-            process.pause()
-            self._later(event.span_s, process.resume)
-
-    def _suspend_executor(self, event: Event) -> None:
-        """Suspend an executor's machine. Timers stop, but the lease clock keeps running."""
-        for process in self.cast.executors[event.names[0]].alive[-1:]:
-            process.suspend()
-            self._later(event.span_s, process.resume)
-
-    def _crash_executor(self, event: Event) -> None:
-        self.crashes += 1
-        self.cast.executors[event.names[0]].crash()
-
-    def _leave_executor(self, event: Event) -> None:
-        self.cast.executors[event.names[0]].leave()
-
-    def _deploy_executor(self, event: Event) -> None:
-        """Stop an executor and restart it soon with the next version."""
-        program = self.cast.executors[event.names[0]]
-        program.version = "2"
-        program.leave(back_within_s=event.span_s)
-
-    def _twin_executor(self, event: Event) -> None:
-        """Start a second process under the same name, as a faulty supervisor might."""
-        program = self.cast.executors[event.names[0]]
-        if len(program.alive) < 2:
-            program.boot()
-
-    def _in_mood(self, event: Event, mood: Mood) -> None:
-        program = self.cast.executors[event.names[0]]
-        program.mood = mood
-        self._later(event.span_s, lambda: setattr(program, "mood", Mood()))
-
-    def _hang(self, event: Event) -> None:
-        hang_s = (0.5 + 6.0 * event.share) * self.cast.lease_s
-        self._in_mood(event, Mood(hangs=0.7, hang_s=hang_s))
-
-    def _fail(self, event: Event) -> None:
-        self._in_mood(event, Mood(fails=0.3 + 0.7 * event.share))
-
-    def _slow(self, event: Event) -> None:
-        self._in_mood(event, Mood(slow_s=event.share * self.cast.lease_s))
-
-    def _block(self, event: Event) -> None:
-        block_s = (0.2 + 2.5 * event.share) * self.cast.lease_s
-        self._in_mood(event, Mood(blocks=0.5, block_s=block_s))
-
-    def _crash_router(self, event: Event) -> None:
-        del event
-        for router in self.cast.routers.values():
-            router.crash()

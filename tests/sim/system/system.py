@@ -8,7 +8,6 @@ actions, and repairs nothing.
 import contextlib
 import logging
 import random
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -24,17 +23,22 @@ from tests.sim.disk import SimDisk
 from tests.sim.faults import Event
 from tests.sim.system import rules
 from tests.sim.system.calm import Calm
+from tests.sim.system.injector import Cast, Injector
 from tests.sim.system.loop import Machine
 from tests.sim.system.mix import BOOT_S, Mix, draw_mix, namespace_table
 from tests.sim.system.nodes import API_PORT, NodePlace, SimPort, consensus_of, settings_of
-from tests.sim.system.orders import key_of
+from tests.sim.system.orders import Orders
 from tests.sim.system.programs import (
     ExecutorProgram,
     OperatorProgram,
+    Program,
     RouterProgram,
     Surroundings,
 )
-from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, Cast, Injector, draw
+from tests.sim.system.reader import Reader
+from tests.sim.system.replicas import Replicas
+from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, LOSE_STATE, draw
+from tests.sim.system.visitor import Visitor, serve
 from tests.sim.system.wires import Wires
 from tests.sim.system.witness import Witness
 from tests.sim.world import World
@@ -62,6 +66,10 @@ class Outcome:
     starts: int
     orders: int
     answers: int
+    reads: int
+    """The linearizable lookups that were checked."""
+    comparisons: int
+    """How often two replicas were compared at one index."""
     terms: int
     member_changes: int
     settled_s: float
@@ -83,7 +91,7 @@ class Scenario:
         self.witness = Witness(self.world)
         self.answers = 0
         self.settled_s = 0.0
-        self._lock_dir = Path(tempfile.mkdtemp(prefix="sim-")) if mix.has_locks else None
+        self._folder = tempfile.TemporaryDirectory(prefix="sim-")
         self.keys = [str(number) for number in range(mix.shards)]
         addresses = [f"127.0.0.{number}" for number in range(1, mix.nodes + 1)]
         self.nodes = self._make_nodes([f"n{number + 1}" for number in range(mix.nodes)], addresses)
@@ -96,13 +104,17 @@ class Scenario:
             answered=self._answered,
             has_warmup=mix.has_warmup,
             leave_timeout_s=2 * mix.lease_s,
-            lock_dir=self._lock_dir,
+            lock_dir=Path(self._folder.name) if mix.has_locks else None,
         )
         self.executors = self._make_executors()
         self.routers = {
             name: RouterProgram(self.around, self._machine(name), name) for name in ("r1", "r2")
         }
         self.operator = OperatorProgram(self.around, self._machine("o1"), "o1")
+        self.orders = Orders(self.keys, mix, self.operator.machine, Path(self._folder.name))
+        self.replicas = Replicas(self.keys, self.witness.fail)
+        for place in self.nodes.values():
+            place.on_applied = self.replicas.record
         self.injector = Injector(
             Cast(
                 world=self.world,
@@ -111,21 +123,18 @@ class Scenario:
                 executors=self.executors,
                 routers=dict(self.routers),
                 operator=self.operator,
-                keys=self.keys,
+                orders=self.orders,
+                replicas=self.replicas,
                 lease_s=mix.lease_s,
-                remembers_orders=mix.has_disks,
             )
         )
         self.calm = Calm(self.nodes, self.executors, self.routers, self.operator, self.witness)
-        drawn = draw(
-            seed,
-            list(self.nodes),
-            list(self.executors),
-            has_disks=mix.has_disks,
-            lease_s=mix.lease_s,
-            every_s=mix.fault_every_s,
-            between_s=(BOOT_S, BOOT_S + mix.faults_s),
-        )
+        self._clients: list[Program] = [*self.routers.values(), self.operator]
+        if mix.has_reads:
+            self._clients.append(Reader(self.around, self._machine("l1"), self.keys, self.replicas))
+        if mix.is_open:
+            self._add_visitor()
+        drawn = draw(seed, mix, list(self.nodes), list(self.executors))
         self.script: list[Event] = [e for e in drawn if only is None or e.number in only]
         self.witness.epochs_may_drop = any(e.kind in EPOCHS_NEED_SURVIVORS for e in self.script)
 
@@ -175,6 +184,13 @@ class Scenario:
             name: ExecutorProgram(self.around, self._machine(name), name, loads) for name in names
         }
 
+    def _add_visitor(self) -> None:
+        self.calm.visitor = visitor = Visitor(self.around, self._machine("v1"), "v1")
+        visitor.keys, visitor.is_calm = self.keys, lambda: self.operator.is_undone
+        self._clients.append(visitor)
+        for program in self.executors.values():
+            program.work = serve
+
     def _answered(self, what: str, response: Response) -> None:
         self.answers += 1
         if response.status == 500:
@@ -201,6 +217,8 @@ class Scenario:
             starts=self.witness.starts,
             orders=self.operator.orders,
             answers=self.answers,
+            reads=self.replicas.reads,
+            comparisons=self.replicas.comparisons,
             terms=terms,
             member_changes=injector.changes.finished,
             settled_s=round(self.settled_s, 3),
@@ -212,9 +230,10 @@ class Scenario:
 
     def _run(self) -> None:
         world = self.world
+        self.orders.may_lengthen_lease = not any(e.kind in LOSE_STATE for e in self.script)
         for place in self.nodes.values():
             world.at(world.rng.uniform(0.0, 0.5), place.boot)
-        for program in (*self.executors.values(), *self.routers.values(), self.operator):
+        for program in (*self.executors.values(), *self._clients):
             world.at(world.rng.uniform(0.2, BOOT_S), program.ensure)
         for event in self.script:
             world.at(event.at_s, self._carry_out, event)
@@ -222,8 +241,7 @@ class Scenario:
         if self._is_broken():
             return
         self.injector.end()
-        marked = {key_of(e, self.keys) for e in self.script if e.kind in ("pin", "park")}
-        self.operator.undo(list(self.executors), sorted(marked), self.mix.policy)
+        self.operator.undo(self.orders.reverting(list(self.executors)))
         self._settle()
         if not self._is_broken():
             self.calm.judge(event.kind for event in self.script)
@@ -258,8 +276,7 @@ class Scenario:
             process.loop.close_all()
         for place in self.nodes.values():
             place.clean_up()
-        if self._lock_dir is not None:
-            shutil.rmtree(self._lock_dir)
+        self._folder.cleanup()
 
 
 @contextlib.contextmanager

@@ -37,6 +37,8 @@ CALM = replace(
     release_timeout_leases=0.3,
     mass_failure_ratio=1.0,
     poison_threshold=20,
+    idle_ttl_s=None,
+    has_reads=False,
     faults_s=14.0,
 )
 NODES = ("n1", "n2", "n3")
@@ -144,17 +146,10 @@ SEEN = {
         mix={"has_disks": True, "has_locks": True},
     ),
     "adopted-unknown": Sight(
-        [
-            line(7.0, "transfer", "n1"),
-            *slow_commits(0.2),
-            # Affect all executors: a single one would be backed off and hold no shard.
-            *(
-                line(9.0 + 0.4 * turn, "crash_executor", name)
-                for turn in range(12)
-                for name in ("e1", "e2", "e3")
-            ),
-        ],
-        seeds=range(5, 30),
+        # The second process inherits the shards, but dies before its join is committed.
+        [line(7.0, "transfer", "n1"), *slow_commits(0.2), line(10.0, "crash_twice", "e1", share=1)],
+        seeds=range(1, 20),
+        mix={"has_locks": True},
     ),
 }
 """Rule -> the scenario that fails without it."""

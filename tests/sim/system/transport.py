@@ -7,6 +7,7 @@ is discarded.
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from shard_coordinator._support.timeouts import timeout
@@ -15,7 +16,23 @@ from tests.sim.system.loop import Process
 
 STRAY_S: Final = 4.0
 """The maximum delay of a duplicate request. Exceeds the longest lease."""
+HUNG_CHECK_S: Final = 0.1
 BODILESS: Final = (204, 304)
+
+
+@dataclass(slots=True)
+class RequestFaults:
+    """The faults of one program's requests."""
+
+    stray_ratio: float
+    """The fraction of POST requests that are sent again later."""
+    hung: list[str] = field(default_factory=list)
+    """The path endings whose requests and responses are held back."""
+
+    def clear(self) -> None:
+        """End all faults, including the duplicates that are not yet sent."""
+        self.stray_ratio = 0.0
+        self.hung.clear()
 
 
 class Answering(asyncio.Protocol):
@@ -55,10 +72,10 @@ class SimTransport:
     """A kit `Transport` that keeps one idle connection to each node."""
 
     def __init__(
-        self, process: Process, *, stray_ratio: float, answered: Callable[[str, Response], None]
+        self, process: Process, *, faults: RequestFaults, answered: Callable[[str, Response], None]
     ) -> None:
         self._process = process
-        self._stray_ratio = stray_ratio
+        self._faults = faults
         self._answered = answered
         self._idle: dict[str, Answering] = {}
         self._strays: set[asyncio.Task[None]] = set()
@@ -75,21 +92,27 @@ class SimTransport:
         """Return the node's response, or raise `TransportFailed`."""
         authority, _, path = url.removeprefix("http://").partition("/")
         request = _written(method, f"/{path}", authority, headers, body)
-        if method == "POST" and self._process.world.rng.random() < self._stray_ratio:
+        if method == "POST" and self._process.world.rng.random() < self._faults.stray_ratio:
             self._stray(authority, request)
-        was_sent = False
+        route, was_sent = path.partition("?")[0], False
         try:
             async with timeout(timeout_s):
+                await self._wait_while_hung(route)
                 link = await self._link(authority, timeout_s)
                 was_sent = True
                 response = await self._exchanged(link, authority, request)
+                await self._wait_while_hung(route)
         except TimeoutError as error:
             what = f"no answer within {timeout_s:.3g} s"
             raise TransportFailed(what, was_sent=was_sent, has_timed_out=was_sent) from error
         except OSError as error:
             raise TransportFailed(str(error), was_sent=was_sent) from error
-        self._answered(f"{method} {path.partition('?')[0]}", response)
+        self._answered(f"{method} {route}", response)
         return response
+
+    async def _wait_while_hung(self, route: str) -> None:
+        while route.endswith(tuple(self._faults.hung)):  # noqa: ASYNC110 - set from another loop
+            await asyncio.sleep(HUNG_CHECK_S)
 
     async def _link(self, authority: str, timeout_s: float) -> Answering:
         idle = self._idle.pop(authority, None)
@@ -116,6 +139,8 @@ class SimTransport:
     def _stray(self, authority: str, request: bytes) -> None:
         async def again(delay_s: float) -> None:
             await asyncio.sleep(delay_s)
+            if not self._faults.stray_ratio:
+                return
             with contextlib.suppress(OSError, TimeoutError):
                 async with timeout(STRAY_S):
                     link = await self._link(authority, STRAY_S)

@@ -1,0 +1,54 @@
+"""A client that makes linearizable lookups on random nodes, and has each result checked."""
+
+import asyncio
+import json
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from shard_coordinator.transport import TransportFailed
+from tests.sim.system.loop import Machine, Process
+from tests.sim.system.programs import NAMESPACE, Program, Surroundings
+from tests.sim.system.replicas import Replicas
+from tests.sim.system.transport import SimTransport
+
+PAUSE_MAX_S: Final = 0.5
+TIMEOUT_S: Final = 4.0
+"""Long enough for many a paused node to resume and answer."""
+NO_OWNER: Final = ("shard_unassigned", "shard_parked", "shard_not_found")
+
+
+class Reader(Program):
+    """Sends lookups without waiting for earlier ones. They create no shards."""
+
+    def __init__(
+        self, around: Surroundings, machine: Machine, keys: Sequence[str], replicas: Replicas
+    ) -> None:
+        super().__init__(around, machine, machine.name)
+        self._keys = keys
+        self._replicas = replicas
+
+    async def live(self, process: Process, rng: random.Random) -> None:
+        """Look up random shards until the run ends."""
+        transport = self.transport(process)
+        while True:
+            await asyncio.sleep(rng.uniform(0.0, PAUSE_MAX_S))
+            endpoint, key = rng.choice(self.around.endpoints), rng.choice(self._keys)
+            process.start(self._look_up(transport, endpoint, key), "lookup")
+
+    async def _look_up(self, transport: SimTransport, endpoint: str, key: str) -> None:
+        path = f"/v1/namespaces/{NAMESPACE}/shards/{key}/owner"
+        url = f"{endpoint}{path}?consistency=linearizable&create=false"
+        start = self._replicas.begin_read()
+        try:
+            response = await transport.request(
+                "GET", url, headers={}, body=None, timeout_s=TIMEOUT_S
+            )
+        except TransportFailed:
+            return
+        body = json.loads(response.body)
+        if response.status == 200:
+            owner = (body["executor"], body["epoch"])
+            self._replicas.check_owner(start, key, owner, body["cursor"])
+        elif body["reason"] in NO_OWNER:
+            self._replicas.check_unowned(start, key)

@@ -1,0 +1,119 @@
+"""Checks on the states that the nodes apply: equal replicas, justified recoveries, current reads.
+
+The log orders all writes, so a read is linearizable if it shows a committed state that is no older
+than the newest one that any node had applied when the read began. That needs no search.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from coordinator.node import Node
+from tests.sim.system.programs import NAMESPACE
+
+COMPARE_EVERY: Final = 5
+"""Replicas are compared at every such index, because a digest costs as much as a snapshot."""
+
+Position = tuple[int, int]
+"""The number of earlier cluster ids, and the log index."""
+Owner = tuple[str, int]
+"""An executor and its epoch."""
+START: Final = (-1, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadStart:
+    """What had been applied when a read began."""
+
+    position: Position
+    rollbacks: int
+
+
+class Replicas:
+    """Observes every node after each batch of entries."""
+
+    def __init__(self, keys: Sequence[str], fail: Callable[[str], None]) -> None:
+        self.reads = 0
+        self.comparisons = 0
+        self._keys = keys
+        self._fail = fail
+        self._has_lost_state = False
+        self._rollbacks = 0
+        self._cluster_ids: dict[str, int] = {}
+        self._newest = START
+        self._digests: dict[Position, tuple[str, str]] = {}
+        """The digest at each compared position, and the node that reached it first."""
+        self._owners: dict[str, tuple[Position, dict[str, Owner]]] = {}
+        """By cursor, the last position at which it was current, and the routable shards."""
+        self._last_unowned: dict[str, Position] = {}
+
+    def record_loss(self) -> None:
+        """Record that committed entries may be lost. A recovery is justified from now on."""
+        self._has_lost_state = True
+        self._digests.clear()  # a survivor may commit other entries at the lost indexes
+
+    def record_rollback(self) -> None:
+        """Record that all nodes went back to old journals, which no node can know at first."""
+        self.record_loss()
+        self._rollbacks += 1
+        self._newest = START
+        self._owners.clear()
+        self._last_unowned.clear()
+
+    def record(self, node: Node) -> None:
+        """Check and remember a node's state."""
+        cluster_id, name = node.store.state.cluster_id, node.settings.node.name
+        if cluster_id is None:
+            return
+        if cluster_id not in self._cluster_ids:
+            if self._cluster_ids and not self._has_lost_state:
+                self._fail(f"{name} began a recovery, although no state was lost")
+            self._cluster_ids[cluster_id] = len(self._cluster_ids)
+        index = node.consensus.status().applied_index
+        position = (self._cluster_ids[cluster_id], index)
+        self._newest = max(self._newest, position)
+        self._record_owners(node, position)
+        if index % COMPARE_EVERY == 0:
+            digest = node.store._machine.digest()
+            self.comparisons += position in self._digests
+            expected, first = self._digests.setdefault(position, (digest, name))
+            if digest != expected:
+                self._fail(f"the states of {first} and {name} differ at index {index}")
+
+    def _record_owners(self, node: Node, position: Position) -> None:
+        state = node.store.state
+        if (namespace := state.namespaces.get(NAMESPACE)) is None:
+            return
+        owners = {
+            key: (shard.executor, shard.epoch)
+            for key, shard in namespace.shards.items()
+            if shard.executor is not None and shard.fate is None
+        }
+        cursor = f"{state.cluster_id}:{namespace.revision}"
+        if cursor not in self._owners or self._owners[cursor][0] < position:
+            self._owners[cursor] = (position, owners)
+        for key in self._keys:
+            if key not in owners:
+                self._last_unowned[key] = max(self._last_unowned.get(key, START), position)
+
+    def begin_read(self) -> ReadStart:
+        """Call this before a linearizable lookup is sent."""
+        return ReadStart(self._newest, self._rollbacks)
+
+    def check_owner(self, start: ReadStart, key: str, owner: Owner, cursor: str) -> None:
+        """Check a lookup that named an owner."""
+        position, owners = self._owners.get(cursor, (START, {}))
+        if owners.get(key) != owner:
+            self._check(start, None, f"{key} on {owner} at {cursor}, but it was {owners.get(key)}")
+        else:
+            self._check(start, position, f"{key} at {cursor}, which was outdated")
+
+    def check_unowned(self, start: ReadStart, key: str) -> None:
+        """Check a lookup that found the shard missing, parked or unassigned."""
+        self._check(start, self._last_unowned.get(key), f"no owner of {key}, which had one")
+
+    def _check(self, start: ReadStart, position: Position | None, what: str) -> None:
+        if start.rollbacks == self._rollbacks:
+            self.reads += 1
+            if position is None or position < start.position:
+                self._fail(f"a linearizable lookup returned {what}")

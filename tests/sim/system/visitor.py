@@ -1,0 +1,62 @@
+"""The workload of an open namespace, whose shards time out, finish and are looked up again.
+
+After the faults, every key must be served once more. Then all shards must end, except a declared
+one.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shard_coordinator import Misdirected, Operator, Router, Shard, ShardCoordinatorError
+from tests.sim.system.loop import Process
+from tests.sim.system.programs import NAMESPACE, Program
+
+DECLARED: Final = "declared"
+USE_S: Final = 1.5
+"""The longest request."""
+
+
+class Visitor(Program):
+    """Looks up random keys during the faults, and then each key once."""
+
+    keys: Sequence[str] = ()
+    is_calm: Callable[[], bool]
+    is_done = False
+
+    async def live(self, process: Process, rng: random.Random) -> None:
+        common = {"rng": rng, "transport": self.transport(process)}
+        clock, endpoints = self.machine.monotonic, self.around.endpoints
+        router = Router(endpoints, namespace=NAMESPACE, clock=clock, **common)
+        operator = Operator(endpoints, monotonic=clock, **common)
+
+        async def visit(key: str) -> None:
+            while not self.is_calm():
+                await asyncio.sleep(rng.uniform(0.0, 2.0))
+                with contextlib.suppress(ShardCoordinatorError):
+                    await router.lookup(key, timeout_s=2.0)
+            await _until_done(lambda: router.lookup(key, timeout_s=2.0))
+
+        await asyncio.gather(*map(visit, self.keys))
+        await _until_done(lambda: operator.declare_shards(NAMESPACE, [DECLARED]))
+        self.is_done = True
+        await asyncio.get_running_loop().create_future()
+
+
+async def _until_done(request) -> None:
+    while True:
+        with contextlib.suppress(ShardCoordinatorError):
+            await request()
+            return
+        await asyncio.sleep(0.1)
+
+
+async def serve(shard: Shard, rng: random.Random) -> None:
+    """Serve a request, and sometimes finish the shard during it."""
+    with contextlib.suppress(Misdirected), shard.in_use():
+        await asyncio.sleep(rng.uniform(0.0, USE_S))
+        if shard.key != DECLARED and rng.random() < 0.3:
+            shard.finish()
+            await asyncio.sleep(0.05)
