@@ -71,7 +71,16 @@ SYSTEM: Final = Scope(
     run_seed=system.run_seed,
     script=lambda seed, _, only: system.Scenario(seed, only).script,
     outcome=system.Outcome,
-    counted=("starts", "orders", "answers", "reads", "comparisons", "terms", "member_changes"),
+    counted=(
+        "starts",
+        "orders",
+        "answers",
+        "reads",
+        "comparisons",
+        "saves",
+        "terms",
+        "member_changes",
+    ),
     sources=("coordinator", "client", "tests/sim"),
     rules=tuple(rules.RULES),
 )

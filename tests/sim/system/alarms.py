@@ -1,6 +1,6 @@
-"""Checks the leader's stray-shard alarms, which are valid only if a stop was made to hang."""
+"""Checks the leader's stray-shard alarms, which are valid only if a stop outlasted its lease."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from coordinator.core.model.events import EventKind
 from coordinator.core.state.namespace import NamespaceState
@@ -10,8 +10,11 @@ HOLD_ON = ("hang", "slow", "block")
 """Faults that delay a stop, so that an executor runs a shard after its lease has expired."""
 
 
-def false_alarm(namespace: NamespaceState, faults: Iterable[str]) -> str | None:
-    """Return an alarm that none of the given faults explains, if any."""
+def false_alarm(
+    namespace: NamespaceState, faults: Iterable[str], late_stops: Container[str]
+) -> str | None:
+    """Return an alarm that neither a fault nor a slow save of its shard explains, if any."""
     if any(fault in HOLD_ON for fault in faults):
         return None
-    return next((f"false alarm: {one}" for one in namespace.events if one.kind in ALARMS), None)
+    alarms = (one for one in namespace.events if one.kind in ALARMS and one.shard not in late_stops)
+    return next((f"false alarm: {one}" for one in alarms), None)

@@ -122,6 +122,6 @@ class Calm:
         if len(digests) != 1:
             self._witness.fail("the states differ at one index")
         namespace = self.namespace()
-        alarm = namespace and false_alarm(namespace, faults)
+        alarm = namespace and false_alarm(namespace, faults, self._witness.late_stops)
         if alarm:
             self._witness.fail(alarm)

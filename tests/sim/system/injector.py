@@ -4,16 +4,20 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 from tests.sim.disk import Fault
 from tests.sim.faults import Event
 from tests.sim.system.members import MemberChanges
 from tests.sim.system.nodes import NodePlace, transfer
 from tests.sim.system.orders import ORDERS, Orders
-from tests.sim.system.programs import ExecutorProgram, Mood, OperatorProgram, Program
+from tests.sim.system.programs import NAMESPACE, ExecutorProgram, Mood, OperatorProgram, Program
 from tests.sim.system.replicas import Replicas
+from tests.sim.system.script import AIMS, DISKS, MEMORY, NODES
 from tests.sim.system.wires import Wires
 from tests.sim.world import World
+
+AIM_INTERVAL_S: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -29,6 +33,7 @@ class Cast:
     orders: Orders
     replicas: Replicas
     lease_s: float
+    aim: str | None
 
 
 class Injector:
@@ -43,7 +48,8 @@ class Injector:
         self.crashes = 0
         self.partitions = 0
         self.is_over = False
-        self._has_survivor = False
+        self._wipe_others: Callable[[], None] | None = None
+        """Completes the `stale_survivor` fault that is in progress."""
 
     def carry_out(self, event: Event) -> None:
         """Run one line, if it is allowed now."""
@@ -51,11 +57,25 @@ class Injector:
             return
         if event.kind in ORDERS:
             self.cast.operator.order(self.cast.orders.of(event))
+        elif self.cast.aim and event.kind in NODES | MEMORY | DISKS:
+            self._aim(event, self.cast.world.now + 2 * self.cast.lease_s)
+        else:
+            getattr(self, f"_{event.kind}")(event)
+
+    def _aim(self, event: Event, deadline_s: float) -> None:
+        """Inject a node fault once all nodes see the operation in progress, or at the deadline."""
+        nodes = [place.node for place in self.cast.nodes.values() if place.node]
+        namespaces = [node.store.state.namespaces.get(NAMESPACE) for node in nodes]
+        is_due = all(one and AIMS[self.cast.aim].is_in_progress(one) for one in namespaces)
+        if not is_due and self.cast.world.now < deadline_s:
+            self._later(AIM_INTERVAL_S, lambda: self._aim(event, deadline_s))
         else:
             getattr(self, f"_{event.kind}")(event)
 
     def end(self) -> None:
         """Clear all faults and bring every process back."""
+        if self._wipe_others:
+            self._wipe_others()
         self.is_over = True
         cast = self.cast
         cast.wires.heal()
@@ -206,15 +226,15 @@ class Injector:
         """Pause or isolate a follower for up to a few leases. Then wipe all other nodes."""
         followers = self._followers()
         name = followers[event.number % len(followers)]
-        if self._has_survivor or not self._may_forget(name):
+        if self._wipe_others or not self._may_forget(name):
             return
-        self._has_survivor = True
 
         def wipe_others() -> None:
-            self._has_survivor = False
+            self._wipe_others = None
             if self._may_forget(name):
                 self._wipe([other for other in self.cast.nodes if other != name], 0.2)
 
+        self._wipe_others = wipe_others
         self._later(event.span_s, wipe_others)
         lag = self._pause_node if event.share < 0.5 else self._isolate_node
         lag(replace(event, names=(name,), span_s=event.span_s + 0.01))

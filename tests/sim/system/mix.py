@@ -5,6 +5,7 @@ They come from a separate generator, so disabling a rule does not change them.
 
 import random
 from dataclasses import dataclass
+from math import ceil
 from typing import Final
 
 from tests.sim.system.programs import NAMESPACE
@@ -41,8 +42,15 @@ class Mix:
     """How many of the nodes are not members at first. Ignored without disks."""
     idle_ttl_s: float | None
     """The idle timeout of an open namespace, or None for a fixed namespace."""
+    save_leases: float
+    """The longest time that a stop needs to save its counter, in leases."""
+    concurrent_callbacks: int
+    aim: str | None
+    """The operation in whose middle the node faults are injected; see `script.AIMS`."""
+    quiet_s: float
+    """The time without faults after the start, in which shards get their first owners."""
     faults_s: float
-    """Several leases, because a fault in one lease period has effects in the next."""
+    """Includes `quiet_s` and several leases, because a fault has effects in the next lease."""
     has_reads: bool = True
     """Whether a client makes linearizable lookups."""
 
@@ -86,10 +94,11 @@ class Mix:
         """The time allowed from the last fault until every shard runs again.
 
         Covers an election, the new leader's full lease, a hung release, that shard's lease,
-        placement and startup. In an open namespace, it also covers the last lookups, a request, the
-        idle timeout and a stop.
+        placement, startup and one save of every shard. In an open namespace, it also covers the
+        last lookups, a request, the idle timeout and a stop.
         """
         leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
+        leases += self.save_leases * ceil(self.shards / self.concurrent_callbacks)
         ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + 4.0
         return 6.0 + leases * self.lease_s + ending_s
 
@@ -111,17 +120,21 @@ def draw_mix(seed: int) -> Mix:
         skew=rng.choice([0.0, 0.01, 0.01]),
         stray_ratio=rng.choice([0.0, 0.05]),
         executors=rng.choice([3, 3, 4]),
-        shards=rng.choice([4, 8, 12]),
+        shards=rng.choice([4, 8, 12, 24]),
         lease_s=lease_s,
         has_warmup=rng.random() < 0.4,
         release_timeout_leases=rng.choice([0.3, 0.7, 1.5]),
-        has_locks=rng.random() < 0.5,
+        has_locks=rng.random() < 0.35,
         poison_threshold=rng.choice([3, 20]),
         mass_failure_ratio=rng.choice([0.5, 1.0]),
         nodes=(nodes := rng.choice([3, 3, 5])),
         spares=rng.choice([0, 2] if nodes == 5 else [0, 0, 0, 2]),
         idle_ttl_s=rng.choice(IDLE_TTLS_S) if rng.random() < 0.3 else None,
-        faults_s=7.0 + 3.0 * lease_s,
+        save_leases=rng.choice([0.02, 0.1, 0.25]),
+        concurrent_callbacks=rng.choice([1, 2, 16]),
+        aim=rng.choice([None, None, "restart", "restart", "handoff", "reservation"]),
+        quiet_s=(quiet_s := rng.choice([0.0, lease_s, lease_s])),
+        faults_s=quiet_s + 7.0 + 2.5 * lease_s,
     )
 
 

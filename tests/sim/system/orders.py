@@ -3,12 +3,14 @@
 An action need not be valid in the current state: a rejection is an acceptable result.
 """
 
+import contextlib
 import random
 from collections.abc import Sequence
+from math import ceil
 from pathlib import Path
 from typing import Final
 
-from shard_coordinator import Operator
+from shard_coordinator import Operator, errors
 from shard_coordinator.transfer.records import ShardRecord
 from tests.sim.faults import Event
 from tests.sim.system.loop import Machine
@@ -25,6 +27,7 @@ ORDERS: Final = {
     "drain_host": 1,
     "undrain_host": 1,
     "move": 6,
+    "move_many": 3,
     "pin": 2,
     "brief_pin": 2,
     "unpin": 1,
@@ -73,6 +76,7 @@ class Orders:
             "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=WHY, force=True),
             "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
             "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=WHY),
+            "move_many": lambda o: self._move_many(o, event),
             "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=WHY),
             "brief_pin": lambda o: o.pin_shard(
                 NAMESPACE, key, to, reason=WHY, expires_in_s=max(1.0, span_s)
@@ -95,6 +99,13 @@ class Orders:
         lease_s = self._mix.lease_s * (1.5 if is_longer else 0.5)
         fields = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
         await operator.change_policy(NAMESPACE, fields)
+
+    async def _move_many(self, operator: Operator, event: Event) -> None:
+        """Move a third of the shards, and at most six, to one executor."""
+        keys = random.Random(event.share).sample(self._keys, min(6, ceil(len(self._keys) / 3)))
+        for key in keys:
+            with contextlib.suppress(errors.Refused):
+                await operator.move_shard(NAMESPACE, key, event.names[1], reason=WHY)
 
     async def _import(self, operator: Operator, event: Event) -> None:
         """Import some shards in random order, with preferred owners and pins of one expiry."""

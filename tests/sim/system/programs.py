@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from shard_coordinator import Executor, Operator, Router, Shard, ShardCoordinatorError, errors
+from shard_coordinator.lease import LeaseState
 from shard_coordinator.transport import Response
+from tests.sim.system.counters import Counters
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.transport import RequestFaults, SimTransport
 from tests.sim.system.wires import Wires
@@ -38,6 +40,9 @@ class Surroundings:
     answered: Callable[[str, Response], None]
     has_warmup: bool
     leave_timeout_s: float
+    counters: Counters
+    save_s: float
+    concurrent_callbacks: int
     lock_dir: Path | None
     """The directory for executor name locks, or None to disable them."""
     processes: list[Process] = field(default_factory=list)
@@ -94,6 +99,7 @@ class Program:
     def crash(self) -> None:
         """Kill the newest process."""
         if self.alive:
+            self.around.counters.record_kill(self.alive[-1])
             self.alive[-1].kill()
 
     def transport(self, process: Process) -> SimTransport:
@@ -121,6 +127,7 @@ class ExecutorProgram(Program):
     ) -> None:
         super().__init__(around, machine, name)
         self.mood = Mood()
+        self.hangs_until_s = 0.0
         self.version = "1"
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
@@ -156,6 +163,10 @@ class ExecutorProgram(Program):
         async def prepare(_: Shard) -> None:
             await self._behave(process, rng)
 
+        def on_lease(state: LeaseState) -> None:
+            if state is LeaseState.LOST:
+                self.around.counters.record_lease_loss(process)
+
         executor = Executor(
             self.around.endpoints,
             namespace=NAMESPACE,
@@ -163,6 +174,8 @@ class ExecutorProgram(Program):
             on_start=start,
             on_stop=stop,
             on_prepare=prepare if self.around.has_warmup else None,
+            on_lease=on_lease,
+            max_concurrent_callbacks=self.around.concurrent_callbacks,
             host=self.machine.name,
             address=f"{self.machine.name}:80",
             version=self.version,
@@ -175,6 +188,7 @@ class ExecutorProgram(Program):
             mint=lambda: f"{process.name.replace('.', '-')}-{next(incarnations)}",
             **self.options,
         )
+        self.around.counters.executors[process] = executor
         if (lock := executor._components.lock) is not None:
             process.gone.append(lock.close)  # as the kernel does
         async with executor:
@@ -189,6 +203,7 @@ class ExecutorProgram(Program):
             self.world.after(mood.block_s, process.resume)
             await asyncio.sleep(0)
         elif drawn < mood.blocks + mood.hangs:
+            self.hangs_until_s = max(self.hangs_until_s, self.world.now + mood.hang_s)
             await asyncio.sleep(mood.hang_s)
         elif drawn < mood.blocks + mood.hangs + mood.fails:
             raise RuntimeError("it does not work today")
@@ -196,6 +211,7 @@ class ExecutorProgram(Program):
     async def _start(self, process: Process, shard: Shard, rng: random.Random) -> None:
         witness = self.around.witness
         life = witness.begins(process, self.name, shard)
+        self.around.counters.load(life)
         try:
             await self._behave(process, rng)
         except BaseException:
@@ -211,13 +227,16 @@ class ExecutorProgram(Program):
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
         witness = self.around.witness
         life = witness.life_of(process, shard)
-        if life is not None:
-            witness.note(f"{process.name} stops {shard.key}")
-        try:
+        if life is None:  # only prepared
             await self._behave(process, rng)
+            return
+        witness.note(f"{process.name} stops {shard.key}")
+        try:
+            with self.around.counters.saving(life):
+                await asyncio.sleep(self.around.save_s * rng.uniform(0.5, 1.0))
+                await self._behave(process, rng)
         finally:
-            if life is not None:
-                witness.ends(life)
+            witness.ends(life)
 
 
 class RouterProgram(Program):

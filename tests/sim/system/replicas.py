@@ -37,7 +37,7 @@ class Replicas:
         self.comparisons = 0
         self._keys = keys
         self._fail = fail
-        self._has_lost_state = False
+        self.has_lost_state = False
         self._rollbacks = 0
         self._cluster_ids: dict[str, int] = {}
         self._newest = START
@@ -49,7 +49,7 @@ class Replicas:
 
     def record_loss(self) -> None:
         """Record that committed entries may be lost. A recovery is justified from now on."""
-        self._has_lost_state = True
+        self.has_lost_state = True
         self._digests.clear()  # a survivor may commit other entries at the lost indexes
 
     def record_rollback(self) -> None:
@@ -66,7 +66,7 @@ class Replicas:
         if cluster_id is None:
             return
         if cluster_id not in self._cluster_ids:
-            if self._cluster_ids and not self._has_lost_state:
+            if self._cluster_ids and not self.has_lost_state:
                 self._fail(f"{name} began a recovery, although no state was lost")
             self._cluster_ids[cluster_id] = len(self._cluster_ids)
         index = node.consensus.status().applied_index

@@ -7,9 +7,10 @@ A script depends only on its seed, not on the run, so removing a line leaves the
 """
 
 import random
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
+from coordinator.core.state.namespace import NamespaceState
 from tests.sim.faults import Event
 from tests.sim.system.mix import BOOT_S, Mix
 from tests.sim.system.orders import ORDERS
@@ -77,24 +78,46 @@ PROGRAMS: Final = {
 }
 
 
-def _choose(rng: random.Random, weights: Mapping[str, float], most: int) -> dict[str, float]:
-    """Choose up to `most` kinds, preferring those with high weights."""
+class Aim(NamedTuple):
+    """An operation of several commits. Faults at random times would seldom interrupt it."""
+
+    is_in_progress: Callable[[NamespaceState], object]
+    causes: tuple[str, ...]
+    """The kinds of lines that start it."""
+
+
+AIMS: Final = {
+    "restart": Aim(
+        lambda namespace: any(record.predecessor for record in namespace.executors.values()),
+        ("crash_executor", "crash_twice", "twin_executor"),
+    ),
+    "handoff": Aim(lambda namespace: namespace.in_flight, ("slow", "hang_acks", "hang")),
+    "reservation": Aim(lambda namespace: namespace.reservations, ("deploy_executor",)),
+}
+MOVES: Final = ("move", "move_many", "brief_drain")
+"""Every seed has one of these, because a shard that never moves cannot get two owners."""
+USUAL_WEIGHT: Final = 6
+
+
+def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dict[str, float]:
+    """Choose some kinds, preferring those with high weights."""
     ranked = sorted(weights, key=lambda kind: rng.expovariate(weights[kind]))
-    return {kind: weights[kind] for kind in ranked[: rng.randint(0, most)]}
+    return {kind: weights[kind] for kind in ranked[:count]}
 
 
 def choose_kinds(rng: random.Random, mix: Mix) -> dict[str, float]:
     """Choose the kinds of one seed, with their relative frequencies."""
     orders = {kind: weight for kind, weight in ORDERS.items() if kind != "retire" or mix.is_open}
-    kinds: dict[str, float] = {}
-    while len(kinds) < 2:
-        kinds = (
-            _choose(rng, WIRES, 3)
-            | _choose(rng, NODES, 2)
-            | _choose(rng, DISKS if mix.has_disks else MEMORY, 3)
-            | _choose(rng, PROGRAMS, 4)
-            | _choose(rng, orders, 5)
-        )
+    kinds = (
+        _choose(rng, WIRES, rng.randint(0, 3))
+        | _choose(rng, NODES, rng.randint(0, 2))
+        | _choose(rng, DISKS if mix.has_disks else MEMORY, rng.randint(1, 3))
+        | _choose(rng, PROGRAMS, rng.randint(0, 3))
+        | _choose(rng, orders, rng.randint(0, 4))
+        | {rng.choice(MOVES): USUAL_WEIGHT}
+    )
+    if mix.aim is not None:
+        kinds[rng.choice(AIMS[mix.aim].causes)] = USUAL_WEIGHT
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
         if not kinds.keys().isdisjoint(LOSE_STATE):
@@ -107,7 +130,7 @@ def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[E
     rng = random.Random(f"system faults {seed}")
     weights = choose_kinds(rng, mix)
     events: list[Event] = []
-    at_s = BOOT_S + rng.uniform(0.0, 1.0)
+    at_s = BOOT_S + mix.quiet_s + rng.uniform(0.0, 1.0)
     while at_s < BOOT_S + mix.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         node, other = rng.sample(nodes, 2)
@@ -116,8 +139,9 @@ def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[E
         far = rng.choice([other, executor])
         near_names = (node, far) if rng.random() < 0.5 else (far, node)
         about_executor = kind in PROGRAMS or kind in ORDERS or kind in EXECUTOR_WIRES
-        is_long = about_executor or kind == "stale_survivor"
-        span_s = rng.choice(LEASES) * mix.lease_s if is_long else rng.choice(SPANS_S)
+        span_s = rng.choice(LEASES) * mix.lease_s if about_executor else rng.choice(SPANS_S)
+        if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
+            span_s = max(LEASES) * mix.lease_s
         if about_executor:
             names: tuple[str, ...] = (executor, to)
         elif kind in WIRES and kind != "isolate_node":

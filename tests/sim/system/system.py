@@ -5,6 +5,7 @@ open, and nodes and routers must agree with the executors. The operator only rev
 actions, and repairs nothing.
 """
 
+import asyncio
 import contextlib
 import logging
 import random
@@ -23,6 +24,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.faults import Event
 from tests.sim.system import rules
 from tests.sim.system.calm import Calm
+from tests.sim.system.counters import Counters
 from tests.sim.system.injector import Cast, Injector
 from tests.sim.system.loop import Machine
 from tests.sim.system.mix import BOOT_S, Mix, draw_mix, namespace_table
@@ -70,6 +72,8 @@ class Outcome:
     """The linearizable lookups that were checked."""
     comparisons: int
     """How often two replicas were compared at one index."""
+    saves: int
+    """The stops that saved their counter in time."""
     terms: int
     member_changes: int
     settled_s: float
@@ -95,6 +99,7 @@ class Scenario:
         self.keys = [str(number) for number in range(mix.shards)]
         addresses = [f"127.0.0.{number}" for number in range(1, mix.nodes + 1)]
         self.nodes = self._make_nodes([f"n{number + 1}" for number in range(mix.nodes)], addresses)
+        self.counters = Counters(self.world, mix.release_timeout_leases * mix.lease_s)
         self.around = Surroundings(
             wires=self.wires,
             witness=self.witness,
@@ -104,6 +109,9 @@ class Scenario:
             answered=self._answered,
             has_warmup=mix.has_warmup,
             leave_timeout_s=2 * mix.lease_s,
+            counters=self.counters,
+            save_s=mix.save_leases * mix.lease_s,
+            concurrent_callbacks=mix.concurrent_callbacks,
             lock_dir=Path(self._folder.name) if mix.has_locks else None,
         )
         self.executors = self._make_executors()
@@ -126,6 +134,7 @@ class Scenario:
                 orders=self.orders,
                 replicas=self.replicas,
                 lease_s=mix.lease_s,
+                aim=mix.aim,
             )
         )
         self.calm = Calm(self.nodes, self.executors, self.routers, self.operator, self.witness)
@@ -202,7 +211,7 @@ class Scenario:
         """Run the fault and recovery phases, stopping at the first violation."""
         terms = 0
         try:
-            with errors_told(self.witness.fail), patch.dict(FIRST_DELAY_S, PARK_RETRY_S):
+            with _logged_errors(self._record_error), patch.dict(FIRST_DELAY_S, PARK_RETRY_S):
                 self._run()
             terms = self.calm.highest_term()
         finally:
@@ -219,6 +228,7 @@ class Scenario:
             answers=self.answers,
             reads=self.replicas.reads,
             comparisons=self.replicas.comparisons,
+            saves=self.counters.saves,
             terms=terms,
             member_changes=injector.changes.finished,
             settled_s=round(self.settled_s, 3),
@@ -245,11 +255,22 @@ class Scenario:
         self._settle()
         if not self._is_broken():
             self.calm.judge(event.kind for event in self.script)
+            events = None if self.replicas.has_lost_state else list(self.calm.namespace().events)
+            if broken := self.counters.broken_promise(events):
+                self.witness.fail(broken)
+
+    def _record_error(self, text: str, error: BaseException | None) -> None:
+        """Treat a logged exception as a failure, even if the code recovers from it."""
+        self.counters.record_error(asyncio.get_running_loop(), text)
+        if error is not None and not text.startswith(EXPECTED):
+            self.witness.fail(f"{text}: {error!r}")
 
     def _settle(self) -> None:
         """Run until the system converges and stays converged. Fail if that takes too long."""
         world = self.world
         calm_from_s = world.now
+        if self.mix.concurrent_callbacks < self.mix.shards:  # others may wait for a hung callback
+            calm_from_s = max(calm_from_s, *(one.hangs_until_s for one in self.executors.values()))
         stays_s = STAYS_LEASES * self.mix.lease_s
         settled_at_s: float | None = None
         while not self._is_broken():
@@ -263,7 +284,7 @@ class Scenario:
             elif settled_at_s is None:
                 settled_at_s = world.now
             elif world.now >= settled_at_s + stays_s:
-                self.settled_s = settled_at_s - calm_from_s
+                self.settled_s = max(0.0, settled_at_s - calm_from_s)
                 return
             world.run_until(world.now + LOOK_S, self._is_broken)
 
@@ -280,20 +301,17 @@ class Scenario:
 
 
 @contextlib.contextmanager
-def errors_told(tell: Callable[[str], None]) -> Iterator[None]:
-    """Treat logged errors as failures, even if the code recovers from them."""
-    former = logging.Logger.exception
+def _logged_errors(record: Callable[[str, BaseException | None], None]) -> Iterator[None]:
+    """Intercept error records. A handler would get none, because long runs disable logging."""
 
-    def exception(self: logging.Logger, msg: object, *args: object, **_: Any) -> None:
-        text = str(msg) % args
-        if not text.startswith(EXPECTED):
-            tell(f"{self.name}: {text}: {sys.exc_info()[1]!r}")
+    def error(_: logging.Logger, msg: object, *args: object, **__: Any) -> None:
+        record(str(msg) % args, None)
 
-    logging.Logger.exception = exception  # type: ignore[method-assign]
-    try:
+    def exception(_: logging.Logger, msg: object, *args: object, **__: Any) -> None:
+        record(str(msg) % args, sys.exc_info()[1] or RuntimeError())
+
+    with patch.multiple(logging.Logger, error=error, exception=exception):
         yield
-    finally:
-        logging.Logger.exception = former  # type: ignore[method-assign]
 
 
 def run_seed(

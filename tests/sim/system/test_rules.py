@@ -39,6 +39,9 @@ CALM = replace(
     poison_threshold=20,
     idle_ttl_s=None,
     has_reads=False,
+    aim=None,
+    save_leases=0.0,
+    concurrent_callbacks=16,
     faults_s=14.0,
 )
 NODES = ("n1", "n2", "n3")
@@ -147,7 +150,11 @@ SEEN = {
     ),
     "adopted-unknown": Sight(
         # The second process inherits the shards, but dies before its join is committed.
-        [line(7.0, "transfer", "n1"), *slow_commits(0.2), line(10.0, "crash_twice", "e1", share=1)],
+        [
+            line(7.0, "transfer", "n1"),
+            *slow_commits(0.15),
+            *(line(10.0 + n, "crash_twice", f"e{n}", share=1.4 + 0.4 * n) for n in (1, 2, 3)),
+        ],
         seeds=range(1, 20),
         mix={"has_locks": True},
     ),

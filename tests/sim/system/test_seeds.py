@@ -34,6 +34,7 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert summary["orders"] > 30
     assert summary["answers"] > 1500
     assert summary["terms"] > 10
+    assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
 
 @pytest.mark.timeout(60)

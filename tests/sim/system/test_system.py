@@ -11,7 +11,15 @@ from tests.sim.system.system import Scenario
 pytestmark = pytest.mark.long
 
 IN_MEMORY = next(seed for seed in range(100) if not draw_mix(seed).has_disks)
-MIX = replace(draw_mix(IN_MEMORY), nodes=3, idle_ttl_s=None, faults_s=10.0)
+MIX = replace(
+    draw_mix(IN_MEMORY),
+    nodes=3,
+    idle_ttl_s=None,
+    aim=None,
+    save_leases=0.0,
+    concurrent_callbacks=16,
+    faults_s=10.0,
+)
 END_S = BOOT_S + MIX.faults_s
 
 

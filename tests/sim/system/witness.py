@@ -29,6 +29,8 @@ class Life:
     """Whether `on_start` has finished."""
     is_over: bool = False
     """Whether the last callback has finished."""
+    increments: int = 0
+    """One for each loop iteration in which the started shard could act."""
 
 
 class Witness:
@@ -41,6 +43,8 @@ class Witness:
         self.moves = 0
         self.epochs_may_drop = False
         """Set by faults after which epochs rise only if an executor survives to report them."""
+        self.late_stops: set[str] = set()
+        """The shards that started while a running process had not finished stopping them."""
         self.lines: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
         self._lives: dict[str, dict[Life, None]] = {}
@@ -88,7 +92,9 @@ class Witness:
                 continue
             if other.process is process:
                 self.fail(f"{process.name} starts {key} twice")
-            elif other.shard.lease_left_s > 0.0:
+            if not other.process.is_paused:
+                self.late_stops.add(key)
+            if other.shard.lease_left_s > 0.0:
                 self.fail(
                     f"{process.name} starts {key} under {epoch} while {other.process.name} has "
                     f"{other.shard.lease_left_s:.3f} s of its lease under {other.shard.epoch} left"
@@ -146,6 +152,7 @@ class Witness:
                 continue
             if life.is_over:
                 self.fail(f"{process.name} may act on {shard.key} although its callbacks are over")
+            life.increments += life.is_started
             self._check_alone(life)
             fence = self._fences.get(shard.key, 0)
             if shard.epoch < fence:

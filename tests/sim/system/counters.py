@@ -1,0 +1,166 @@
+"""Gives each shard a counter that a start loads and a stop saves, and checks every lost increment.
+
+Unless its process is killed or loses its lease, a stop must end before the key starts again. A stop
+may miss that only by raising, by exceeding the release timeout or waiting for one that does, or
+because the process's time to exit ran out. The operator must then be told.
+"""
+
+import asyncio
+import contextlib
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from coordinator.core.model.events import Event
+from shard_coordinator import Executor
+from shard_coordinator.lease import LeaseState
+from tests.sim.system.loop import WALL_MS, Process
+from tests.sim.system.witness import Life
+from tests.sim.world import World
+
+REPORTS: Final = ("stop_failed", "handoff_overdue")
+WALL_ERROR_S: Final = 0.5
+"""How far a node's wall clock may be behind."""
+CLOCK_MARGIN: Final = 0.98
+
+
+@dataclass(eq=False, slots=True)
+class _Run:
+    """A run of a shard, in simulation time."""
+
+    life: Life
+    loaded: int
+    loaded_s: float
+    stop_began_s: float = inf
+    stop_ended_s: float = inf
+    has_raised: bool = False
+
+    @property
+    def value(self) -> int:
+        return self.loaded + self.life.increments
+
+    def __str__(self) -> str:
+        life = self.life
+        return f"{life.increments} increments of {life.shard.key} on {life.process.name} were lost"
+
+
+class Counters:
+    """A store that accepts a key's save only from the run that loaded it last."""
+
+    def __init__(self, world: World, release_timeout_s: float) -> None:
+        self.saves = 0
+        self.executors: dict[Process, Executor] = {}
+        self._world = world
+        self._release_timeout_s = release_timeout_s
+        self._saved: dict[str, int] = defaultdict(int)
+        self._latest: dict[str, _Run] = {}
+        self._runs: dict[Life, _Run] = {}
+        self._killed: set[Process] = set()
+        self._lease_lost_s: dict[Process, float] = {}
+        self._errors: dict[asyncio.AbstractEventLoop, list[str]] = defaultdict(list)
+        self._broken: str | None = None
+        self._to_report: list[tuple[_Run, str]] = []
+        """The losses of which the operator must be told, with their causes."""
+
+    def record_kill(self, process: Process) -> None:
+        """Record that a fault killed a process."""
+        self._killed.add(process)
+
+    def record_lease_loss(self, process: Process) -> None:
+        """Record that an executor's lease expired or was taken away."""
+        self._lease_lost_s[process] = self._world.now
+
+    def record_error(self, loop: asyncio.AbstractEventLoop, text: str) -> None:
+        """Record an error in the log of the process with this loop."""
+        self._errors[loop].append(text)
+
+    def load(self, life: Life) -> None:
+        """Load a counter, which must include the increments of the previous run."""
+        key = life.shard.key
+        if key in self._latest:
+            self._check_saved(self._latest[key])
+        self._latest[key] = self._runs[life] = _Run(life, self._saved[key], self._world.now)
+
+    @contextlib.contextmanager
+    def saving(self, life: Life) -> Iterator[None]:
+        """Wrap a stop. The counter is saved if the block completes."""
+        run, key = self._runs[life], life.shard.key
+        run.stop_began_s, value = self._world.now, run.value
+        try:
+            yield
+        except Exception:
+            run.has_raised = True
+            raise
+        finally:
+            run.stop_ended_s = self._world.now
+        if self._latest[key] is run:
+            self._saved[key] = value
+            self.saves += 1
+
+    def _check_saved(self, run: _Run) -> None:
+        process = run.life.process
+        if self._saved[run.life.shard.key] == run.value or process in self._killed:
+            return
+        if self._has_lost_lease(run):
+            return
+        if cause := self._cause_of_loss(run):
+            self._to_report.append((run, cause))
+        elif self._broken is None:
+            stop = "had not begun" if run.stop_began_s == inf else "was not given its time"
+            self._broken = f"{run} at {self._world.now:.3f} s: its stop {stop}"
+
+    def _has_lost_lease(self, run: _Run) -> bool:
+        process = run.life.process
+        if self._lease_lost_s.get(process, -inf) >= run.loaded_s:
+            return True
+        # A paused process has not noticed yet.
+        return process.is_alive and self.executors[process].lease_state is LeaseState.LOST
+
+    def _cause_of_loss(self, run: _Run) -> str | None:
+        process, now = run.life.process, self._world.now
+        if run.has_raised:
+            return "its stop raised"
+        if not process.is_alive:
+            return "its process exited"
+        since_s = run.stop_began_s if run.stop_began_s < inf else now
+        earlier = (
+            other
+            for other in self._runs.values()
+            if other.life.process is process and other.stop_ended_s >= since_s
+        )
+        longest_s = max(min(now, other.stop_ended_s) - other.stop_began_s for other in earlier)
+        is_hung = longest_s >= CLOCK_MARGIN * self._release_timeout_s
+        return "a stop exceeded the release timeout" if is_hung else None
+
+    def broken_promise(self, events: Sequence[Event] | None) -> str | None:
+        """Return the first unjustified or unreported loss. `events` is None if some were lost."""
+        for run in self._latest.values():
+            if run.life.is_over:
+                self._check_saved(run)
+        unreported = (
+            f"{run} because {cause} at {run.stop_ended_s:.3f} s, and the operator was not told"
+            for run, cause in self._to_report
+            if not self._is_reported(run, events)
+        )
+        return self._broken or next(unreported, None)
+
+    def _is_reported(self, run: _Run, events: Sequence[Event] | None) -> bool:
+        process, key = run.life.process, run.life.shard.key
+        if events is None or process in self._killed:
+            return True  # the report may have been made, or been about to be sent
+        if not process.is_alive:  # no node may have been reachable until the exit
+            named = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
+            if any(map(named.search, self._errors[process.loop])):
+                return True
+        since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
+        return any(
+            key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
+            for event in events
+            if event.kind in REPORTS
+            and event.executor == run.life.executor
+            and event.at_ms >= since_ms
+        )
