@@ -10,7 +10,7 @@ from starlette.background import BackgroundTask
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route, WebSocketRoute
 
-from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi import ShardMiddleware, exchange
 
 ballast = []
 
@@ -84,6 +84,7 @@ routes += [WebSocketRoute("/k/{key}/websocket", websocket), Route("/pid", pid)]
 
 
 def create_app():
+    exchange.POLL_GRACE_S = exchange.STREAM_GRACE_S = 1.0  # only to shorten the test
     namespace = os.environ["NAMESPACE"]
     return ShardMiddleware(
         Starlette(routes=routes), namespace=namespace, key="/k/{key}", state=counting
