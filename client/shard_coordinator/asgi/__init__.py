@@ -7,6 +7,8 @@ It needs the `asgi` extra.
 
 from importlib.util import find_spec
 
+if find_spec("fcntl") is None:
+    raise ImportError("shard_coordinator.asgi does not support Windows; use WSL or a container")
 if find_spec("cryptography") is None:
     raise ImportError("shard_coordinator.asgi needs: pip install 'shard-coordinator[asgi]'")
 

@@ -6,6 +6,7 @@ import contextvars
 import logging
 import math
 import os
+import platform
 import signal
 import socket
 from collections.abc import Mapping, Sequence
@@ -121,6 +122,11 @@ class Worker:
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
+        if platform.system() != "Linux":
+            _log.warning(
+                "worker_recycling_unsafe hint=%s",
+                "on this system, an open stream keeps a recycled worker from saving its shards",
+            )
         while not (self.is_in_outage or self._task.done() or self._has_responses()):
             await asyncio.wait({self._task}, timeout=0.01)
         if self._task.done() and not self._task.cancelled():
