@@ -42,6 +42,7 @@ from shard_coordinator._support.values import (
 )
 
 POLICY: Final = Policy(initial_hold_s=0.0)
+LIMITS: Final = LimitSettings(connections=2_000, watch_waiters=1_000)  # fits common file limits
 _HEARTBEAT: Final = "executors.heartbeat"
 _CREATING_OPERATIONS: Final = {
     _HEARTBEAT,
@@ -54,8 +55,10 @@ _CREATING_OPERATIONS: Final = {
 class OnDemandNamespaces:
     """Creates missing namespaces, and closes the claim window of those that never had a lease."""
 
-    def __init__(self, app: AppContext) -> None:
+    def __init__(self, app: AppContext, *, unknown_leases_s: float = 0.0) -> None:
+        """`unknown_leases_s` is how long leases that the journal does not record may last."""
         self._store, self._clock = app.store, app.clock
+        self._unknown_until = app.clock.monotonic() + unknown_leases_s
         self._started_at_ms = app.clock.wall_ms()
         self._used: set[str] = set()
         """Names under which an executor may hold a lease."""
@@ -90,7 +93,8 @@ class OnDemandNamespaces:
         state = self._store.state
         for name in state.namespaces.keys() - self._used:
             info = state.namespaces[name].info
-            if info.created_at_ms >= self._started_at_ms:  # not replayed from the journal
+            is_new = info.created_at_ms >= self._started_at_ms  # not replayed from the journal
+            if is_new and self._clock.monotonic() >= self._unknown_until:
                 self._closing[name] = asyncio.create_task(self._close(name, info.created_revision))
         self._used.update(state.namespaces, state.former)
 
@@ -110,7 +114,7 @@ def dev_settings(port: int, level: LogLevel = LogLevel.WARNING) -> Settings:
         node=NodeSettings(name="dev", peers={"dev": f"127.0.0.1:{port + 1}"}),
         api=ApiSettings(bind=f"127.0.0.1:{port}"),
         storage=StorageSettings(dir=str(state_home / "shard-coordinator" / f"dev-{port}")),
-        limits=LimitSettings(connections=2_000, watch_waiters=1_000),  # fits common file limits
+        limits=LIMITS,
         log=LogSettings(level=level),
     )
 

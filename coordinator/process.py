@@ -41,6 +41,7 @@ class StartOptions:
     former_id: str | None = None
     on_start: Callable[[Node], None] = lambda _: None
     """Called once the node's ports are open."""
+    node_type: type[Node] = Node
 
 
 async def run(options: StartOptions) -> int:
@@ -54,7 +55,9 @@ async def run(options: StartOptions) -> int:
     notifier = Notifier(os.environ)
     raise_limit(options.settings.limits.connections)
     try:
-        node = Node(options.settings, bootstrap=options.bootstrap, former_id=options.former_id)
+        node = options.node_type(
+            options.settings, bootstrap=options.bootstrap, former_id=options.former_id
+        )
         set_up_logs(
             options.settings.log.level, options.settings.log.format, partial(_log_context, node)
         )

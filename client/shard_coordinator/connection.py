@@ -14,7 +14,7 @@ import msgspec
 
 from shard_coordinator import errors, protocol
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.endpoints import Endpoints, parse_endpoints
+from shard_coordinator._support.endpoints import LOCAL, Endpoints, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints, read_tls, read_token
 from shard_coordinator._support.retry import RetryBudget, full_jitter_s, spread_s
 from shard_coordinator._support.token_file import TokenFile
@@ -39,6 +39,8 @@ class Access(TypedDict, total=False):
     options default to `SHARDCTL_TOKEN_FILE` or `SHARDCTL_TOKEN`, and to `SHARDCTL_CA_FILE`,
     `SHARDCTL_CERTIFICATE` and `SHARDCTL_KEY`. A client with `endpoints` ignores the environment,
     whose credentials may belong to another cluster.
+
+    The endpoint `local://` is a node for this user and machine, which starts when it is needed.
     """
 
     token: str | None
@@ -88,7 +90,7 @@ class Connection:
             None if token_file is None else TokenFile(token_file, monotonic=monotonic)
         )
         self._may_use_certificate: Final = tls is not None and not token and token_file is None
-        self._transport: Final[Transport] = transport or transport_to(endpoints, tls)
+        self._transport: Final[Transport] = transport or _default_transport(endpoints, tls)
         self._monotonic: Final = monotonic
         self._discovery: Final = Discovery(self._endpoints, self._transport, monotonic)
         self._sleep: Final = sleep
@@ -242,6 +244,14 @@ class Connection:
         await self._discovery.accept(url, response, timeout_s)
         self.answered_at = self._monotonic()
         return response
+
+
+def _default_transport(endpoints: Sequence[str], tls: ssl.SSLContext | None) -> Transport:
+    if LOCAL not in endpoints:
+        return transport_to(endpoints, tls)
+    from shard_coordinator.local_node import LocalTransport  # noqa: PLC0415 - needs POSIX
+
+    return LocalTransport()
 
 
 def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:

@@ -118,8 +118,9 @@ def transport_to(endpoints: Sequence[str], tls: ssl.SSLContext | None = None) ->
 class AiohttpTransport:
     """The default transport. It creates its aiohttp session on first use."""
 
-    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None, *, socket_path: str = "") -> None:
         self._tls: Final = tls
+        self._socket_path: Final = socket_path
         self._session: aiohttp.ClientSession | None = None
 
     async def request(
@@ -166,10 +167,14 @@ class AiohttpTransport:
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
-            self._session = aiohttp.ClientSession(
-                cookie_jar=aiohttp.DummyCookieJar(),
+            connector = (
+                aiohttp.UnixConnector(self._socket_path, limit=100)
+                if self._socket_path
                 # `ssl=True` verifies certificates against the system's CAs.
-                connector=aiohttp.TCPConnector(limit=100, ssl=self._tls or True),
+                else aiohttp.TCPConnector(limit=100, ssl=self._tls or True)
+            )
+            self._session = aiohttp.ClientSession(
+                cookie_jar=aiohttp.DummyCookieJar(), connector=connector
             )
         return self._session
 

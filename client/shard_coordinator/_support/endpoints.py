@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 DEFAULT_PORT: Final = 7070
+LOCAL: Final = "local://"  # the node that the kit starts for this user and machine
 # How long to ignore leader hints for an unreachable node. Followers keep naming it until the next
 # election (about a second).
 AVOID_S: Final = 5.0
@@ -52,10 +53,19 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
     urls = tuple(dict.fromkeys(_complete_url(address.strip(), scheme) for address in endpoints))
     if not urls:
         raise ValueError("at least one endpoint is needed")
+    if LOCAL in urls and len(urls) > 1:
+        raise ValueError(f"{LOCAL} is a cluster of its own: remove it or the other endpoints")
     return urls
 
 
 def _complete_url(address: str, scheme: str) -> str:
+    if address.lower() == LOCAL:
+        return LOCAL
+    if address.lower().startswith("local:/"):
+        raise ValueError(
+            f"invalid endpoint {address!r}: write {LOCAL}, and set SHARDCTL_LOCAL_DIR to choose"
+            " its folder"
+        )
     if ":/" in address:
         return normalize_url(address)
     parts = urlsplit(normalize_url(f"{scheme}://{address}"))
@@ -120,6 +130,8 @@ class Endpoints:
 
     def usable_url(self, advertised: str) -> str | None:
         """Return a node's advertised URL in normal form, or None if it is invalid or insecure."""
+        if LOCAL in self._urls:
+            return LOCAL if advertised == LOCAL else None
         try:
             url = normalize_url(advertised)
         except ValueError:

@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from shard_coordinator._support.endpoints import LOCAL
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.transport import is_in_process
 
@@ -91,8 +92,10 @@ def local_ip(endpoints: Sequence[str]) -> str:
     """
     failure: OSError | None = None
     for url in endpoints:
+        if url == LOCAL or is_in_process(url):
+            continue
         try:
-            source = "127.0.0.1" if is_in_process(url) else _source_ip(urlsplit(url).hostname)
+            source = _source_ip(urlsplit(url).hostname)
         except OSError as error:
             failure = OSError(f"no route to the coordinator at {url}: {error}")
             continue

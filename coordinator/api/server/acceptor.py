@@ -42,25 +42,32 @@ class Acceptor:
         addresses = await loop.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
+        bound: list[socket.socket] = []
         try:
             for family, kind, protocol, _, address in dict.fromkeys(addresses):
                 listening = socket.socket(family, kind, protocol)
-                self._sockets.append(listening)
+                bound.append(listening)
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 if received_bytes is not None:
                     listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, received_bytes)
-                listening.setblocking(False)
                 listening.bind(address)
-                listening.listen(BACKLOG)
+                self.accept_from(listening)
         except OSError as error:
             self.close()
+            for listening in bound:
+                listening.close()
             raise OSError(
                 error.errno, f"cannot listen on {host}:{port}: {error.strerror}"
             ) from None
-        for listening in self._sockets:
-            loop.add_reader(listening, self._accept, listening)
+
+    def accept_from(self, listening: socket.socket) -> None:
+        """Listen on a bound socket until `close`."""
+        listening.setblocking(False)
+        listening.listen(BACKLOG)
+        self._sockets.append(listening)
+        asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def close(self) -> None:
         """Stop listening. Accepted connections stay open."""

@@ -72,6 +72,8 @@ class ConsensusConfig:
     URL."""
     raft_bind: str = ""
     """Listen address, if it differs from the one in `peers` (a wildcard in a container)."""
+    listens: bool = True
+    """Whether to open the Raft port. A node that will never have peers needs none."""
     formats: tuple[int, int] = (1, 1)
     """Oldest and newest format of entries and snapshots that the state machine reads."""
     bootstrap: bool = False

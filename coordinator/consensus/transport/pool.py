@@ -104,6 +104,8 @@ class LinkPool:
 
     async def start(self) -> None:
         """Listen and start dialling. Raises ConsensusError if the port is unsafe or unusable."""
+        if not self.config.listens:
+            return
         address = self.config.raft_bind or self.config.peers[self.config.name]
         host, port = split_address_lenient(address)
         if self.policy.certificates is not None:

@@ -1,0 +1,215 @@
+"""The transport for `local://`, which starts this user's node whenever none is running."""
+
+import asyncio
+import contextlib
+import fcntl
+import importlib.util
+import math
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator._support import local_folder
+from shard_coordinator._support.endpoints import LOCAL
+from shard_coordinator._support.extras import install_advice
+from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator.transport import AiohttpTransport, Response, TransportFailed
+
+_POLL_S: Final = 0.02
+_RETRY_S: Final = 2.0  # after a start that failed
+_LOG_BYTES_MAX: Final = 1 << 20  # a longer log is emptied at the next start
+# The fork takes the node out of the caller's process tree, so nothing has to wait for it.
+_PROGRAM: Final = "import os\nif not os.fork(): from coordinator.local import main; main()"
+
+
+class _Lock:
+    """An attempt to take the folder's lock, which a node holds from its launch until its exit."""
+
+    def __init__(self, folder: Path) -> None:
+        self.descriptor = local_folder.open_folder(folder)
+        register_after_fork(self, _Lock.close)  # another thread's child would keep the lock
+        try:
+            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            self.close()
+            if not isinstance(error, BlockingIOError):
+                raise
+
+    @property
+    def is_held(self) -> bool:
+        return self.descriptor >= 0
+
+    def close(self) -> None:
+        descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+class _Link:
+    """The connections to one run of the node. The constructor raises OSError if none listens."""
+
+    def __init__(self, folder: Path) -> None:
+        with contextlib.ExitStack() as resources:
+            descriptor = local_folder.open_folder(folder)
+            resources.callback(os.close, descriptor)
+            # This path is short enough for a socket, and stays with the folder that was checked.
+            alias = Path(f"/proc/self/fd/{descriptor}")
+            path = str((alias if alias.exists() else folder) / local_folder.SOCKET)
+            self.identity: Final = local_folder.socket_identity(Path(path).parent)
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.setblocking(False)
+                probe.connect(path)
+            self.http: Final = AiohttpTransport(socket_path=path)
+            self.resources: Final = resources.pop_all()
+
+    async def close(self) -> None:
+        with self.resources:
+            await self.http.close()
+
+
+class LocalTransport:
+    """Sends every request to the local node.
+
+    The constructor raises `ShardCoordinatorError` if the node could never start.
+    """
+
+    def __init__(self) -> None:
+        try:
+            self._folder: Final = local_folder.find_folder()
+            os.close(local_folder.open_folder(self._folder))
+        except OSError as error:
+            raise errors.ShardCoordinatorError(
+                f"{LOCAL} needs a private folder ({error}); correct that, or set"
+                f" {local_folder.FOLDER_VARIABLE} to another"
+            ) from None
+        self._link: _Link | None = None
+        self._mark: socket.socket | None = None
+        self._is_starting = False
+        self._failed_at = -math.inf
+        if not _has_server() and not _is_listening(self._folder):
+            raise errors.ShardCoordinatorError(_missing_server())
+
+    async def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes | None,
+        timeout_s: float,
+    ) -> Response:
+        """Send a request, once the node is running."""
+        deadline = time.monotonic() + timeout_s
+        link = await self._connect(deadline)
+        try:
+            return await link.http.request(
+                method,
+                f"http://localhost{url.removeprefix(LOCAL)}",
+                headers=headers,
+                body=body,
+                timeout_s=max(deadline - time.monotonic(), _POLL_S),
+            )
+        except TransportFailed as failure:
+            if link is self._link and not failure.was_sent:
+                await self._disconnect()
+            raise
+
+    async def start(self, timeout_s: float) -> None:
+        """Wait until the node is running. Raises `TransportFailed`."""
+        await self._connect(time.monotonic() + timeout_s)
+
+    async def close(self) -> None:
+        """Close all connections. The node ends by itself."""
+        mark, self._mark = self._mark, None
+        if mark is not None:
+            mark.close()
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        link, self._link = self._link, None
+        if link is not None:
+            await link.close()
+
+    async def _connect(self, deadline: float) -> _Link:
+        # A node whose socket was deleted may have a successor, so it must renew no more leases.
+        while not self._link or self._link.identity != local_folder.socket_identity(self._folder):
+            if self._link:
+                await self._disconnect()
+                continue
+            try:
+                if self._try_link():
+                    continue
+                await self._launch()
+            except OSError as error:
+                raise TransportFailed(f"cannot start the node: {error}", was_sent=False) from error
+            if time.monotonic() >= deadline:
+                what = f"the node has not started yet; see {self._folder / local_folder.LOG}"
+                raise TransportFailed(what, was_sent=False)
+            await asyncio.sleep(_POLL_S)
+        return self._link
+
+    def _try_link(self) -> bool:
+        try:
+            self._link = _Link(self._folder)
+        except (FileNotFoundError, ConnectionRefusedError, BlockingIOError):
+            return False
+        self._mark = self._mark or local_folder.mark_client(self._folder)
+        self._is_starting = False
+        return True
+
+    async def _launch(self) -> None:
+        """Start a node, unless one has the lock. Raises OSError if the last start failed."""
+        log = self._folder / local_folder.LOG
+        with contextlib.closing(_Lock(self._folder)) as lock:
+            if not lock.is_held:
+                return
+            if not _has_server():
+                raise OSError(_missing_server())
+            if self._is_starting:
+                self._is_starting, self._failed_at = False, time.monotonic()
+            if time.monotonic() < self._failed_at + _RETRY_S and log.exists():
+                last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
+                raise OSError(f"{last_line or 'it was killed'} (see {log})")
+            parent = _spawn(self._folder, lock.descriptor)
+            self._is_starting = True
+        await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, parent.wait))
+
+
+def _has_server() -> bool:
+    return importlib.util.find_spec("pysyncobj") is not None
+
+
+def _missing_server() -> str:
+    return f"{LOCAL} needs shard-coordinator[server]. Run: {install_advice('server')}"
+
+
+def _is_listening(folder: Path) -> bool:
+    try:
+        _Link(folder).resources.close()
+    except OSError:
+        return False
+    return True
+
+
+def _spawn(folder: Path, lock: int) -> "subprocess.Popen[bytes]":
+    """Run the node in its own session. Of the caller's descriptors, it gets only the lock."""
+    # The node must not report to systemd in the name of the caller's service.
+    environment = {name: text for name, text in os.environ.items() if name != "NOTIFY_SOCKET"}
+    with (folder / local_folder.LOG).open("ab") as log:
+        if log.tell() > _LOG_BYTES_MAX:
+            log.truncate(0)
+        return subprocess.Popen(  # noqa: S603 - this interpreter
+            [sys.executable, "-P", "-c", _PROGRAM, str(folder), str(lock)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[lock],
+            env=environment,
+            start_new_session=True,
+        )
