@@ -138,3 +138,12 @@ async def test_manual_moves_are_rejected_during_the_claim_window(api: Caller):
     await api.join(ns, "e2")
     response = await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     assert (response.status, response.reason) == (503, "recovering")
+
+
+async def test_a_later_survivor_inherits_every_batch_before_it_is_renewed(api: Caller):
+    ns = await api.namespace(is_recovering=True, **LONG)
+    earlier = {f"k{number}": {"epoch": 7} for number in range(700)}
+    assert (await held(api, ns, "e1", shards=earlier)).status == 200
+    later = await held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
+    assert (later.status, later.body["status"], later.body["not_renewed"]) == (200, "active", [])
+    assert (await api.get(f"{ns}/shards/other")).body["executor"] == "e1"

@@ -135,7 +135,14 @@ SEEN = {
         seeds=range(1, 5),
     ),
     "claim-window": Sight(
-        [line(10.0, "isolate_executor", "e1 e2", 3.0), line(10.1, "lose_all", span_s=0.2)]
+        [
+            line(10.0, "isolate_executor", "e1 e2", 6.0),
+            line(10.1, "lose_all", span_s=0.2),
+            # Only new processes arrive. A survivor would delay all joins even without a window.
+            line(10.1, "crash_executor", "e2 e1"),
+            line(10.1, "crash_executor", "e3 e1"),
+        ],
+        mix={"lease_s": 4.0},
     ),
     "restart-hold": Sight(
         [
