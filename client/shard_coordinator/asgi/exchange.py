@@ -98,8 +98,6 @@ class Exchange(Progress):
         """Whether `wind_down` or `cancel` caused the handler's exception. Call this only once."""
         if isinstance(error, asyncio.CancelledError):
             return self._is_cancelled and not self._task.uncancel()
-        if self._closing is not None:
-            _log.debug("closed_websocket_failed path=%r", self._scope["path"], exc_info=error)
         return self._closing is not None
 
     async def finish(self) -> None:

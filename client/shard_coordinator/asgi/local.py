@@ -104,6 +104,8 @@ class LocalShards:
                 if exchange.is_complete and isinstance(error, asyncio.CancelledError):
                     _log.warning("server_cancelled_background_task path=%r", scope["path"])
                 raise
+            if isinstance(error, Exception):
+                _log.debug("closed_websocket_failed shard=%r", shard.key, exc_info=True)
         finally:
             shard.activity.end(exchange)
             if exchange.busy is not None:

@@ -6,7 +6,7 @@ import logging
 import math
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Unpack
+from typing import Any, Final, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
@@ -206,7 +206,8 @@ class ShardMiddleware:
 
     def _entry(self, lifespan: Scope) -> App:
         """Return where forwarded requests enter: at the top, unless that repeats users' layers."""
-        namespace, top = self._settings.namespace, self._litestar or lifespan.get("app")
+        namespace = self._settings.namespace
+        top: Any = self._litestar or lifespan.get("app")
         if self._litestar is None and not is_outermost_in_starlette(top, namespace):
             return self.app
 
