@@ -434,6 +434,10 @@ class ConsensusNode:
         origin = _origin(self._cluster_id or "")
         self._raft.engine.log.note("outvoted", origin if is_outvoted else "")
 
+    def plan_transfer(self, to: str | None = None) -> str:
+        """Check a transfer and return its target. Raises NotLeader or TransferFailed."""
+        return self._transfer.plan(to)
+
     async def transfer_leadership(self, to: str | None = None) -> str:
         """Transfer leadership and return the new leader. Raises NotLeader or TransferFailed."""
         return await self._transfer.run(to)

@@ -3,7 +3,6 @@
 The API accepts any host or zone, because executors may start later. Typos are detected here.
 """
 
-import contextlib
 import difflib
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -65,17 +64,6 @@ async def warn_if_no_executors(session: Session, target: Target) -> None:
         print_status(
             f"warning: namespace {session.namespace!r} has no executor {target.location}; {hint}"
         )
-
-
-async def warn_if_still_closed(session: Session, target: Target) -> None:
-    """Name the target's executors that another drain or cordon still covers."""
-    with contextlib.suppress(errors.ShardCoordinatorError):  # the change itself succeeded
-        executors = await executors_of(session, target)
-        if names := [view.executor for view in executors if view.drain or view.cordon]:
-            print_status(
-                f"warning: another drain or cordon still covers {', '.join(names)};"
-                " see `shardctl executor show NAME`"
-            )
 
 
 async def require_seen(session: Session, target: Target, consequence: str) -> None:

@@ -47,14 +47,16 @@ async def transfer_leadership(ctx: RequestContext[TransferRequest]) -> web.Respo
     members = _addresses(ctx)
     if target is not None and target not in members:
         raise invalid("to", f"{target!r} is not one of the members: {', '.join(sorted(members))}")
-    if boolean(ctx.query, "dry_run"):
+    is_dry_run = boolean(ctx.query, "dry_run")
+    try:
+        successor = node.name if target == node.name else consensus.plan_transfer(target)
+        if successor != node.name and not is_dry_run:
+            await consensus.transfer_leadership(successor)
+    except TransferFailed as error:
+        raise ApiError("conflict", str(error)) from None
+    if is_dry_run:
         would = f"transfer leadership from {node.name} to {target or 'the most up-to-date node'}"
         return respond_dry_run(ctx, would, target or "")
-    if target != node.name:
-        try:
-            await consensus.transfer_leadership(target)
-        except TransferFailed as error:
-            raise ApiError("conflict", str(error)) from None
     return _respond(ctx, consensus.status())
 
 

@@ -30,7 +30,7 @@ from coordinator.api.schemas.executors import (
     ZoneView,
 )
 from coordinator.core.commands import Applied, EndCordon, EndDrain, StartCordon, StartDrain
-from coordinator.core.model.actions import Cordon, Drain, Target
+from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.limits import accepting, current_room
@@ -38,6 +38,7 @@ from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
 BLOCKED_LISTED_MAX: Final = 100
+_NAMED_MAX: Final = 10
 _REPLACED_EXPIRY_FORMAT: Final = 3
 
 _ERRORS: Final = ("drain_not_found", "quota_exceeded", "would_overload")
@@ -91,7 +92,7 @@ async def end_drain(ctx: RequestContext[ReasonRequest]) -> web.Response:
     kind, name = _target(ctx)
     command = EndDrain(**action_fields(ctx), kind=kind, target=name)
     would = f"end the drain of {kind} {name}"
-    warnings = _nothing_to_end(ctx, ctx.namespace.drains, "drain")
+    warnings = _end_warnings(ctx, ctx.namespace.drains, "drain")
     return await submit_command(
         ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
     )
@@ -127,7 +128,7 @@ async def end_cordon(ctx: RequestContext[ReasonRequest]) -> web.Response:
     kind, name = _target(ctx)
     command = EndCordon(**action_fields(ctx), kind=kind, target=name)
     would = f"uncordon {kind} {name}"
-    warnings = _nothing_to_end(ctx, ctx.namespace.cordons, "cordon")
+    warnings = _end_warnings(ctx, ctx.namespace.cordons, "cordon")
     return await submit_command(
         ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
     )
@@ -177,17 +178,30 @@ def _other_expiry(
         yield f"{existing.kind} {existing.target} already has a {what}; {result}"
 
 
-def _nothing_to_end(
-    ctx: RequestContext[Any], active: Container[Target], what: str
-) -> Iterator[str]:
-    """Warn if the target has no such action. Raises ApiError if it is an unknown executor too."""
-    namespace, (kind, name) = ctx.namespace, _target(ctx)
-    if (kind, name) in active:
-        return
-    is_known = name in namespace.executors or name in namespace.reservations
-    if kind is TargetKind.EXECUTOR and not is_known:
-        raise ApiError("executor_not_found", f"executor {name!r} is not registered")
-    yield f"{kind} {name} had no {what} of its own"
+def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str) -> Iterator[str]:
+    """Warn if the target has no such action, or if others keep its executors closed.
+
+    Raises ApiError for an unknown executor without the action.
+    """
+    namespace, ended = ctx.namespace, _target(ctx)
+    kind, name = ended
+    if ended not in active:
+        is_known = name in namespace.executors or name in namespace.reservations
+        if kind is TargetKind.EXECUTOR and not is_known:
+            raise ApiError("executor_not_found", f"executor {name!r} is not registered")
+        yield f"{kind} {name} had no {what} of its own"
+    closed = [
+        executor.id
+        for executor in namespace.covered(ended)
+        if any(
+            target in table and not (table is active and target == ended)
+            for table in (namespace.drains, namespace.cordons)
+            for target in targets_of(executor)
+        )
+    ]
+    if closed:
+        more = f" and {len(closed) - _NAMED_MAX} more" if len(closed) > _NAMED_MAX else ""
+        yield f"another drain or cordon still covers {', '.join(closed[:_NAMED_MAX])}{more}"
 
 
 def _format_duration(seconds: float | None) -> str:

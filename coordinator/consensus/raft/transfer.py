@@ -42,21 +42,26 @@ class LeadershipTransfer:
         while self._active is not None and not self._active.done():
             await asyncio.shield(self._active)
 
-    async def run(self, requested: str | None) -> str:
-        """Transfer leadership to `requested`, by default the most up-to-date peer.
-
-        Returns the new leader. Raises NotLeader or TransferFailed.
-        """
+    def plan(self, requested: str | None) -> str:
+        """Return the node that `run` would choose. Raises NotLeader or TransferFailed."""
         raft = self._raft
         if not raft.engine.is_leader:
             raise NotLeader(raft.leader)
         if self._active is not None:
             raise TransferFailed("another transfer is in progress")
         target = requested or self._most_caught_up()
-        if target not in raft.links:
+        if target is None or target not in raft.links:
             raise TransferFailed(f"{target or 'the target peer'} is not connected")
         if target not in raft.quorum.voters:
             raise TransferFailed(f"{target} does not vote yet")
+        return target
+
+    async def run(self, requested: str | None) -> str:
+        """Transfer leadership to `requested`, by default the most up-to-date peer.
+
+        Returns the new leader. Raises NotLeader or TransferFailed.
+        """
+        target = self.plan(requested)
         self._active = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):

@@ -38,6 +38,8 @@ def warnings(result):
             "replaces its expiry (20",
         ),
         ("", "executor undrain e1", "had no drain"),
+        ("executor cordon --zone eu", "executor uncordon e1", "still covers e1"),
+        ("executor cordon e1", "executor undrain --zone eu", "still covers e1"),
         ("", "executor uncordon e1", "had no cordon"),
         ("", "shard unpin a", "was not pinned"),
         ("", "shard undrain a", "was not parked"),
@@ -59,9 +61,15 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
         words = command.format(namespace).split()
         predicted, real = await shardctl(*words, "--dry-run"), await shardctl(*words)
     assert (predicted.status, real.status) == (0, 0)
-    (warning,) = warnings(real)
-    assert expected in warning
-    assert warnings(predicted) == [warning]
+    assert expected in warnings(real)[-1]
+    assert len(warnings(real)) == (2 if "still covers" in expected else 1)
+    assert warnings(predicted) == warnings(real)
+
+
+async def test_a_dry_run_predicts_that_no_node_can_take_the_leadership(shardctl):
+    for options in (["--dry-run"], []):
+        result = await shardctl("cluster", "transfer-leader", *options)
+        assert (result.status, "is not connected" in result.err) == (4, True)
 
 
 @pytest.mark.parametrize("action", ["drain", "cordon"])

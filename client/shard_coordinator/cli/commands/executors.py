@@ -9,7 +9,7 @@ from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import failed_stops, output, prompts, waits
 from shard_coordinator.cli.session import Session, command, print_status
-from shard_coordinator.cli.targets import Target, warn_if_no_executors, warn_if_still_closed
+from shard_coordinator.cli.targets import Target, warn_if_no_executors
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_undrained
 from shard_coordinator.views import DrainView
@@ -156,8 +156,6 @@ async def undrain(
     period = await failed_stops.from_now(session, wait=wait)
     result = await session.change(call, target.kind, f"{target.name} is no longer drained")
     await warn_if_no_executors(session, target)
-    if result is not None:
-        await warn_if_still_closed(session, target)
     if result is None or not wait:
         return 0
     return await wait_undrained(session, target, timeout_s=timeout_s, period=period)
@@ -199,10 +197,8 @@ async def uncordon(
     """End a cordon, so that the target can receive shards again."""
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "uncordon", reason)
-    result = await session.change(call, target.kind, f"{target.name} is no longer cordoned")
+    await session.change(call, target.kind, f"{target.name} is no longer cordoned")
     await warn_if_no_executors(session, target)
-    if result is not None:
-        await warn_if_still_closed(session, target)
 
 
 def _build_call(
