@@ -90,7 +90,7 @@ class Connection:
             None if token_file is None else TokenFile(token_file, monotonic=monotonic)
         )
         self._may_use_certificate: Final = tls is not None and not token and token_file is None
-        self._transport: Final[Transport] = transport or _default_transport(endpoints, tls)
+        self._transport: Final[Transport] = transport or default_transport(endpoints, tls)
         self._monotonic: Final = monotonic
         self._discovery: Final = Discovery(self._endpoints, self._transport, monotonic)
         self._sleep: Final = sleep
@@ -246,7 +246,8 @@ class Connection:
         return response
 
 
-def _default_transport(endpoints: Sequence[str], tls: ssl.SSLContext | None) -> Transport:
+def default_transport(endpoints: Sequence[str], tls: ssl.SSLContext | None) -> Transport:
+    """Return a new transport that reaches these endpoints."""
     if LOCAL not in endpoints:
         return transport_to(endpoints, tls)
     from shard_coordinator.local_node import LocalTransport  # noqa: PLC0415 - needs POSIX

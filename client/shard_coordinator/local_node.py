@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from shard_coordinator import errors
 from shard_coordinator._support import local_folder
@@ -90,8 +90,8 @@ class LocalTransport:
             ) from None
         self._link: _Link | None = None
         self._mark: socket.socket | None = None
-        self._is_starting = False
-        self._failed_at = -math.inf
+        self._retry_at = math.inf
+        self._log_offset: int | None = None  # at the last launch, until that node listens
         if not _has_server() and not _is_listening(self._folder):
             raise errors.ShardCoordinatorError(_missing_server())
 
@@ -121,8 +121,12 @@ class LocalTransport:
             raise
 
     async def start(self, timeout_s: float) -> None:
-        """Wait until the node is running. Raises `TransportFailed`."""
-        await self._connect(time.monotonic() + timeout_s)
+        """Wait for the node, at most so long. Raises `Unreachable` if it fails to start."""
+        try:
+            await self._connect(time.monotonic() + timeout_s)
+        except TransportFailed as failure:
+            if not failure.has_timed_out:
+                raise errors.Unreachable(f"coordinator {LOCAL}: {failure}") from None
 
     async def close(self) -> None:
         """Close all connections. The node ends by itself."""
@@ -150,7 +154,7 @@ class LocalTransport:
                 raise TransportFailed(f"cannot start the node: {error}", was_sent=False) from error
             if time.monotonic() >= deadline:
                 what = f"the node has not started yet; see {self._folder / local_folder.LOG}"
-                raise TransportFailed(what, was_sent=False)
+                raise TransportFailed(what, was_sent=False, has_timed_out=True)
             await asyncio.sleep(_POLL_S)
         return self._link
 
@@ -160,24 +164,30 @@ class LocalTransport:
         except (FileNotFoundError, ConnectionRefusedError, BlockingIOError):
             return False
         self._mark = self._mark or local_folder.mark_client(self._folder)
-        self._is_starting = False
+        self._log_offset = None
         return True
 
     async def _launch(self) -> None:
         """Start a node, unless one has the lock. Raises OSError if the last start failed."""
-        log = self._folder / local_folder.LOG
+        path = self._folder / local_folder.LOG
         with contextlib.closing(_Lock(self._folder)) as lock:
             if not lock.is_held:
                 return
             if not _has_server():
                 raise OSError(_missing_server())
-            if self._is_starting:
-                self._is_starting, self._failed_at = False, time.monotonic()
-            if time.monotonic() < self._failed_at + _RETRY_S and log.exists():
-                last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
-                raise OSError(f"{last_line or 'it was killed'} (see {log})")
-            parent = _spawn(self._folder, lock.descriptor)
-            self._is_starting = True
+            with path.open("a+b") as log:
+                if self._log_offset is not None:  # the last one ended before it listened
+                    now = time.monotonic()
+                    self._retry_at = min(self._retry_at, now + _RETRY_S)
+                    if now < self._retry_at:
+                        log.seek(self._log_offset)
+                        if lines := log.read(_LOG_BYTES_MAX).strip().splitlines():
+                            raise OSError(f"{lines[-1].decode(errors='replace')} (see {path})")
+                        return
+                if log.tell() > _LOG_BYTES_MAX:
+                    log.truncate(0)
+                self._log_offset, self._retry_at = log.seek(0, os.SEEK_END), math.inf
+                parent = _spawn(self._folder, lock.descriptor, log)
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, parent.wait))
 
 
@@ -197,19 +207,16 @@ def _is_listening(folder: Path) -> bool:
     return True
 
 
-def _spawn(folder: Path, lock: int) -> "subprocess.Popen[bytes]":
+def _spawn(folder: Path, lock: int, log: BinaryIO) -> "subprocess.Popen[bytes]":
     """Run the node in its own session. Of the caller's descriptors, it gets only the lock."""
     # The node must not report to systemd in the name of the caller's service.
     environment = {name: text for name, text in os.environ.items() if name != "NOTIFY_SOCKET"}
-    with (folder / local_folder.LOG).open("ab") as log:
-        if log.tell() > _LOG_BYTES_MAX:
-            log.truncate(0)
-        return subprocess.Popen(  # noqa: S603 - this interpreter
-            [sys.executable, "-P", "-c", _PROGRAM, str(folder), str(lock)],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            pass_fds=[lock],
-            env=environment,
-            start_new_session=True,
-        )
+    return subprocess.Popen(  # noqa: S603 - this interpreter
+        [sys.executable, "-P", "-c", _PROGRAM, str(folder), str(lock)],
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        pass_fds=[lock],
+        env=environment,
+        start_new_session=True,
+    )

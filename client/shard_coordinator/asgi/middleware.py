@@ -58,6 +58,11 @@ _NO_LIFESPAN: Final = (
     "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"
     " mounted one or a route, and turn on the server's lifespan support"
 )
+_TEST_ADVICE: Final = (
+    "Test ShardMiddleware inside `with TestClient(app) as client:`, and use the pytest fixture"
+    " `shard_node` or `shard_coordinator.testing.private_node()`, which start a coordinator."
+)
+_NO_WORKER: Final = f"The application's lifespan is not running. {_TEST_ADVICE}"
 _INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control characters."
 
 
@@ -156,9 +161,7 @@ class ShardMiddleware:
         if scope.get(_FORWARDED) == self._settings.namespace:
             await self.app(scope, receive, send)
             return
-        first = self._first
-        worker = first._worker or await first._start_without_lifespan(scope)  # noqa: SLF001
-        worker.watch_server(scope)
+        worker = await self._first._find_worker(scope)  # noqa: SLF001
         if self._ready_path is not None and route_path(scope) == self._ready_path:
             await respond(scope, send, *((200, "ready") if self.is_ready else (503, "not ready")))
             return
@@ -171,6 +174,8 @@ class ShardMiddleware:
         if key is None:
             await self.app(scope, receive, send)
             return
+        if worker is None:
+            raise RuntimeError(_NO_WORKER)
         if scope["type"] == "websocket":
             send = with_restart_code(send)
         if self._shard_count is not None:
@@ -217,6 +222,16 @@ class ShardMiddleware:
 
         return enter
 
+    async def _find_worker(self, scope: Scope) -> Worker | None:
+        """Return None in a test whose event loop does not outlast its requests."""
+        worker = self._worker
+        if worker is None and (self._option_error or not _is_test_client(scope)):
+            worker = await self._start_without_lifespan(scope)
+        if worker is None or worker.is_abandoned:
+            return None
+        worker.watch_server(scope)
+        return worker
+
     async def _start_without_lifespan(self, scope: Scope) -> Worker:
         if not exits_only_by_signal():
             if self._state is not None and find_listeners(scope):  # a test client has none
@@ -235,6 +250,8 @@ class ShardMiddleware:
     async def _route(
         self, worker: Worker, key: str, scope: Scope, receive: Receive, send: Send
     ) -> None:
+        if _is_test_client(scope) and worker.has_no_coordinator:
+            raise RuntimeError(f"{worker.router.last_error}. {_TEST_ADVICE}")
         portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
@@ -327,6 +344,11 @@ def _check_options(shard_count: int | None, peer_host: str | None, others: Execu
         raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
     if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
         raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _is_test_client(scope: Scope) -> bool:
+    """Whether the request is from Starlette's or Litestar's `TestClient`."""
+    return tuple(scope.get("client") or ()) == ("testclient", 50000)
 
 
 def _is_loop_running() -> bool:

@@ -9,6 +9,7 @@ import os
 import platform
 import signal
 import socket
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,7 +17,7 @@ from typing import Any, Final
 from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.endpoints import parse_endpoints
+from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.asgi.exchange import Relays
 from shard_coordinator.asgi.forwarding import ForwardedRequest
@@ -30,6 +31,7 @@ from shard_coordinator.asgi.portable import describe_error
 from shard_coordinator.asgi.signals import ExitSignals
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
+from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
 from shard_coordinator.switchboard import Switchboard
 
@@ -38,6 +40,7 @@ _log: Final = logging.getLogger("client.asgi")
 OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an election
 _TICK_S: Final = 0.25
 _RETRY_S: Final = 1.0
+_LOCAL_START_S: Final = 20.0  # gunicorn replaces a worker whose startup takes 30 s
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
 _MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
 
@@ -75,6 +78,11 @@ class Worker:
         self._prefix: Final = settings.name or socket.gethostname()
         self._credentials: Final = Credentials()
         self.router: Final = _create_router(settings)
+        self._urls: Final = (
+            read_endpoints(os.environ, has_tls=False)
+            if settings.endpoints is None
+            else parse_endpoints(settings.endpoints, has_tls=False)
+        )
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
         self.executor: Executor | None = None  # the last one that joined
@@ -104,6 +112,18 @@ class Worker:
         return self._ticks_without_lease * _TICK_S >= OUTAGE_S and not self._is_connected
 
     @property
+    def has_no_coordinator(self) -> bool:
+        """Whether the only endpoint has failed, and never responded."""
+        is_unreachable = isinstance(self.router.last_error, errors.Unreachable)
+        is_remote = len(self._urls) == 1 and LOCAL not in self._urls
+        return is_remote and is_unreachable and not self.router.is_ready and self.executor is None
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the worker's event loop has closed."""
+        return self._task.get_loop().is_closed()
+
+    @property
     def _is_connected(self) -> bool:
         return self._lease_state is LeaseState.CONNECTED
 
@@ -128,6 +148,8 @@ class Worker:
                 "on this system, an open stream keeps a recycled worker from saving its shards",
             )
         while not (self.is_in_outage or self._task.done() or self._has_responses()):
+            if self.has_no_coordinator and threading.current_thread() != threading.main_thread():
+                break  # a test client, whose first keyed request reports it
             await asyncio.wait({self._task}, timeout=0.01)
         if self._task.done() and not self._task.cancelled():
             self._task.result()
@@ -185,8 +207,12 @@ class Worker:
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
-        self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
         try:
+            if LOCAL in self._urls:  # its start is not an outage
+                node = LocalTransport()
+                self._resources.push_async_callback(node.close)
+                await node.start(_LOCAL_START_S)
+            self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
             await self._resources.enter_async_context(self.router)
             port = self._settings.peer_port and self._settings.peer_port + self._number.value
             await self._stay_joined(await server.listen(await self._find_host(), port))
@@ -204,13 +230,9 @@ class Worker:
     async def _find_host(self) -> str:
         if self._settings.peer_host:
             return self._settings.peer_host
-        if self._settings.endpoints is None:
-            urls = read_endpoints(os.environ, has_tls=False)
-        else:
-            urls = parse_endpoints(self._settings.endpoints, has_tls=False)
         while True:
             try:
-                return await asyncio.to_thread(local_ip, urls)
+                return await asyncio.to_thread(local_ip, self._urls)
             except OSError as error:
                 _log.warning("join_failed executor=%s error=%s", self.name, error)
             await asyncio.sleep(_RETRY_S)

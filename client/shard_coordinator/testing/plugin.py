@@ -1,4 +1,4 @@
-"""The pytest plugin that provides the `shard_cluster` fixture.
+"""The pytest plugin that provides the `shard_cluster` and `shard_node` fixtures.
 
 pytest loads it in every project that installs the kit. Loading it must not import `client` or
 `coordinator`, because the project may have its own modules with those names.
@@ -12,6 +12,7 @@ from typing import cast
 import pytest
 
 from shard_coordinator.testing.cluster import LocalCluster
+from shard_coordinator.testing.private import private_node
 
 _NAME = "shard_cluster"
 
@@ -31,6 +32,13 @@ def shard_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
     cluster = LocalCluster(**({} if mark is None else mark.kwargs))
     yield cluster
     cluster.abandon()
+
+
+@pytest.fixture
+def shard_node() -> Iterator[None]:
+    """A `shard_coordinator.testing.private_node` for this test."""
+    with private_node():
+        yield
 
 
 @pytest.hookimpl

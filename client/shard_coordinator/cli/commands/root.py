@@ -12,6 +12,7 @@ from shard_coordinator.cli.commands import (
     balance,
     cluster,
     completion,
+    dashboard,
     drains,
     events,
     executors,
@@ -56,7 +57,7 @@ DISTRIBUTION = "shard-coordinator"
     default=DEFAULT_ENDPOINT,
     metavar="URL,URL",
     show_default=True,
-    help="API URLs of the coordinator nodes. [SHARDCTL_ENDPOINTS]",
+    help="API URLs of the coordinator nodes, or local://. [SHARDCTL_ENDPOINTS]",
 )
 @click.option(
     "-n",
@@ -150,6 +151,7 @@ def version() -> None:
 
 
 command(shardctl, "status")(status.status)
+command(shardctl, "dashboard")(dashboard.dashboard)
 for subcommand in (
     namespaces.namespace,
     executors.executor,

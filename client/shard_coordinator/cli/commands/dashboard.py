@@ -1,0 +1,69 @@
+"""`shardctl dashboard`, which lets a browser reach a node that has no port."""
+
+import asyncio
+import contextlib
+import hmac
+import secrets
+import socket
+from typing import Final
+
+import click
+from aiohttp import web
+
+from shard_coordinator import calls
+from shard_coordinator._support.endpoints import LOCAL
+from shard_coordinator.cli.session import Session, print_data, print_status
+from shard_coordinator.connection import default_transport
+from shard_coordinator.transport import TransportFailed
+
+_TIMEOUT_S: Final = 90.0  # longer than any long poll
+_HOP_HEADERS: Final = {"connection", "content-encoding", "content-length", "transfer-encoding"}
+
+
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=0,
+    help="Loopback port for local://. Default: any free port.",
+)
+async def dashboard(session: Session, port: int) -> None:
+    """Print the dashboard's URL. With local://, serve it until interrupted.
+
+    That URL is read-only, and contains a secret that keeps other users out.
+    """
+    if LOCAL not in session.settings.endpoints:
+        print_data(f"{session.settings.endpoints[0]}/")
+        return
+    await session.fetch(calls.cluster())
+    prefix, transport = f"/{secrets.token_urlsafe()}/", default_transport([LOCAL], None)
+
+    async def relay(request: web.BaseRequest) -> web.Response:
+        given = request.raw_path[: len(prefix)].encode(errors="replace")
+        if request.method != "GET" or not hmac.compare_digest(given, prefix.encode()):
+            return web.Response(status=404, text="Open the URL that `shardctl dashboard` printed.")
+        url = f"{LOCAL}/{request.raw_path.removeprefix(prefix)}"
+        # With this header, the node refuses the lookups that create shards.
+        headers = {"Sec-Fetch-Site": "cross-site"}
+        try:
+            found = await transport.request(
+                "GET", url, headers=headers, body=None, timeout_s=_TIMEOUT_S
+            )
+        except TransportFailed as failure:
+            return web.Response(status=502, text=str(failure))
+        headers = {name: text for name, text in found.headers.items() if name not in _HOP_HEADERS}
+        return web.Response(status=found.status, headers=headers, body=found.body)
+
+    try:
+        listening = socket.create_server(("127.0.0.1", port))
+    except OSError as error:
+        raise click.UsageError(f"cannot listen on port {port}: {error.strerror}") from None
+    async with contextlib.AsyncExitStack() as resources:
+        resources.push_async_callback(transport.close)
+        server = web.Server(relay, handler_cancellation=True, access_log=None)
+        runner = web.ServerRunner(server, shutdown_timeout=0.1)
+        await runner.setup()
+        resources.push_async_callback(runner.cleanup)
+        await web.SockSite(runner, listening).start()
+        print_data(f"http://127.0.0.1:{listening.getsockname()[1]}{prefix}")
+        print_status("serving the dashboard; press Ctrl-C to stop")
+        await asyncio.Event().wait()

@@ -1,0 +1,64 @@
+"""Synchronous tests get a private node, or an error that names the remedy."""
+
+import os
+import warnings
+from pathlib import Path
+
+import pytest
+from fastapi import FastAPI, Request
+
+from shard_coordinator.asgi import ShardMiddleware
+from tests.ports import free_port
+
+with warnings.catch_warnings(action="ignore"):  # Starlette prefers a successor of httpx
+    from starlette.testclient import TestClient
+
+
+def counters(saved, **options):
+    def counting(shard):
+        counter = [0]
+        yield counter
+        saved[shard.key] = counter[0]
+
+    app = FastAPI()
+    app.add_middleware(ShardMiddleware, namespace="c", key="/c/{name}", state=counting, **options)
+
+    @app.get("/c/{name}")
+    async def count(request: Request, name):
+        request.state.shard_state[0] += 1
+        return request.state.shard_state[0]
+
+    app.get("/plain")(lambda: "plain")
+    return app
+
+
+@pytest.mark.long
+def test_the_fixture_replaces_the_users_node(tmp_path, monkeypatch, request):
+    monkeypatch.setenv("SHARDCTL_LOCAL_DIR", str(tmp_path / "real"))
+    monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(tmp_path / "missing"))
+    request.getfixturevalue("shard_node")
+    for options in ({}, {"endpoints": "local://"}):
+        saved = {}
+        with TestClient(counters(saved, **options)) as client:
+            assert [client.get("/c/a").json() for _ in range(2)] == [1, 2]
+        assert saved == {"a": 2}
+        with pytest.raises(RuntimeError, match="lifespan is not running"):
+            client.get("/c/a")
+    assert (Path(os.environ["SHARDCTL_LOCAL_DIR"]) / "pid").exists()
+    assert not (tmp_path / "real").exists()
+
+
+def test_without_a_node_a_keyed_request_names_the_remedy():
+    with TestClient(counters({}, endpoints=f"127.0.0.1:{free_port()}")) as client:
+        assert client.get("/plain").json() == "plain"
+        with pytest.raises(RuntimeError, match=r"Connection refused.*`shard_node`"):
+            client.get("/c/a")
+
+
+@pytest.mark.usefixtures("shard_node")
+def test_without_the_lifespan_a_keyed_request_names_the_remedy():
+    client = TestClient(counters({}))
+    for _ in range(2):
+        assert client.get("/plain").json() == "plain"
+        with pytest.raises(RuntimeError, match=r"with TestClient\(app\)"):
+            client.get("/c/a")
