@@ -114,7 +114,8 @@ async def undo(ctx: RequestContext[UndoRequest]) -> web.Response:
     event = _find_event(ctx)
     command = UndoAction(**action_fields(ctx), event=event.id)
     preview = None
-    if event.former and (drain := event.former.drain):  # The undo restarts this drain.
+    drain = event.former.drain if event.former else None
+    if drain and (drain.kind, drain.target) not in ctx.namespace.drains:  # The undo restarts it.
         drained = {executor.id for executor in ctx.namespace.covered((drain.kind, drain.target))}
         preview = partial(preview_drain, ctx, drained)
         if isinstance(ctx.app.store.check(command), Applied):  # Other errors take precedence.

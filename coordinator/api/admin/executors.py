@@ -72,7 +72,10 @@ async def list_executors(ctx: RequestContext[None]) -> web.Response:
 )
 async def show_executor(ctx: RequestContext[None]) -> web.Response:
     """Show an executor."""
-    return ctx.respond_read(_require(ctx, _registered_view(ctx)), ctx.namespace)
+    view = _registered_view(ctx)
+    if view is None:
+        raise ApiError("executor_not_found", f"executor {ctx.executor!r} is not registered")
+    return ctx.respond_read(view, ctx.namespace)
 
 
 @routes.action(
@@ -91,7 +94,8 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
 
     def respond(_: Applied) -> web.Response:
         after = _registered_view(ctx)
-        view = msgspec.structs.replace(_require(ctx, after or before), evicted=True)
+        # A retry may arrive after the executor has left.
+        view = msgspec.structs.replace(after or before or _absent_view(ctx), evicted=True)
         # No warning is needed if the executor was restarting, or if it stays registered until a
         # predecessor's lease ends.
         if force and running and after is None:
@@ -114,19 +118,14 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
 
 def respond_executor(ctx: RequestContext[Any]) -> web.Response:
     """Respond to an action on an executor. Its drain or cordon can outlast its registration."""
-    view = _registered_view(ctx) or _restarting_view(ctx)
-    if view is None:
-        absent = Executor(
-            id=ctx.executor, incarnation="", profile=ExecutorProfile(host=""), joined_at_ms=0
-        )
-        view = _executor_view(ctx.namespace, absent, None)
+    view = _registered_view(ctx) or _restarting_view(ctx) or _absent_view(ctx)
     return ctx.respond_read(view, ctx.namespace)
 
 
-def _require(ctx: RequestContext[Any], view: ExecutorView | None) -> ExecutorView:
-    if view is None:
-        raise ApiError("executor_not_found", f"executor {ctx.executor!r} is not registered")
-    return view
+def _absent_view(ctx: RequestContext[Any]) -> ExecutorView:
+    profile = ExecutorProfile(host="")
+    absent = Executor(id=ctx.executor, incarnation="", profile=profile, joined_at_ms=0)
+    return _executor_view(ctx.namespace, absent, None)
 
 
 def _registered_view(ctx: RequestContext[Any]) -> ExecutorView | None:

@@ -166,6 +166,16 @@ async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: Ca
     assert (await api.beat(ns, "e1", 3, incarnation="e1-b")).body["cause"] == "evicted"
 
 
+async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(api: Caller):
+    ns = await api.namespace()
+    await api.join(ns, "e1")
+    key = {"Idempotency-Key": f"evict-{ns.rpartition('/')[2]}"}
+    for _ in range(2):
+        response = await api.post(f"{ns}/executors/e1/evict", {"force": True}, **key)
+        assert (response.status, response.body["evicted"]) == (200, True)
+    assert (await api.post(f"{ns}/executors/e1/evict")).reason == "executor_not_found"
+
+
 async def test_an_eviction_repeated_with_an_idempotency_key_spares_the_next_incarnation(
     api: Caller,
 ):
