@@ -14,5 +14,6 @@ if find_spec("cryptography") is None:
 
 from shard_coordinator.asgi.keys import Request
 from shard_coordinator.asgi.middleware import ShardMiddleware
+from shard_coordinator.asgi.rejection import Reject
 
-__all__ = ["Request", "ShardMiddleware"]
+__all__ = ["Reject", "Request", "ShardMiddleware"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import logging
 import math
@@ -12,6 +13,7 @@ from typing import Any, Final
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.exchange import CLOSE_GRACE_S, Exchange, TimeLimits
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, respond
+from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.executor.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -48,7 +50,13 @@ class LocalShards:
 
     async def run(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The executor's shard generator."""
-        async with self._open_state(shard) as state:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                state = await stack.enter_async_context(self._open_state(shard))
+            except Exception as error:
+                if as_rejection(error) is None:
+                    raise
+                state = await stack.enter_async_context(RejectedShard(shard, self._open_state))
             self._states[shard] = state, self.recorder.measurer(shard)
             try:
                 yield
@@ -93,6 +101,8 @@ class LocalShards:
             await respond(scope, send, 503, "The shard has failed.")
             return
         state, measure = entry
+        if type(state) is RejectedShard:
+            app = functools.partial(state.serve, app)
         # A copy, because some servers give all requests of a connection the same dict.
         scope["state"] = {**(scope.get("state") or {}), "shard": shard, "shard_state": state}
         exchange = Exchange(scope, send, self.recorder.busy(shard) if self._uses_threads else None)
@@ -135,9 +145,7 @@ class LocalShards:
             await asyncio.sleep(_POLL_S)
 
 
-def _as_context_manager(
-    state: Any, concurrency: int
-) -> Callable[[Shard], contextlib.AbstractAsyncContextManager[Any]]:
+def _as_context_manager(state: Any, concurrency: int) -> OpenState:
     if state is None:
         return lambda _: contextlib.nullcontext()
     if inspect.isasyncgenfunction(state):

@@ -1,6 +1,6 @@
 """ASGI types, and the responses that the middleware sends itself."""
 
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from typing import Any, Final
 
 Scope = MutableMapping[str, Any]
@@ -16,20 +16,25 @@ _TRY_AGAIN_LATER: Final = 1013
 
 async def respond(scope: Scope, send: Send, status: int, text: str) -> None:
     """Send a plain text response to an HTTP request or a WebSocket handshake."""
+    headers = {"content-type": "text/plain; charset=utf-8"}
+    if status == 503:
+        headers["retry-after"] = "1"
+    await respond_with(scope, send, status, headers, f"{text}\n".encode())
+
+
+async def respond_with(
+    scope: Scope, send: Send, status: int, headers: Mapping[str, str], body: bytes
+) -> None:
+    """Send a whole response to an HTTP request or a WebSocket handshake."""
     kind = "http.response"
     if scope["type"] == "websocket":
         kind = "websocket.http.response"
         if kind not in (scope.get("extensions") or ()):
             await send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
             return
-    body = f"{text}\n".encode()
-    headers = [
-        (b"content-type", b"text/plain; charset=utf-8"),
-        (b"content-length", b"%d" % len(body)),
-    ]
-    if status == 503:
-        headers.append((b"retry-after", b"1"))
-    await send({"type": f"{kind}.start", "status": status, "headers": headers})
+    fields = {name.lower(): text for name, text in headers.items()} | {"content-length": len(body)}
+    encoded = [(name.encode("latin1"), str(text).encode("latin1")) for name, text in fields.items()]
+    await send({"type": f"{kind}.start", "status": status, "headers": encoded})
     await send({"type": f"{kind}.body", "body": body})
 
 

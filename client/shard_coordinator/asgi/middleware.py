@@ -5,11 +5,13 @@ import functools
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import Key
+from shard_coordinator.asgi.always import read_always
 from shard_coordinator.asgi.exchange import TimeLimits
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
@@ -78,6 +80,8 @@ class ShardMiddleware:
         key: A path prefix such as "/rooms/{room}", or a function from `Request` to key. A request
             that does not match, or whose key is None, runs in the worker that received it.
         state: A generator function that takes the `Shard`, yields its state and then saves it.
+            It can raise `Reject`, or the framework's `HTTPException`, for a key that is unknown.
+        always: Keys that run without a request, such as that of a scheduler.
         shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
         ready_path: A path at which to answer readiness checks.
         endpoints: The coordinator's nodes. See `Access` for the default.
@@ -101,6 +105,7 @@ class ShardMiddleware:
         namespace: str,
         key: str | KeyFunction,
         state: StateGenerator | None = None,
+        always: Iterable[Key] = (),
         shard_count: int | None = None,
         ready_path: str | None = None,
         endpoints: str | Sequence[str] | None = None,
@@ -117,6 +122,7 @@ class ShardMiddleware:
         try:
             _check_options(shard_count, peer_host, executor_options)
             self._read_key = key_reader(key)
+            self._always = read_always(always, shard_count)
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             leave_timeout_s = executor_options.get("leave_timeout_s", LEAVE_TIMEOUT_S)
             concurrency = executor_options.get("max_concurrent_callbacks", CONCURRENT_CALLBACKS_MAX)
@@ -207,6 +213,7 @@ class ShardMiddleware:
             self._worker = None
             await worker.close()
             raise
+        worker.keep_running(self._always)
         return worker
 
     def _entry(self, lifespan: Scope) -> App:

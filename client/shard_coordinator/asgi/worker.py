@@ -19,6 +19,7 @@ from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
+from shard_coordinator.asgi.always import keep_running
 from shard_coordinator.asgi.exchange import Relays
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
@@ -163,6 +164,15 @@ class Worker:
     def _has_responses(self) -> bool:
         has_polled = self.router.is_ready or self.router.last_error is not None
         return has_polled and self.switchboard is not None
+
+    def keep_running(self, keys: tuple[str, ...]) -> None:
+        """Keep these shards running somewhere in the fleet, until this worker leaves."""
+
+        def switchboard() -> Switchboard | None:
+            return None if self._should_leave.is_set() else self.switchboard
+
+        task = asyncio.create_task(keep_running(keys, self.router, switchboard))
+        self._resources.push_async_callback(cancel_tasks, [task])
 
     def watch_server(self, scope: Scope) -> None:
         """Learn from the server's first request which sockets it listens on."""

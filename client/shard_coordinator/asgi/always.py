@@ -1,0 +1,54 @@
+"""Keeps the keys of `always=[...]` running without requests."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator.asgi.keys import is_valid_key
+from shard_coordinator.router import Router
+from shard_coordinator.switchboard import Switchboard
+
+_log: Final = logging.getLogger("client.asgi")
+
+_INTERVAL_S: Final = 0.25  # shorter than any useful `idle_shard_ttl_s`
+_RETRY_S: Final = 1.0
+
+
+def read_always(keys: Iterable[Key], shard_count: int | None) -> tuple[str, ...]:
+    """Return the keys as text. Raises TypeError or ValueError."""
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"always must be a list of keys, such as [{keys!r}]")
+    texts = tuple(dict.fromkeys(map(key_text, keys)))
+    if texts and shard_count is not None:
+        raise ValueError("always cannot be combined with shard_count, whose shards all run anyway")
+    if invalid := [key for key in texts if not is_valid_key(key)]:
+        raise ValueError(
+            f"always: {invalid[0]!r:.80} must be 1 to 256 bytes long, without control characters"
+        )
+    return texts
+
+
+async def keep_running(
+    keys: tuple[str, ...], router: Router, switchboard: Callable[[], Switchboard | None]
+) -> None:
+    """Create the missing shards and mark the local ones as used, until cancelled.
+
+    A lookup needs no operator token, and repeating it survives a cluster that lost its state.
+    """
+
+    async def keep(key: str) -> None:
+        while True:
+            current = switchboard()
+            is_missing = current is not None and current.find(key) is None  # `find` marks a use
+            if is_missing and router.owner(key) is None and not router.is_parked(key):
+                try:
+                    await router.lookup(key)
+                except errors.ShardCoordinatorError as error:
+                    _log.warning("always_key_not_running shard=%r error=%s", key, error)
+                    await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_INTERVAL_S)
+
+    await asyncio.gather(*map(keep, keys))

@@ -1,0 +1,126 @@
+"""Lets a `state` generator answer that its key does not exist, or may not be used.
+
+A failed start would be retried elsewhere and end in a park. A rejected shard instead counts as
+started, answers its requests with the status, and retires once they stop coming.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Self
+
+import orjson
+
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send, respond_with
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.asgi")
+
+OpenState = Callable[[Shard], contextlib.AbstractAsyncContextManager[Any]]
+
+_LINGER_S: Final = 1.0  # for the requests that are waiting for the shard to start
+
+# By name, because an API client's error also has a status, which must not reach our clients.
+_HTTP_EXCEPTIONS: Final = {
+    "starlette.exceptions.HTTPException",
+    "litestar.exceptions.http_exceptions.HTTPException",
+}
+_DJANGO_STATUSES: Final = {
+    "django.http.response.Http404": 404,
+    "django.core.exceptions.PermissionDenied": 403,
+}
+
+
+class Reject(Exception):  # noqa: N818 - `raise Reject(404)` names the action
+    """Raise this in a `state` generator, before its `yield`, to answer the key's requests."""
+
+    def __init__(
+        self, status: int, detail: object = None, headers: Mapping[str, str] | None = None
+    ) -> None:
+        if not isinstance(status, int) or not 300 <= status <= 599:
+            raise ValueError(f"status must be a number from 300 to 599, got {status!r}")
+        super().__init__(status, detail)
+        self.status: Final = int(status)
+        self.detail: Final = detail
+        self.headers: Final = dict(headers or {})
+
+
+def as_rejection(error: Exception) -> Reject | None:
+    """Return the response that an exception asks for, or None if it is a failure."""
+    for kind in type(error).__mro__:
+        name = f"{kind.__module__}.{kind.__qualname__}"
+        if name in _HTTP_EXCEPTIONS:
+            known: Any = error
+            return Reject(known.status_code, known.detail, known.headers)
+        if name in _DJANGO_STATUSES:  # Django does not show these messages to clients
+            return Reject(_DJANGO_STATUSES[name])
+    return error if isinstance(error, Reject) else None
+
+
+class RejectedShard:
+    """Runs the generator again for each request, so that a key works as soon as it exists."""
+
+    def __init__(self, shard: Shard, open_state: OpenState) -> None:
+        self._shard: Final = shard
+        self._open_state: Final = open_state
+        self._attempt: asyncio.Task[None] | None = None
+        self._outcome: asyncio.Future[object] | None = None  # the state, or a `Reject`
+        self._stopped: Final = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def __aenter__(self) -> Self:
+        self._finish_later()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._cancel_finish()
+        if self._attempt is not None:
+            await self._attempt  # saves the state if there is any, and raises if that fails
+
+    async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application if the generator now accepts the key."""
+        if self._outcome is not None:  # that attempt began before this request
+            await asyncio.shield(self._outcome)
+        if self._outcome is None or _is_rejected(self._outcome):
+            self._cancel_finish()
+            self._outcome = asyncio.get_running_loop().create_future()
+            self._attempt = asyncio.create_task(self._run_generator(self._outcome))
+        outcome = await asyncio.shield(self._outcome)
+        if isinstance(outcome, Reject):
+            await _respond(scope, send, outcome)
+        else:
+            scope["state"]["shard_state"] = outcome
+            await app(scope, receive, send)
+
+    async def _run_generator(self, outcome: asyncio.Future[object]) -> None:
+        try:
+            async with self._open_state(self._shard) as state:
+                outcome.set_result(state)
+                await self._stopped.wait()
+        except Exception as error:
+            if outcome.done():
+                raise
+            if (rejection := as_rejection(error)) is None:
+                _log.exception("rejected_shard_failed shard=%r", self._shard.key)
+            outcome.set_result(rejection or Reject(503, "The shard has failed."))
+            self._finish_later()
+
+    def _finish_later(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self._shard.finish)
+
+    def _cancel_finish(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def _is_rejected(outcome: asyncio.Future[object]) -> bool:
+    return outcome.done() and isinstance(outcome.result(), Reject)
+
+
+async def _respond(scope: Scope, send: Send, rejection: Reject) -> None:
+    detail = rejection.detail if rejection.detail is not None else "The key was rejected."
+    body = orjson.dumps({"detail": detail}, default=str, option=orjson.OPT_NON_STR_KEYS)
+    headers = {"content-type": "application/json", **rejection.headers}
+    await respond_with(scope, send, rejection.status, headers, body)

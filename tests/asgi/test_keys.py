@@ -1,0 +1,124 @@
+"""Keys that run without a request, and keys that the state generator rejects."""
+
+import asyncio
+
+import aiohttp
+import django.http
+import litestar.exceptions
+import pytest
+from fastapi import HTTPException
+
+from shard_coordinator.asgi import Reject, ShardMiddleware
+from shard_coordinator.asgi.rejection import as_rejection
+from shard_coordinator.transfer.records import ShardRecord
+from tests.client.conftest import NAMESPACE
+from tests.waiting import until
+
+
+async def shard_keys(fleet):
+    return [shard.key async for shard in fleet.operator.shards(NAMESPACE)]
+
+
+@pytest.mark.long
+async def test_an_always_key_runs_once_and_outlives_a_ttl_a_deletion_and_its_worker(fleet):
+    await fleet.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 2})
+    await fleet.start("a", always=["cron"])
+    await until(lambda: fleet.events == ["start"])
+    await fleet.start("b", always=["cron"])
+    epoch = fleet.worker("a").executor.owned("cron").epoch
+    await fleet.json("a", "/k/idle")
+    await until(lambda: "stop" in fleet.events)
+    assert (await fleet.operator.shard(NAMESPACE, "cron")).epoch == epoch
+
+    fleet.events.clear()
+    await fleet.stop("a")
+    await until(lambda: fleet.worker("b").executor.owned("cron"))
+    assert [event for event in fleet.events if event != "shutdown"] == ["stop", "start"]
+
+    fleet.events.clear()
+    await fleet.operator.retire_shard(NAMESPACE, "cron")
+    await until(lambda: fleet.events == ["stop", "start"])
+    await fleet.operator.drain_shard(NAMESPACE, "cron", reason="test")
+    await until(lambda: fleet.events == ["stop", "start", "stop"])
+    await asyncio.sleep(1)
+    assert fleet.events == ["stop", "start", "stop"]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"always": "cron"}, r"such as \['cron'\]"),
+        ({"always": [""]}, "1 to 256 bytes"),
+        ({"always": ["cron"], "shard_count": 4}, "shard_count"),
+    ],
+)
+def test_invalid_always_keys_are_refused(options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        ShardMiddleware(None, namespace="jobs", key="/k/{key}", **options)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("via", ["a", "b"])
+async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via):
+    tenants, saved = set(), []
+
+    def state(shard):
+        if shard.key not in tenants:
+            raise HTTPException(404, "No such tenant", headers={"X-Reason": "unknown"})
+        yield shard.key.upper()
+        saved.append(shard.key)
+
+    for name in "ab":
+        await fleet.start(name, state=state)
+    await fleet.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
+    for response in await asyncio.gather(*(fleet.get(via) for _ in range(20))):
+        assert (response.status, response.headers["X-Reason"]) == (404, "unknown")
+        assert await response.json() == {"detail": "No such tenant"}
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="404"):
+        await fleet.http.ws_connect(fleet.url(via, "/k/x/ws"))
+
+    async def is_empty():
+        return not await shard_keys(fleet)
+
+    await until(is_empty)
+    kinds = {event.kind for event in (await fleet.operator.events(NAMESPACE)).events}
+    assert "shards_ended" in kinds
+    assert not {kind for kind in kinds if "fail" in kind or "park" in kind}
+
+    assert (await fleet.get(via)).status == 404
+    tenants.add("x")
+    states = await asyncio.gather(*(fleet.json(via) for _ in range(5)))
+    assert {one["state"] for one in states} == {"X"}
+    await asyncio.sleep(1.5)
+    assert saved == []  # it is an ordinary shard now
+    await fleet.stop("a")
+    assert saved == ["x"]
+
+
+@pytest.mark.long
+async def test_a_pinned_key_that_was_rejected_loads_its_state_once_and_saves_it(fleet):
+    outcomes = [Reject(410), Reject(410), RuntimeError("the database is down"), None]
+
+    async def state(_shard):
+        if (error := outcomes.pop(0)) is not None:
+            raise error
+        yield "loaded"
+        fleet.events.append("saved")
+
+    await fleet.start("a", state=state)
+    await fleet.operator.import_shards(NAMESPACE, [ShardRecord("x", pin="a-0")])
+    assert [(await fleet.get("a")).status for _ in range(4)] == [410, 503, 200, 200]
+    await fleet.stop("a")
+    assert fleet.events == ["saved", "shutdown"]
+
+
+def test_only_the_http_errors_of_frameworks_are_rejections():
+    class ApiClientError(Exception):
+        status_code, detail, headers = 401, "our secret key has expired", None
+
+    assert as_rejection(ApiClientError()) is None
+    assert as_rejection(litestar.exceptions.NotFoundException("gone")).status == 404
+    rejection = as_rejection(django.http.Http404("internal detail"))
+    assert (rejection.status, rejection.detail) == (404, None)
+    with pytest.raises(ValueError, match="300 to 599"):
+        Reject(200)
