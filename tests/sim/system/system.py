@@ -264,6 +264,8 @@ class Scenario:
         self.counters.record_error(asyncio.get_running_loop(), text)
         if error is not None and not text.startswith(EXPECTED):
             self.witness.fail(f"{text}: {error!r}")
+        elif text.startswith("state_diverged"):  # the nodes' own comparison
+            self.witness.fail(text)
 
     def _settle(self) -> None:
         """Run until the system converges and stays converged. Fail if that takes too long."""

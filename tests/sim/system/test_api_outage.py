@@ -6,13 +6,13 @@ import pytest
 
 from tests.sim.system.mix import BOOT_S
 from tests.sim.system.system import Scenario
-from tests.sim.system.test_system import IN_MEMORY, MIX
+from tests.sim.system.test_system import MIX
 
 pytestmark = pytest.mark.long
 
 
 def test_closing_the_leaders_api_port_stops_no_shard():
-    scenario = Scenario(IN_MEMORY, only=(), mix=replace(MIX, faults_s=8.0 + 4 * MIX.lease_s))
+    scenario = Scenario(1, only=(), mix=replace(MIX, faults_s=8.0 + 4 * MIX.lease_s))
     starts = []
 
     def close_if_leading(node):

@@ -33,17 +33,15 @@ def recoveries(scenario):
     return sum(event.kind is EventKind.CLAIMS_OPENED for event in events)
 
 
-def old_journals(down_leases=0.0):
-    return line(FAULT_S - 6.0, "old_journals", span_s=3.0, share=down_leases / 2)
-
-
 @pytest.mark.parametrize("down_leases", [0.0, 2.0])
 @pytest.mark.parametrize("lost", ["drain", "crash_executor", "park", "cordon"])
 def test_old_journals_cause_one_recovery(lost, down_leases):
-    scenario = run(old_journals(down_leases), line(7.0, lost, "e1 e2"), has_disks=True)
+    lease_s = 4.0  # covers an election and a refused heartbeat
+    restore = line(FAULT_S - 6.0, "old_journals", span_s=6.0 / lease_s, share=down_leases / 2)
+    scenario = run(restore, line(7.0, lost, "e1 e2"), has_disks=True, lease_s=lease_s)
     assert recoveries(scenario) == 1
     if not down_leases:
-        assert not times(scenario, "stops", until=FAULT_S + 4.0)
+        assert not times(scenario, "stops", until=FAULT_S + 2 * lease_s)
 
 
 def test_a_restart_from_current_journals_changes_nothing():

@@ -5,21 +5,13 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.faults import Event
-from tests.sim.system.mix import BOOT_S, draw_mix
+from tests.sim.system.mix import BOOT_S
 from tests.sim.system.system import Scenario
+from tests.sim.system.test_rules import CALM
 
 pytestmark = pytest.mark.long
 
-IN_MEMORY = next(seed for seed in range(100) if not draw_mix(seed).has_disks)
-MIX = replace(
-    draw_mix(IN_MEMORY),
-    nodes=3,
-    idle_ttl_s=None,
-    aim=None,
-    save_leases=0.0,
-    concurrent_callbacks=16,
-    faults_s=10.0,
-)
+MIX = replace(CALM, lease_s=3.0, skew=0.01, faults_s=10.0)
 END_S = BOOT_S + MIX.faults_s
 
 
@@ -29,7 +21,7 @@ def line(kind, at_s, *names, span_s=1.0, share=0.0):
 
 def played(*events):
     """Run only these faults, and count shard starts and moves after the first one."""
-    scenario = Scenario(IN_MEMORY, only=(), mix=MIX)
+    scenario = Scenario(1, only=(), mix=MIX)
     scenario.script = list(events)
     before = {}
 
