@@ -19,6 +19,7 @@ from coordinator.api.http.query import INSTANT_PATTERN, instant_ms
 from coordinator.api.schemas.charts import (
     Cell,
     ExecutorColumn,
+    HeavyShard,
     PlacementResponse,
     SeriesPoint,
     SeriesResponse,
@@ -42,6 +43,7 @@ from coordinator.runtime.clock import Clock
 routes: Final = RouteTable()
 CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more than a screen shows.
 CELLS_PER_EXECUTOR_MAX: Final = 400
+HEAVIEST_MAX: Final = 100
 _SORT_WORK: Final = 4  # Cost of sorting a shard by load, relative to counting it.
 
 
@@ -112,6 +114,7 @@ def _build_placement(
         hashed = yield from current_baseline(soft, loads.values(), capacities, BOUND_MAX)
     bound = yield from pooled_bound(inputs.executors, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now)
+    heaviest = yield from _heaviest_shards(inputs, columns)
     # Count the same executors as GET /balance.
     counted = {
         member.name: member.capacity
@@ -158,6 +161,7 @@ def _build_placement(
         moves=dict(soft.stats.moves_total),
         pools=pool_views(namespace, soft, now) if namespace.has_limits else [],
         executors=columns,
+        heaviest=heaviest,
     )
 
 
@@ -201,6 +205,28 @@ def _build_columns(
         columns.append(column)
         yield _SORT_WORK * len(shards.keys) + EXECUTOR_WORK
     return columns
+
+
+def _heaviest_shards(
+    inputs: PlannerInput, columns: list[ExecutorColumn]
+) -> Incremental[list[HeavyShard]]:
+    """Merge the columns, reading an executor's other shards only if they could be in the list."""
+    heaviest: list[HeavyShard] = []
+    for column in columns:
+        floor = heaviest[-1].load if len(heaviest) == HEAVIEST_MAX else -inf
+        cells = column.cells
+        if column.rest and len(cells) < HEAVIEST_MAX and cells[-1][1] > floor:
+            shards = inputs.holdings.by_executor[column.executor]
+            cells = _heaviest_cells(shards, inputs.holdings.holds, HEAVIEST_MAX)
+            yield _SORT_WORK * column.shards
+        heaviest += [
+            HeavyShard(key=key, executor=column.executor, load=load, hold=hold)
+            for key, load, hold in cells
+            if load > floor
+        ]
+        heaviest = sorted(heaviest, key=lambda shard: -shard.load)[:HEAVIEST_MAX]
+        yield _SORT_WORK * HEAVIEST_MAX
+    return heaviest
 
 
 def _heaviest_cells(shards: ShardLoads, holds: Mapping[str, ShardHold], count: int) -> list[Cell]:

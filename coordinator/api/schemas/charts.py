@@ -37,6 +37,15 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     rest_load: float  #: Total load of the shards that are not in `cells`.
 
 
+class HeavyShard(Struct, frozen=True, kw_only=True):
+    """One of a namespace's heaviest shards."""
+
+    key: str  #: Shard key.
+    executor: str  #: Its owner, or its next owner during a handoff.
+    load: float  #: Its smoothed load; an estimate if it is unmeasured.
+    hold: str  #: Why it cannot move, as in `cells`.
+
+
 class PlacementResponse(Struct, frozen=True, kw_only=True):
     """The current placement of shards on executors."""
 
@@ -71,6 +80,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     moves: dict[str, int]  #: Number of moves in this leader's term, by cause.
     pools: list[PoolView]  #: The pools; empty unless a pool or ceiling is configured.
     executors: list[ExecutorColumn]  #: The executors, sorted by name.
+    heaviest: list[HeavyShard]  #: Up to 100 assigned shards, heaviest first.
 
 
 class SeriesPoint(Struct, frozen=True, kw_only=True):

@@ -45,6 +45,27 @@ async def get_placement(api: Caller, ns: str) -> dict[str, Any]:
     return placement
 
 
+async def placed(
+    api: Caller, loads: dict[str, dict[str, float]], capacity: float | None = None, **balancer: Any
+) -> str:
+    """Create a namespace with the given shards and loads pinned to each executor."""
+    ns = await api.namespace(lease_ttl_s=300, balancer={"mode": "off", **balancer})
+    fields = {} if capacity is None else {"capacity": capacity}
+    await api.join(ns, *loads, **fields)
+    rows = [{"key": key, "pin": executor} for executor, keys in loads.items() for key in keys]
+    assert (await api.post(f"{ns}/import", {"shards": rows})).status == 200
+
+    async def assigned() -> Any:
+        shards = (await api.get(f"{ns}/shards")).body["shards"]
+        return all(shard["executor"] for shard in shards) and shards
+
+    epochs = {shard["key"]: shard["epoch"] for shard in await until(assigned)}
+    for executor, keys in loads.items():
+        shards = {key: {"epoch": epochs[key], "load": load} for key, load in keys.items()}
+        assert (await api.beat(ns, executor, 2, shards=shards, **fields)).status == 200
+    return ns
+
+
 async def test_placement_agrees_with_balance_status(api: Caller):
     ns = await uneven(api, high_mark=5.0)
     result, balance = await get_placement(api, ns), (await api.get(f"{ns}/balance")).body
@@ -100,6 +121,20 @@ async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
     assert [key for key, _, _ in crowded["cells"]] == ["k0", "k1"]
     assert (crowded["rest"], crowded["rest_load"]) == (4, pytest.approx(4.0))
     assert crowded["load"] == pytest.approx(6.0)
+
+
+@pytest.mark.parametrize("cells_max", [3, 6, 3_000])
+async def test_heaviest_shards_include_those_beyond_an_executors_cells(
+    api: Caller, monkeypatch: pytest.MonkeyPatch, cells_max: int
+):
+    monkeypatch.setattr(charts, "CELLS_MAX", cells_max)
+    monkeypatch.setattr(charts, "HEAVIEST_MAX", 4)
+    loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
+    ns = await placed(api, {name: {f"k{n}": n for n in some} for name, some in loads.items()})
+    assert (await get_placement(api, ns))["heaviest"] == [
+        {"key": f"k{load}", "executor": executor, "load": load, "hold": "pinned"}
+        for executor, load in (("e2", 9), ("e2", 8), ("e2", 7), ("e1", 6))
+    ]
 
 
 async def test_a_saturated_executor_is_marked(api: Caller):
