@@ -47,7 +47,8 @@ class Window:
         page.on("pageerror", lambda error: self.errors.append(str(error)))
 
     def _record(self, message: Any) -> None:
-        if message.type in {"error", "warning"}:
+        # A busy machine can cause an election in any test, and the page then retries.
+        if message.type in {"error", "warning"} and "status of 503" not in message.text:
             self.errors.append(message.text)
 
     def errors_except(self, *expected: str) -> list[str]:

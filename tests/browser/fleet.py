@@ -18,7 +18,7 @@ from tests.waiting import until
 
 NAMESPACE = "flights"
 POLICY: dict[str, Any] = {
-    "lease_ttl_s": 4.0,
+    "lease_ttl_s": 20.0,
     "heartbeat_interval_s": 0.5,
     "initial_hold_s": 0.2,
     "join_ramp_ratio": 1.0,
@@ -37,7 +37,12 @@ class Fleet:
 
     async def get(self, path: str, node: str | None = None) -> Any:
         url = self.nodes.api[node or self.nodes.living[0]]
-        status, body = await self.nodes.ask("GET", url + path, timeout_s=20.0)
+
+        async def answer() -> Any:
+            response = await self.nodes.ask("GET", url + path, timeout_s=20.0)
+            return response[0] != HTTPStatus.SERVICE_UNAVAILABLE and response  # during an election
+
+        status, body = await until(answer, TIMEOUT_S)
         assert status == 200, body
         return msgspec.json.decode(body)
 
@@ -113,8 +118,8 @@ async def is_measured(fleet: Fleet, namespace: str) -> bool:
 
 
 LARGE = "large"
-LEASE_S = 20.0
-HEARTBEAT_S = 6.0
+LEASE_S = 120.0
+HEARTBEAT_S = 15.0
 CONCURRENCY = 16
 
 

@@ -23,6 +23,25 @@ async def text(window: Window, selector: str) -> str:
     return result
 
 
+async def table(window: Window, body: str) -> dict[str, dict[str, str]]:
+    """The visible cells of a table, by first cell and column heading."""
+    rows = await window.page.evaluate(
+        "id => [...document.getElementById(id).parentElement.rows].map(row => [...row.cells]"
+        ".filter(cell => !cell.hidden).map(cell => cell.innerText.trim()))",
+        body,
+    )
+    return {row[0]: dict(zip(rows[0], row, strict=True)) for row in rows[1:]}
+
+
+async def overflowing(window: Window) -> list[str]:
+    """The start of each part of the page that is wider than its box."""
+    result: list[str] = await window.page.locator("html, .card, .scroll, dialog").evaluate_all(
+        "all => all.filter(one => one.scrollWidth > one.clientWidth)"
+        ".map(one => one.outerHTML.slice(0, 120))"
+    )
+    return result
+
+
 async def live(window: Window) -> None:
     await window.page.wait_for_selector("#status.live")
     await wait_for_script(window, "document.querySelectorAll('#executors tr').length > 0")

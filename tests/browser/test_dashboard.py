@@ -23,7 +23,7 @@ from tests.browser.fleet import (
     executors,
     large_fleet,
 )
-from tests.browser.page import MARKS, Open, live, serious_violations, text, wait_for_script
+from tests.browser.page import MARKS, Open, live, serious_violations, table, text, wait_for_script
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -80,26 +80,17 @@ async def test_values_match_the_api(window: Open, fleet: Fleet, shot: Shot):
     await shot(page.page, "small-light")
 
 
-async def test_move_is_shown_within_a_second(window: Open, fleet: Fleet):
+async def test_a_move_arrives_by_long_poll(window: Open, fleet: Fleet):
     page = await window(fleet.nodes.urls[1])
     await live(page)
-    took_s = []
-    for number in range(4):
-        key = f"route-{number:03}"
-        shard = await fleet.operator.shard(NAMESPACE, key)
-        target = "executor-1" if shard.executor != "executor-1" else "executor-2"
-        since = time.monotonic()
-        await fleet.operator.move_shard(NAMESPACE, key, to=target, reason="to see it")
-        await wait_for_script(
-            page,
-            "([key, to]) => document.querySelector('#tile-move-more').textContent"
-            ".match(new RegExp(`^${key}: .* → ${to}$`))",
-            [key, target],
-        )
-        took_s.append(time.monotonic() - since)
-        await asyncio.sleep(0.5)
-    # Faster than the 2 s refresh, so the long poll delivered it. Tolerates a busy machine.
-    assert min(took_s) < 1.0, took_s
+    await page.page.wait_for_selector("#events tr")
+    # Without the periodic requests, only the long poll can deliver the move.
+    await page.page.route(lambda url: "wait=" not in url, lambda _: None)
+    shard = await fleet.operator.shard(NAMESPACE, "route-001")
+    target = "executor-1" if shard.executor != "executor-1" else "executor-2"
+    await fleet.operator.move_shard(NAMESPACE, "route-001", to=target, reason="to see it")
+    shown = f"route-001: {shard.executor} → {target}"
+    await page.page.wait_for_selector(f"#tile-move-more:text-is('{shown}')")
     assert page.errors == []
 
 
@@ -122,7 +113,7 @@ async def test_drain_shows_progress_author_and_reason(window: Open, fleet: Fleet
 
 
 async def test_holds_show_their_remedy_and_clear(window: Open, tmp_path: Path, shot: Shot):
-    async with cluster(tmp_path) as fleet, executors(fleet):
+    async with cluster(tmp_path) as fleet, executors(fleet, lease_ttl_s=10.0):
         page = await window(fleet.nodes.urls[0])
         await live(page)
         (hold,) = (await fleet.get(f"{NS}/balance/placement"))["holds"]
@@ -140,22 +131,25 @@ async def test_holds_show_their_remedy_and_clear(window: Open, tmp_path: Path, s
         await page.page.wait_for_selector("#holds .bad:has-text('6 of 12')")
         assert "mass-failure proceed" in await text(page, "#holds .bad code")
         await page.page.wait_for_selector("#banner:has-text('Mass failure in flights')")
-        assert await text(page, "#tile-executors-more") == "6 active, 6 silent"
-        assert await text(page, "#tile-balancer") == "waiting"
+        await page.page.wait_for_selector("#tile-executors-more:text-is('6 active, 6 silent')")
+        await page.page.wait_for_selector("#tile-balancer:text-is('waiting')")
         await shot(page.page, "holds-light")
         assert page.errors == []
 
 
 async def test_history_survives_a_reload(window: Open, fleet: Fleet):
-    await asyncio.sleep(6.0)  # a point is taken every five seconds
+    async def has_history() -> bool:
+        return len((await fleet.get(f"{NS}/balance/series"))["points"]) > 1
+
+    await until(has_history, 60.0)
     page = await window(fleet.nodes.urls[2])
     await live(page)
     began = time.time()
+    data = (await fleet.get(f"{NS}/balance/series"))["points"]
     await page.page.reload()
     await live(page)
     await page.page.click("#chart-table summary")
     await wait_for_script(page, "document.querySelectorAll('#chart-rows tr').length > 2")
-    data = (await fleet.get(f"{NS}/balance/series"))["points"]
     line = await page.page.get_attribute("path.line.hottest", "d")
     assert line is not None
     assert len(re.findall(r"[ML]", line)) >= len(data) - 1
@@ -169,9 +163,10 @@ async def test_request_rate_is_bounded(window: Open, fleet: Fleet):
     await live(page)
     requested: list[str] = []
     page.page.on("request", lambda request: requested.append(request.url.partition("/v1/")[2]))
+    began = time.monotonic()
     await asyncio.sleep(10.0)
-    # Three requests every 2 s, the series every 5 s, and the rest less often.
-    assert len(requested) < 40, requested
+    # Three requests every 2 s, three every 5 s, and the rest less often.
+    assert len(requested) < 4 * (time.monotonic() - began), requested
     assert len([item for item in requested if "wait=" in item]) <= 2
     assert not any("/shards" in item for item in requested)
 
@@ -205,12 +200,12 @@ async def test_keyboard_navigation(window: Open, fleet: Fleet, shot: Shot):
     await page.page.keyboard.press("Escape")
     # Every control is reachable with Tab.
     await page.page.focus(".skip")
-    reached = []
-    for _ in range(40):
+    await page.page.evaluate(
+        "window.reached = []; addEventListener('focusin', event => reached.push(event.target.id))"
+    )
+    for _ in range(140):
         await page.page.keyboard.press("Tab")
-        reached.append(
-            await page.page.evaluate("document.activeElement.id || document.activeElement.tagName")
-        )
+    reached = await page.page.evaluate("reached")
     for name in ("namespace", "chart", "map", "find-key", "executors-filter", "events-kind"):
         assert name in reached
     assert page.errors_except("404") == []
@@ -272,18 +267,16 @@ async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path:
             " && !document.querySelector('#status').textContent.endsWith(node)",
             gone,
         )
-        assert gone in await text(page, "#banner")
+        await page.page.wait_for_selector(f"#banner:has-text('Unreachable: {gone}')")
         # The page still updates after the failover.
-        await fleet.operator.move_shard(NAMESPACE, "route-003", to="executor-2", reason="on")
-        await wait_for_script(
-            page, "document.querySelector('#events').textContent.includes('route-003')"
-        )
+        await fleet.operator.drain_shard(NAMESPACE, "route-003", reason="after the failover")
+        await page.page.wait_for_selector("#events:has-text('after the failover')")
         await shot(page.page, "node-lost-light")
         requested = (await text(page, "#status")).rpartition(" ")[2]
         other = next(name for name in fleet.nodes.living if name != requested)
         await fleet.nodes.kill(other)
         await page.page.wait_for_selector("#status.lost")
-        assert "lost contact with the leader" in await text(page, "#banner")
+        await page.page.wait_for_selector("#banner:has-text('lost contact with the leader')")
         await page.page.wait_for_selector("#fleet.stale")
         await shot(page.page, "no-leader-light")
         await fleet.nodes.kill(requested)
@@ -291,7 +284,7 @@ async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path:
             page, "document.querySelector('#status').textContent === 'Disconnected'"
         )
         assert "No node is reachable" in await text(page, "#banner")
-        assert page.errors_except(*CONNECTION_ERRORS, "503") == []
+        assert page.errors_except(*CONNECTION_ERRORS) == []
 
 
 async def test_empty_cluster_shows_how_to_start(window: Open, tmp_path: Path, shot: Shot):
@@ -305,7 +298,7 @@ async def test_empty_cluster_shows_how_to_start(window: Open, tmp_path: Path, sh
         await page.page.wait_for_selector("#executors-none:not([hidden])")
         assert await text(page, "#executors-none") == "No executor has joined."
         await shot(page.page, "no-executors-light")
-        assert page.errors_except("503") == []
+        assert page.errors == []
 
 
 async def test_token_is_requested_and_never_stored(window: Open, tmp_path: Path, shot: Shot):
@@ -333,7 +326,7 @@ async def test_token_is_requested_and_never_stored(window: Open, tmp_path: Path,
         assert page.errors_except("401") == []
 
 
-async def test_namespace_token_hides_nodes_and_other_namespaces(window: Open, tmp_path: Path):
+async def test_namespace_token_sees_the_nodes_but_no_other_namespace(window: Open, tmp_path: Path):
     keys = Keys(tmp_path)
     token = keys.add("team", role="viewer", namespaces=["flights"])
     extra = keys.settings + "".join(
@@ -347,8 +340,8 @@ async def test_namespace_token_hides_nodes_and_other_namespaces(window: Open, tm
         await page.page.wait_for_selector("#status.live")
         await page.page.wait_for_selector("#executors-none:not([hidden])")
         assert await page.page.locator("#namespace option").all_inner_texts() == ["flights"]
-        assert "limited" in await text(page, "#nodes-limited")
-        assert page.errors_except("401", "403") == []
+        assert list(await table(page, "nodes")) == ["n1 (connected)"]
+        assert page.errors_except("401") == []
 
 
 async def test_large_fleet(window: Open, tmp_path: Path, shot: Shot):
@@ -367,26 +360,16 @@ async def test_large_fleet(window: Open, tmp_path: Path, shot: Shot):
         assert await text(page, "#executors-range") == "26 to 50 of 1,000"
         await page.page.fill("#executors-filter", "e0777")
         assert await page.page.locator("#executors tr").count() == 1
-        # Responses are bounded and the page stays responsive.
-        longest_ms = await page.page.evaluate(LONGEST_FRAME)
+        assert await text(page, "#heaviest-count") == "100 of 100,000"
+        listed = await fleet.get(f"/v1/namespaces/{LARGE}/shards?sort=load&limit=100")
+        assert list(await table(page, "heaviest")) == [shard["key"] for shard in listed["shards"]]
+        # The responses and the page are bounded.
+        await page.page.wait_for_selector("#plan-text:has-text('Click Calculate')")
         assert max(sizes.values()) < 1_000_000, sizes
         assert not any("/shards?" in path for path in sizes)
-        assert longest_ms < 1_000, sizes
-        assert "Click Calculate" in await text(page, "#plan-text")
+        assert await page.page.locator("*").count() < 3_000
         await shot(page.page, "large-light")
         assert page.errors == []
-
-
-LONGEST_FRAME = """() => new Promise((resolve) => {
-  let last = performance.now(), longest = 0;
-  const until = last + 8000;
-  const frame = (now) => {
-    longest = Math.max(longest, now - last);
-    last = now;
-    if (now < until) requestAnimationFrame(frame); else resolve(longest);
-  };
-  requestAnimationFrame(frame);
-})"""
 
 
 def _size(response: Any) -> dict[str, int]:

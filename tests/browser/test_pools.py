@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.browser.conftest import Shot, Window
+from tests.browser.conftest import Shot
 from tests.browser.fleet import NAMESPACE, POLICY, TIMEOUT_S, Fleet, cluster
-from tests.browser.page import MARKS, Open, live, serious_violations, text
+from tests.browser.page import MARKS, Open, live, overflowing, serious_violations, table, text
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -68,16 +68,6 @@ async def _is_placed(fleet: Fleet) -> bool:
     return bool(body["vacant"] == 4 and body["unmeasured"] == 0)
 
 
-async def table(page: Window, body: str) -> dict[str, dict[str, str]]:
-    """The visible cells of a table, by first cell and column heading."""
-    rows = await page.page.evaluate(
-        "id => [...document.getElementById(id).parentElement.rows].map(row => [...row.cells]"
-        ".filter(cell => !cell.hidden).map(cell => cell.innerText.trim()))",
-        body,
-    )
-    return {row[0]: dict(zip(rows[0], row, strict=True)) for row in rows[1:]}
-
-
 async def test_pools_show_waiting_shards_with_their_reason(window: Open, fleet: Fleet, shot: Shot):
     page = await window(fleet.nodes.urls[0])
     await live(page)
@@ -122,7 +112,7 @@ async def test_executors_show_their_pool_and_ceilings(window: Open, fleet: Fleet
     await page.page.focus("#map")
     await page.page.keyboard.press("ArrowRight")
     assert " in pool default — " in await text(page, "#map-readout")
-    assert await page.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert await overflowing(page) == []
     await shot(page.page, "pools-narrow")
     await page.page.click("#executors button:text-is('eu-b')")
     await page.page.wait_for_selector("#detail[open] .facts")
@@ -166,4 +156,4 @@ async def test_nothing_is_added_without_limits(window: Open, fleet: Fleet):
     await page.page.wait_for_selector("#capacity-text:has-text('Set balancer.high_mark')")
     assert "pool" not in (await text(page, "main")).lower()
     assert "Memory" not in await text(page, "main")
-    assert page.errors_except("503") == []
+    assert page.errors == []

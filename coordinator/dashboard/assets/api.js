@@ -62,8 +62,8 @@ export class Api {
     throw new UnreachableError("No coordinator node is reachable");
   }
 
-  /** GET from one node. */
-  async getFrom(url, path, { waitS = 0, signal = null } = {}) {
+  /** GET from one node. If it rejects the token, ask for another one unless `mayLogIn` is false. */
+  async getFrom(url, path, { waitS = 0, signal = null, mayLogIn = true } = {}) {
     const deadline = AbortSignal.timeout(TIMEOUT_MS + waitS * 1000);
     const response = await fetch(url + path, {
       signal: signal ? AbortSignal.any([signal, deadline]) : deadline,
@@ -74,7 +74,7 @@ export class Api {
     });
     this.#lostAt.delete(url);
     if (response.status === 304) return { body: null };
-    if (response.status === 401) {
+    if (response.status === 401 && mayLogIn) {
       await this.#login();
       return this.getFrom(url, path, { waitS, signal });
     }

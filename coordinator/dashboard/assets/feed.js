@@ -4,13 +4,14 @@
 // hidden page sends no requests. Browsers allow six connections per node across all tabs, so each
 // page holds only one long poll.
 
-import { ApiError } from "./api.js";
+import { ApiError, PAGE_URL } from "./api.js";
 import { paths } from "./paths.js";
 
 const REFRESH_MS = 2000;
 const AFTER_EVENT_MS = 120; // coalesces the events of one commit into one refresh
 const SERIES_MS = 5000;
 const NAMESPACES_MS = 10000;
+const PEERS_MS = 5000;
 const WAIT_S = 25;
 const EVENTS_KEPT = 1000; // one page, about 0.5 MB
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
@@ -28,6 +29,7 @@ export class Feed {
   #calculatedAt = 0;
   #seriesAt = 0;
   #namespacesAt = 0;
+  #peersAt = -Infinity;
   #since = "";
 
   /** `emit(topic, value)` receives each update. */
@@ -123,6 +125,21 @@ export class Feed {
     if (isCutOff(body)) body = await this.#findConnectedNode(body);
     this.#api.setUrls(body.nodes.map((node) => node.api));
     this.#emit("cluster", body);
+    this.#fetchPeers(body);
+  }
+
+  // Ask the other nodes for their faults, without delaying the refresh. CORS and the CSP allow this
+  // only from an advertised URL.
+  #fetchPeers(cluster) {
+    const isAllowed = cluster.nodes.some((node) => node.api === PAGE_URL);
+    if (!isAllowed || performance.now() - this.#peersAt < PEERS_MS) return;
+    this.#peersAt = performance.now();
+    for (const { node, api } of cluster.nodes) {
+      if (!api || node === cluster.node) continue;
+      this.#api.getFrom(api, paths.cluster(), { mayLogIn: false })
+        .then(({ body }) => body, () => null)
+        .then((report) => this.#emit("peer", { node, report }));
+    }
   }
 
   async #fetchNamespaces(signal) {

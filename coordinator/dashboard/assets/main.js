@@ -8,18 +8,21 @@ import { Feed, isCutOff } from "./feed.js";
 import {
   formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
 } from "./format.js";
+import { HeaviestTable } from "./heaviest.js";
 import { PlacementMap } from "./map.js";
+import { faultsOf, showNodes } from "./nodes.js";
 import { hasPools, showPools } from "./pools.js";
 import {
-  EventsTable, ExecutorsTable, displayStatus, showCapacity, showDrains, showNodes, showPlan,
+  EventsTable, ExecutorsTable, displayStatus, showCapacity, showDrains, showPlan,
 } from "./tables.js";
 
 const POINTS_KEPT = 4000; // 12 h at one per minute, 1 h at one per 5 s, and live points
 const MOVES = new Set(["handoff_started", "shards_placed"]);
 const HISTORY_MS = 13 * 3600000;
+const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
 
 const state = {
-  points: new Map(), events: [], placement: null, cluster: null,
+  points: new Map(), events: [], placement: null, cluster: null, reports: new Map(),
   updatedAt: 0, leaderContactAt: 0, error: null,
 };
 
@@ -29,6 +32,7 @@ const open = (kind, name) => detail.open(kind, name);
 const chart = new Chart();
 const map = new PlacementMap(open);
 const executors = new ExecutorsTable(open);
+const heaviest = new HeaviestTable(open);
 const events = new EventsTable(open);
 
 const handlers = {
@@ -36,12 +40,13 @@ const handlers = {
     state.cluster = cluster;
     if (cluster.leader !== null) state.leaderContactAt = Date.now() - (cluster.leader_contact_age_s ?? 0) * 1000;
     state.error = null;
-    showNodes(cluster, api);
-    showStatus();
+    recordReport(cluster.node, cluster);
   },
+  peer: ({ node, report }) => recordReport(node, report),
   namespaces: showNamespaces,
   placement(placement) {
     placement.pools ??= []; // a leader of an older version sends none
+    placement.heaviest ??= [];
     state.placement = placement;
     state.updatedAt = Date.now();
     state.error = null;
@@ -49,6 +54,7 @@ const handlers = {
       static_hash: placement.static_hash_hottest, executors: placement.executors.length }]);
     map.show(placement);
     executors.show(placement);
+    heaviest.show(placement);
     showTiles(placement);
     showHolds(placement.holds ?? []);
     showPools(placement.pools, open);
@@ -190,6 +196,19 @@ function showLastMove() {
 
 // Connection status
 
+// Keep each member's latest response. `report` is null if the node gave none.
+function recordReport(name, report) {
+  const { cluster, reports } = state;
+  if (report?.node === name) reports.set(name, { ...report, receivedAt: Date.now() });
+  else reports.delete(name);
+  for (const [other, { receivedAt }] of reports) {
+    const isMember = cluster.nodes.some((node) => node.node === other);
+    if (!isMember || Date.now() - receivedAt > REPORT_KEPT_MS) reports.delete(other);
+  }
+  showNodes(cluster, reports, api);
+  showStatus();
+}
+
 function showStatus() {
   const { cluster, error } = state;
   const isDisconnected = error instanceof UnreachableError;
@@ -211,6 +230,7 @@ function showStatus() {
   banner.className = `banner ${level}`;
   setText(banner, message ?? "");
   byId("fleet").classList.toggle("stale", level === "lost");
+  byId("nodes-card").classList.toggle("stale", isDisconnected);
 }
 
 function describeStatus(cluster, error) {
@@ -241,12 +261,14 @@ function describeStatus(cluster, error) {
   }
   const lost = cluster.nodes.filter((node) => !node.is_reachable).map((node) => node.node);
   if (lost.length > 0) return ["bad", text, `Unreachable: ${lost.join(", ")}. The cluster still has a leader.`];
+  const faulty = cluster.nodes.map((node) => node.node).filter((name) => faultsOf(name, state.reports).length > 0);
+  if (faulty.length > 0) return ["bad", text, `Faults on ${faulty.join(", ")}. See Nodes below.`];
   const advertisedUrl = cluster.nodes.find((node) => node.node === cluster.node)?.api;
   if (api.url !== PAGE_URL) {
     return ["live", text, `The node that served this page was unavailable. Switched to ${cluster.node}.`];
   }
   if (advertisedUrl && advertisedUrl !== PAGE_URL && cluster.nodes.length > 1) {
-    byId("advice").textContent = `Open this page at ${advertisedUrl} to let it fail over to the other nodes.`;
+    setText(byId("advice"), `Open this page at ${advertisedUrl} to let it check the other nodes and fail over.`);
   }
   return ["live", text, null];
 }

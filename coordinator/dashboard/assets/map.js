@@ -5,13 +5,15 @@
 // and Enter or a click opens it.
 
 import { formatCount, formatNumber, formatPercent, humanize } from "./format.js";
-import { byId, setText } from "./dom.js";
+import { byId, el, renderList, setText } from "./dom.js";
 import { hasPools } from "./pools.js";
 
 const HEIGHT = 240;
 const LABEL_PX = 18; // room for the pools' names above the columns
 const LINE_PX = 1;
 const CELL_MIN_PX = 3; // smaller cells get no separator or mark
+const NAME_PX = 16; // the width of a vertical name
+const NAME_CHARACTERS_MAX = 24;
 
 export class PlacementMap {
   #canvas = byId("map");
@@ -97,17 +99,42 @@ export class PlacementMap {
       drawLevel(this.#placement.best_possible_hottest, palette.best, [5, 4]);
     }
     this.#drawSelection(ctx, palette);
+    this.#drawNames(ctx, step, gap);
+  }
+
+  // Names turn vertical if they do not fit. If they still do not, only every nth column has one.
+  #drawNames(ctx, step, gap) {
+    const list = byId("map-names");
+    const every = Math.ceil(NAME_PX / Math.max(step, 0.01));
+    const labels = this.#columns.filter((_, index) => index % every === 0).map((executor) => ({
+      name: shorten(executor.executor),
+      value: executor.status === "active" ? formatNumber(executor.utilisation) : executor.status,
+      status: executor.status,
+    }));
+    ctx.font = `12px ${getComputedStyle(list).fontFamily}`;
+    const fits = (text) => ctx.measureText(text).width <= step - 6;
+    list.classList.toggle("vertical", !labels.every(({ name, value }) => fits(name) && fits(value)));
+    const createItem = () => el("li", {}, el("span"), " ", el("span"));
+    renderList(list, [...labels.entries()], createItem, (item, [index, label]) => {
+      item.className = label.status;
+      item.style.marginLeft = `${(index * every + 0.5) * step - gap / 2}px`;
+      setText(item.firstChild, label.name);
+      setText(item.lastChild, label.value);
+    });
   }
 
   #drawColumn(ctx, palette, executor, columnIndex, left, width, upper) {
     const heightOf = (load) => (load / executor.capacity / upper) * HEIGHT;
     const isClosed = !executor.may_receive;
+    const isDrained = executor.status === "draining" || executor.status === "drained";
+    if (isDrained) drawOutline(ctx, palette.drained, left, width);
+    const closedColour = isDrained ? palette.drained : palette.closed;
     let bottom = HEIGHT;
     const drawCell = (key, load, mark, shards) => {
       const height = heightOf(load);
       const cell = { columnIndex, key, load, mark, shards, left, width, top: bottom - height, height };
       this.#cells.push(cell);
-      ctx.fillStyle = isClosed ? palette.closed : this.#cellColour(palette, executor, key === null ? 0 : shards);
+      ctx.fillStyle = isClosed ? closedColour : this.#cellColour(palette, executor, key === null ? 0 : shards);
       ctx.globalAlpha = key === null ? 0.45 : 1; // the lightest shards share one paler cell
       const line = height > CELL_MIN_PX && width > CELL_MIN_PX ? LINE_PX : 0;
       ctx.fillRect(left, cell.top, width, Math.max(0, height - line));
@@ -116,7 +143,8 @@ export class PlacementMap {
       bottom -= height;
     };
     executor.cells.forEach(([key, load, mark], index) => drawCell(key, load, mark, index));
-    if (executor.rest > 0) drawCell(null, executor.rest_load, "", executor.rest);
+    // An empty executor gets an empty cell, so that it can be selected.
+    if (executor.rest > 0 || executor.shards === 0) drawCell(null, executor.rest_load, "", executor.rest);
     if (isClosed && width > CELL_MIN_PX) hatch(ctx, palette.paper, left, bottom, width, HEIGHT - bottom);
   }
 
@@ -183,7 +211,7 @@ export class PlacementMap {
     const shardText = cell.key === null
       ? `${formatCount(cell.shards, "lighter shard")}, ${formatNumber(cell.load)}`
       : `${cell.key}, load ${formatNumber(cell.load)}${share}${cell.mark ? `, ${humanize(cell.mark)}` : ""}`;
-    setText(this.#readout, `${executorText} · ${shardText}`);
+    setText(this.#readout, executor.shards === 0 ? executorText : `${executorText} · ${shardText}`);
   }
 
   #openSelected() {
@@ -195,6 +223,26 @@ export class PlacementMap {
 }
 
 const compare = (a, b) => Number(a > b) - Number(a < b);
+
+// Cut the middle, because generated names differ at the end.
+function shorten(name) {
+  const characters = [...name];
+  if (characters.length <= NAME_CHARACTERS_MAX) return name;
+  const half = NAME_CHARACTERS_MAX / 2;
+  return `${characters.slice(0, half - 1).join("")}…${characters.slice(-half).join("")}`;
+}
+
+// A drained executor has no cells to colour, so its whole column is tinted and outlined.
+function drawOutline(ctx, colour, left, width) {
+  const box = [left + 0.5, LABEL_PX + 0.5, width - 1, HEIGHT - LABEL_PX - 1];
+  ctx.save();
+  ctx.fillStyle = ctx.strokeStyle = colour;
+  ctx.setLineDash([3, 3]);
+  ctx.strokeRect(...box);
+  ctx.globalAlpha = 0.14;
+  ctx.fillRect(...box);
+  ctx.restore();
+}
 
 // Each pool's range of columns and mean utilisation. Closed executors count while they have load.
 function groupByPool(columns, placement) {
@@ -263,6 +311,7 @@ function readPalette() {
     even: [cssColour("even"), cssColour("even-2")],
     cool: [cssColour("cool"), cssColour("cool-2")],
     closed: cssColour("closed"),
+    drained: cssColour("drained"),
     ring: cssColour("paper"),
     moving: cssColour("best"),
     mean: cssColour("mean"),

@@ -1,7 +1,7 @@
-// Renders API responses as tables: executors, events, drains, plan, capacity and nodes.
+// Renders API responses as tables: executors, events, drains, plan and capacity.
 
 import {
-  formatAge, formatCount, formatDuration, formatInteger, formatNumber, formatPercent, formatTime,
+  formatCount, formatDuration, formatInteger, formatNumber, formatPercent, formatTime,
   formatUse, humanize,
 } from "./format.js";
 import { blankRow, byId, el, renderList, setText, setVisible, setWidth } from "./dom.js";
@@ -29,7 +29,7 @@ export class ExecutorsTable {
 
   show(placement) {
     this.#rows = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
-    this.hottest = Math.max(1e-9, placement.hottest);
+    this.highMark = placement.high_mark ?? 1;
     this.hasPools = hasPools(placement);
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
     setVisible(byId("executors-pool"), this.hasPools);
@@ -61,7 +61,7 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("", "", "", "", "meter", "number", "number", "number", "number");
+    const row = blankRow("name", "", "", "", "meter", "number", "number", "number", "number");
     row.cells[0].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
@@ -82,7 +82,10 @@ export class ExecutorsTable {
     setText(badge, humanize(state));
     badge.className = `badge ${state}`;
     const [bar, value] = utilisation.children;
-    setWidth(bar.firstChild, executor.utilisation / this.hottest);
+    // A full bar is the capacity. A high mark above 1 is in units of load and stands in for it.
+    setVisible(bar, executor.has_capacity);
+    setWidth(bar.firstChild, executor.utilisation / Math.max(1, this.highMark));
+    utilisation.classList.toggle("bad", executor.has_capacity && executor.utilisation > this.highMark);
     setText(value, executor.has_capacity ? formatNumber(executor.utilisation) : "–");
     setText(load, formatNumber(executor.load));
     showUse(shards, executor.shards, executor.max_shards);
@@ -114,7 +117,7 @@ export class EventsTable {
   }
 
   #createRow() {
-    const row = blankRow("time", "", "", "", "why");
+    const row = blankRow("time", "", "", "route", "why");
     row.cells[2].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("shard", row.dataset.shard),
     }));
@@ -128,7 +131,6 @@ export class EventsTable {
     const link = row.cells[2].firstChild;
     setVisible(link, event.shard !== null);
     setText(link, event.shard ?? "");
-    setVisible(row.cells[2], true);
     setText(row.cells[3], formatRoute(event));
     const reason = [event.cause && humanize(event.cause), event.reason, event.detail].filter(Boolean).join(" — ");
     const shardCount = event.count > 1 ? `${formatCount(event.count, "shard")}` : "";
@@ -183,7 +185,7 @@ export function showPlan(plan) {
   setText(byId("plan-text"),
     `Preview: ${formatCount(plan.moves, "move")}. Planning stops because ${plan.stopped_why}.${effect}` +
     `${plan.blocked_why ? ` Blocked: ${plan.blocked_why}.` : ""}`);
-  renderList(byId("plan"), plan.moved.slice(0, 10), () => blankRow("", "", "number", "why"), (row, move) => {
+  renderList(byId("plan"), plan.moved.slice(0, 10), () => blankRow("name", "name", "number", "why"), (row, move) => {
     setText(row.cells[0], move.key);
     setText(row.cells[1], `${move.source} → ${move.target}`);
     setText(row.cells[2], plan.by === "count" ? "–" : formatNumber(move.load));
@@ -229,28 +231,4 @@ function describeZoneLoss(loss) {
     : loss.unplaced > 0 ? `${formatCount(loss.unplaced, "shard")} would wait`
       : `the hottest executor would reach ${formatNumber(loss.hottest)}, above ${formatNumber(loss.mark)}`;
   return ` Without the largest zone, ${loss.zone}, ${outcome}.`;
-}
-
-export function showNodes(cluster, api) {
-  setVisible(byId("nodes-limited"), Boolean(cluster.isLimited));
-  renderList(byId("nodes"), cluster.nodes, () => {
-    const row = blankRow("", "", "number", "");
-    row.cells[1].append(el("span", { class: "badge" }));
-    row.cells[3].append(el("a", { rel: "noreferrer" }));
-    return row;
-  }, (row, node) => {
-    const isCurrent = node.node === cluster.node;
-    const isLost = !node.is_reachable || (node.api !== null && api.isLost(node.api) && !isCurrent);
-    row.dataset.node = node.node;
-    setText(row.cells[0], node.node + (isCurrent ? " (connected)" : ""));
-    const badge = row.cells[1].firstChild;
-    setText(badge, isLost ? "unreachable" : node.role);
-    badge.className = `badge ${isLost ? "lost" : node.role}`;
-    setText(row.cells[2], isCurrent ? "–"
-      : node.last_heard_age_s === null ? "never" : formatAge(node.last_heard_age_s));
-    const link = row.cells[3].firstChild;
-    setText(link, node.api ?? "unknown");
-    if (node.api && /^https?:\/\//.test(node.api)) link.setAttribute("href", `${node.api}/${location.hash}`);
-    else link.removeAttribute("href");
-  });
 }

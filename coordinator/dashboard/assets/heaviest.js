@@ -1,0 +1,62 @@
+// The sortable table of the heaviest shards. The leader selects them, and the page only sorts.
+
+import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
+import { formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
+
+const collator = new Intl.Collator("en", { numeric: true });
+const HOLDS = { in_flight: "moving", cooldown: "in cooldown" };
+
+export class HeaviestTable {
+  #headings = document.querySelectorAll("#heaviest-card th");
+  #rows = [];
+  #field = "load";
+  #isDescending = true;
+  #open;
+
+  constructor(open) {
+    this.#open = open;
+    for (const heading of this.#headings) {
+      heading.firstChild.addEventListener("click", () => {
+        const { field } = heading.dataset;
+        this.#isDescending = field === this.#field ? !this.#isDescending : heading.classList.contains("number");
+        this.#field = field;
+        this.#draw();
+      });
+    }
+  }
+
+  show(placement) {
+    const loads = new Map(placement.executors.map((executor) => [executor.executor, executor.load]));
+    this.#rows = placement.heaviest.map((shard) => ({
+      ...shard, share: shard.load / loads.get(shard.executor) || 0, hold: HOLDS[shard.hold] ?? humanize(shard.hold),
+    }));
+    setVisible(byId("heaviest-card"), this.#rows.length > 0);
+    setText(byId("heaviest-count"), `${formatInteger(this.#rows.length)} of ${formatInteger(placement.shards)}`);
+    this.#draw();
+  }
+
+  #draw() {
+    const [field, sign] = [this.#field, this.#isDescending ? -1 : 1];
+    for (const heading of this.#headings) {
+      heading.ariaSort = heading.dataset.field !== field ? null : this.#isDescending ? "descending" : "ascending";
+    }
+    const rows = [...this.#rows].sort((a, b) =>
+      sign * (typeof a[field] === "number" ? a[field] - b[field] : collator.compare(a[field], b[field])));
+    renderList(byId("heaviest"), rows, () => this.#createRow(), (row, shard) => {
+      const [key, executor, load, share, hold] = row.cells;
+      const isMeasured = shard.hold !== "unmeasured";
+      setText(key.firstChild, shard.key);
+      setText(executor, shard.executor);
+      setText(load, isMeasured ? formatNumber(shard.load) : "–");
+      setText(share, isMeasured ? formatPercent(shard.share) : "–");
+      setText(hold, shard.hold);
+    });
+  }
+
+  #createRow() {
+    const row = blankRow("name", "name", "number", "number", "");
+    const link = el("button", { type: "button", class: "link", onclick: () => this.#open("shard", link.textContent) });
+    row.cells[0].append(link);
+    return row;
+  }
+}

@@ -1,0 +1,91 @@
+"""The health of real nodes, also before a namespace exists."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.core.rules import expiry
+from coordinator.leader import divergence
+from tests.api.keys import Keys
+from tests.api.nodes import running, settings_of
+from tests.browser.conftest import Shot, Window
+from tests.browser.page import MARKS, Open, overflowing, table, text
+from tests.test_divergence import Cluster
+from tests.waiting import until
+
+pytestmark = MARKS
+
+
+async def wait_for_health(page: Window, *expected: str) -> None:
+    """Wait until each node's health contains the expected text."""
+
+    async def matches() -> bool:
+        shown = [row["Health"] for row in (await table(page, "nodes")).values()]
+        return len(shown) == len(expected) and all(map(str.__contains__, shown, expected))
+
+    await until(matches, 60.0)
+
+
+async def test_an_empty_cluster_shows_the_faults_of_every_node(
+    window: Open, tmp_path: Path, shot: Shot
+):
+    shared = Keys(tmp_path, wall={"role": "viewer"})
+    own = tmp_path / "n3.toml"
+    own.write_text(shared.path.read_text())
+    own.chmod(0o600)
+    *others, third = settings_of(3, shared.settings)
+    third = replace(third, security=replace(third.security, tokens_file=str(own)))
+    async with running(*others, third) as nodes:
+        await until(lambda: all(node.consensus.status().leader for node in nodes), 60.0)
+        page = await window(others[0].api_url, width=390)
+        await page.page.fill("#token", shared["wall"])
+        await page.page.press("#token", "Enter")
+        await page.page.wait_for_selector("#empty")
+        await wait_for_health(page, "no faults", "no faults", "no faults")
+        assert await page.page.is_visible("#nodes")
+
+        own.write_text("")
+        await wait_for_health(page, "no faults", "no faults", "reload refused")
+        await page.page.wait_for_selector("#banner:has-text('Faults on n3.')")
+        assert await overflowing(page) == []
+        await shot(page.page, "refused-reload-narrow")
+
+        own.write_text(shared.path.read_text())
+        shared.add("new", role="viewer")
+        await wait_for_health(page, "tokens than n3", "tokens than n3", "tokens than n1, n2")
+        assert page.errors_except("401") == []
+
+        # A node that rejects the token does not cause a prompt.
+        own.write_text(shared.path.read_text().replace('"wall"', "# "))
+        await wait_for_health(page, "no faults", "no faults", "unknown")
+        assert await page.page.is_hidden("#login")
+
+
+async def test_divergence_is_shown(
+    window: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shot: Shot
+):
+    monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)
+    monkeypatch.setattr(divergence, "RETRY_S", 0.2)
+    monkeypatch.setattr(expiry, "EXPIRED_MAX", 4)
+    cluster = Cluster(tmp_path)
+    try:
+        await cluster.begin()
+        await cluster.expire_as_released("n3")
+        await until(lambda: cluster.comparison("n3").is_outvoted, 60.0)
+        page = await window(cluster.settings["n1"].api_url)
+        await wait_for_health(page, "state than n3", "state than n3", "is outvoted")
+        await page.page.wait_for_selector("#status.bad")
+        await shot(page.page, "diverged-light")
+    finally:
+        await asyncio.gather(*(node.stop() for node in cluster.nodes.values()))
+
+
+async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: Open):
+    async with running(*settings_of(3)) as nodes:
+        page = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))
+        await page.page.wait_for_selector("#advice:has-text('check the other nodes')")
+        await wait_for_health(page, "no faults", "unknown", "unknown")
+        assert nodes[0].settings.api_url in await text(page, "#advice")
+        assert page.errors == []

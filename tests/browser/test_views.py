@@ -1,0 +1,252 @@
+"""Names, bars, colours, sorting, narrow screens and right-to-left keys, on one real node."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+
+from shard_coordinator import Operator
+from tests.api.admin.test_charts import placed
+from tests.api.nodes import Caller, calling, ready, running, settings_of
+from tests.browser.conftest import Shot, Window
+from tests.browser.page import (
+    MARKS,
+    Open,
+    live,
+    overflowing,
+    serious_violations,
+    table,
+    text,
+    wait_for_script,
+)
+
+pytestmark = MARKS
+
+HEBREW, ARABIC = "שלום עולם", "مرحبا"
+OVERRIDE = "a\N{POP DIRECTIONAL ISOLATE}\N{RIGHT-TO-LEFT OVERRIDE}bcd"
+LONG_KEY = "tenant/" + "0123456789" * 24
+LONG_NAME = "worker-7d9f8c6b5-in-a-deployment-with-a-long-name-x2k4q"
+LOADS = {
+    "e1": {"k10": 0.5, "k9": 0.15, HEBREW: 0.05},
+    "e2": {ARABIC: 0.3, OVERRIDE: 0.1},
+    LONG_NAME: {LONG_KEY: 0.2},
+    "old": {},
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def api() -> AsyncIterator[Caller]:
+    async with running(*settings_of()) as (node,), calling(node) as caller:
+        await ready(caller)
+        yield caller
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def url(api: Caller) -> str:
+    """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
+    name = (await placed(api, LOADS, 2.0)).rpartition("/")[2]
+    async with Operator(api.base) as operator:
+        await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
+    return f"{api.base}/#ns={name}"
+
+
+async def opened(window: Open, url: str, **options) -> Window:
+    page = await window(url, **options)
+    await live(page)
+    await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
+    return page
+
+
+async def bars(page: Window) -> list[str]:
+    return await page.page.locator("#executors .bar:visible > span").evaluate_all(
+        "bars => bars.map(bar => bar.style.width)"
+    )
+
+
+async def test_columns_are_named_below_their_middle(window: Open, url: str):
+    page = await opened(window, url)
+    names = page.page.locator("#map-names li")
+    assert await names.all_text_contents() == [
+        "e1 0.350",
+        "e2 0.200",
+        "worker-7d9f…g-name-x2k4q 0.100",
+        "old drained",
+    ]
+    for width in (1360, 360):
+        await page.page.set_viewport_size({"width": width, "height": 800})
+        await wait_for_script(
+            page,
+            "narrow => document.querySelector('#map-names').matches('.vertical') === narrow",
+            width == 360,
+        )
+        canvas = await page.page.locator("#map").bounding_box()
+        step = canvas["width"] / len(LOADS)
+        for index, name in enumerate(await names.all()):
+            box = await name.bounding_box()
+            assert box["width"] <= step
+            middle = box["x"] + box["width"] / 2 - canvas["x"]
+            assert middle == pytest.approx((index + 0.5) * step, abs=3)
+
+
+@pytest.mark.parametrize(
+    ("capacity", "high_mark", "loads", "widths", "warnings"),
+    [
+        (2.0, None, [0.7, 0.2], ["35%", "10%"], 0),
+        (2.0, 0.3, [0.7, 0.2], ["35%", "10%"], 1),
+        (2.0, None, [3.0, 1.0], ["100%", "50%"], 1),
+        (None, 500.0, [400.0, 50.0], ["80%", "10%"], 0),
+        (None, None, [400.0, 50.0], [], 0),
+    ],
+    ids=["capacity", "above the high mark", "overloaded", "only a high mark", "no capacity"],
+)
+async def test_bars_are_scaled_to_capacity(
+    window: Open, api: Caller, *, capacity, high_mark, loads, widths, warnings
+):
+    shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
+    name = (await placed(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
+    page = await opened(window, f"{api.base}/#ns={name}")
+    assert await bars(page) == widths
+    assert await page.page.locator("#executors .meter.bad").count() == warnings
+
+
+LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
+  .getImageData(canvas.width * 7 / 8, canvas.height * 0.9, 1, 1).data].slice(0, 3)"""
+
+
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+async def test_a_drained_executor_has_its_own_colour_and_a_label(
+    window: Open, url: str, shot: Shot, *, dark: bool
+):
+    page = await opened(window, url, dark=dark)
+    colours = dict(
+        await page.page.locator(".badge").evaluate_all(
+            "all => all.map(one => [one.textContent, getComputedStyle(one).color])"
+        )
+    )
+    drained = colours.pop("drained")
+    assert "active" in colours
+    assert drained not in colours.values()
+    expected = [int(part) for part in drained.removeprefix("rgb(").rstrip(")").split(",")]
+    drawn = await page.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
+    assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
+    await shot(page.page, f"views-{'dark' if dark else 'light'}")
+    await page.page.focus("#map")
+    for _ in LOADS:
+        await page.page.keyboard.press("ArrowRight")
+    assert await text(page, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
+    await page.page.keyboard.press("Enter")
+    assert await text(page, "#detail-title") == "Executor old"
+
+
+async def test_heaviest_shards_are_sortable(window: Open, url: str):
+    page = await opened(window, url)
+    rows = await table(page, "heaviest")
+    by_load = ["k10", ARABIC, LONG_KEY, "k9", OVERRIDE, HEBREW]
+    assert list(rows) == by_load
+    assert list(rows["k10"].values()) == ["k10", "e1", "0.500", "71 %", "pinned"]
+
+    async def sort(heading: str) -> tuple[str, list[str]]:
+        await page.page.press(f"#heaviest-card th button:text-is('{heading}')", "Enter")
+        assert await text(page, "th[aria-sort]") == heading
+        order = await page.page.get_attribute("th[aria-sort]", "aria-sort")
+        return order, list(await table(page, "heaviest"))
+
+    assert await sort("Load") == ("ascending", by_load[::-1])
+    by_share = [LONG_KEY, ARABIC, "k10", OVERRIDE, "k9", HEBREW]
+    assert await sort("Share of executor") == ("descending", by_share)
+    by_key = [OVERRIDE, "k9", "k10", LONG_KEY, HEBREW, ARABIC]
+    assert await sort("Shard") == ("ascending", by_key)
+    for _ in range(2):  # the second request follows the rendering of the first
+        await page.page.wait_for_event("response", lambda response: "placement" in response.url)
+    assert list(await table(page, "heaviest")) == by_key
+    await page.page.click("#heaviest tr:last-child button")
+    await page.page.wait_for_selector("#detail[open] .facts")
+    assert await text(page, "#detail-title") == f"Shard {ARABIC}"
+    assert page.errors == []
+
+
+async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Open, url: str):
+    async def as_released(route):
+        body = await (await route.fetch()).json()
+        del body["heaviest"]
+        await route.fulfill(json=body)
+
+    page = await window("about:blank")
+    await page.page.route("**/balance/placement", as_released)
+    await page.page.goto(url)
+    await live(page)
+    assert await page.page.is_hidden("#heaviest-card")
+    assert page.errors == []
+    await page.page.unroute_all(behavior="ignoreErrors")
+
+
+@pytest.mark.parametrize("width", [320, 390, 768, 900, 1360])
+async def test_no_value_needs_sideways_scrolling(window: Open, url: str, shot: Shot, width: int):
+    page = await opened(window, url, width=width)
+    await page.page.click("#chart-table summary")
+    await page.page.wait_for_selector("#chart-rows tr")
+    assert await overflowing(page) == []
+    if width < 860:
+        label = await page.page.locator("#executors .meter").first.evaluate(
+            "cell => getComputedStyle(cell, '::before').content"
+        )
+        assert "Utilisation" in label
+    await shot(page.page, f"views-{width}")
+    await page.page.click("#heaviest button:has-text('tenant/')")
+    await page.page.wait_for_selector("#detail[open] .facts")
+    assert await overflowing(page) == []
+
+
+async def test_narrow_page_is_accessible(window: Open, url: str, axe: str):
+    page = await opened(window, url, width=390, bypass_csp=True)
+    await page.page.evaluate(axe)
+    assert await serious_violations(page) == []
+
+
+REORDERED = """() => {
+  const found = [], range = document.createRange();
+  for (const parent of document.querySelectorAll("td, dd, li, p, h2, code")) {
+    if (parent.closest("#map-names") || !/[^\\0-\\u058f\\u2010-\\u2027→]/.test(parent.textContent)) continue;
+    const walker = document.createTreeWalker(parent, NodeFilter.SHOW_TEXT);
+    let last = null;
+    while (walker.nextNode()) {
+      for (const { index } of walker.currentNode.data.matchAll(/[!-~\\u05e9\\u0645]/g)) {
+        range.setStart(walker.currentNode, index);
+        range.setEnd(walker.currentNode, index + 1);
+        const box = range.getBoundingClientRect();
+        if (last && Math.abs(box.top - last.top) < 5 && box.left < last.left) found.push(parent.textContent);
+        last = box;
+      }
+    }
+  }
+  return found;
+}"""  # noqa: E501
+"""Finds text in which an ASCII character or a key's first letter is left of an earlier one."""
+
+
+async def test_right_to_left_keys_do_not_reorder_their_surroundings(
+    window: Open, api: Caller, url: str, shot: Shot
+):
+    page = await opened(window, url)
+    name = url.rpartition("=")[2]
+    async with Operator(api.base) as operator:
+        await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
+    await page.page.wait_for_selector("#tile-balancer-more:has-text('3 - 4')")
+    await page.page.focus("#map")
+    for key in ("ArrowRight", "ArrowUp", "ArrowUp"):
+        await page.page.keyboard.press(key)
+    assert HEBREW in await text(page, "#map-readout")
+    assert await page.page.evaluate(REORDERED) == []
+    for key in (OVERRIDE, f"{ARABIC}/1/2", HEBREW):
+        await page.page.keyboard.press("Escape")
+        await page.page.fill("#find-key", key)
+        await page.page.press("#find-key", "Enter")
+        await page.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
+        assert await text(page, "#detail-title") == f"Shard {key}"
+        assert await page.page.evaluate(REORDERED) == []
+    assert f"shard inspect '{HEBREW}'" in await text(page, "#detail .command code")
+    await shot(page.page, "right-to-left")
+    shown = await page.page.locator("#heaviest bdi[data-code]").last.evaluate(
+        "control => getComputedStyle(control, '::before').content"
+    )
+    assert "u202e" in shown
