@@ -22,6 +22,7 @@ from coordinator.healthcheck import is_alive
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
 from coordinator.validation import validate
+from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.values import (
     normalize_choice,
 )
@@ -41,9 +42,7 @@ commands:
 
 def _demo(argv: Sequence[str]) -> int:
     if importlib.util.find_spec("rich") is None:
-        sys.stderr.write(
-            "shard-coordinator: the demo needs rich. Run: pip install 'shard-coordinator[cli]'\n"
-        )
+        sys.stderr.write(f"shard-coordinator: the demo {install_advice('cli')}\n")
         return 2
     from coordinator.demo import command  # noqa: PLC0415 - needs the `cli` extra
 

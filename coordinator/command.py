@@ -3,6 +3,8 @@
 import importlib
 import sys
 
+from shard_coordinator._support.extras import install_advice
+
 _NEEDED = {"msgpack", "prometheus_client", "pysyncobj", "uvloop"}
 
 
@@ -18,8 +20,8 @@ def main() -> None:
         if package not in _NEEDED:
             raise
         sys.stderr.write(
-            f"shard-coordinator: cannot start: {package} is not installed. Run: "
-            "pip install 'shard-coordinator[server]'\n"
+            f"shard-coordinator: cannot start: {package} is not installed. "
+            f"It {install_advice('server')}\n"
         )
         sys.exit(2)
     node.main()

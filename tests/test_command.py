@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator import command
+from shard_coordinator._support.extras import install_advice
 
 PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
 
@@ -26,9 +27,10 @@ def test_a_part_that_is_missing_is_one_line_that_says_what_to_install(package: s
     ended = started_without(package)
     assert (ended.returncode, ended.stdout) == (2, "")
     assert ended.stderr == (
-        f"shard-coordinator: cannot start: {package} is not installed. Run: "
-        "pip install 'shard-coordinator[server]'\n"
+        f"shard-coordinator: cannot start: {package} is not installed. "
+        f"It {install_advice('server')}\n"
     )
+    assert package in ended.stderr.partition("pip install")[2].replace("-", "_")
 
 
 def test_what_may_be_missing_is_what_the_extra_has() -> None:

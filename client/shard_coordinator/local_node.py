@@ -93,7 +93,7 @@ class LocalTransport:
         self._retry_at = math.inf
         self._log_offset: int | None = None  # at the last launch, until that node listens
         if not _has_server() and not _is_listening(self._folder):
-            raise errors.ShardCoordinatorError(_missing_server())
+            raise errors.ShardCoordinatorError(f"{LOCAL} {install_advice('server')}")
 
     async def request(
         self,
@@ -174,7 +174,7 @@ class LocalTransport:
             if not lock.is_held:
                 return
             if not _has_server():
-                raise OSError(_missing_server())
+                raise OSError(f"it {install_advice('server')}")
             with path.open("a+b") as log:
                 if self._log_offset is not None:  # the last one ended before it listened
                     now = time.monotonic()
@@ -193,10 +193,6 @@ class LocalTransport:
 
 def _has_server() -> bool:
     return importlib.util.find_spec("pysyncobj") is not None
-
-
-def _missing_server() -> str:
-    return f"{LOCAL} needs shard-coordinator[server]. Run: {install_advice('server')}"
 
 
 def _is_listening(folder: Path) -> bool:

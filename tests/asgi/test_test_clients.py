@@ -23,8 +23,8 @@ def counters(saved, **options):
     app = FastAPI()
     app.add_middleware(ShardMiddleware, namespace="c", key="/c/{name}", state=counting, **options)
 
-    @app.get("/c/{name}")
-    async def count(request: Request, name):
+    @app.get("/c/a")
+    async def count(request: Request):
         request.state.shard_state[0] += 1
         return request.state.shard_state[0]
 

@@ -7,10 +7,12 @@ It needs the `asgi` extra.
 
 from importlib.util import find_spec
 
+from shard_coordinator._support.extras import install_advice
+
 if find_spec("fcntl") is None:
     raise ImportError("shard_coordinator.asgi does not support Windows; use WSL or a container")
 if find_spec("cryptography") is None:
-    raise ImportError("shard_coordinator.asgi needs: pip install 'shard-coordinator[asgi]'")
+    raise ImportError(f"shard_coordinator.asgi {install_advice('asgi')}")
 
 from shard_coordinator.asgi.keys import Request
 from shard_coordinator.asgi.middleware import ShardMiddleware

@@ -3,6 +3,8 @@
 import importlib
 import sys
 
+from shard_coordinator._support.extras import install_advice
+
 _CLI_DEPENDENCIES = {"click", "rich"}
 
 
@@ -15,8 +17,7 @@ def main() -> None:
         if package not in _CLI_DEPENDENCIES:
             raise
         sys.stderr.write(
-            f"shardctl: cannot start — {package} is not installed — "
-            "pip install 'shard-coordinator[cli]'\n"
+            f"shardctl: cannot start — {package} is not installed — it {install_advice('cli')}\n"
         )
         sys.exit(2)
     sys.exit(root.run(sys.argv[1:]))

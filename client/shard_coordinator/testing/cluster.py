@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from shard_coordinator import transport
 from shard_coordinator._support import clock
+from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.runner import ShardCallback
@@ -123,9 +124,7 @@ class LocalCluster:
             importlib.import_module("pysyncobj")
             from shard_coordinator.testing.node import LoopClock  # noqa: PLC0415
         except ImportError as error:
-            raise ImportError(
-                f"LocalCluster needs the server extra: install shard-coordinator[server] ({error})"
-            ) from error
+            raise ImportError(f"{error}. LocalCluster {install_advice('server')}") from error
         self._clock = LoopClock(self.now)
         await self._boot()
         await self.create_namespace(

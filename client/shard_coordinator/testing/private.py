@@ -4,7 +4,6 @@ import contextlib
 import os
 import tempfile
 from collections.abc import Iterator
-from unittest import mock
 
 from shard_coordinator._support.endpoints import LOCAL
 from shard_coordinator._support.local_folder import FOLDER_VARIABLE
@@ -16,11 +15,16 @@ def private_node() -> Iterator[None]:
 
     It starts on first use, and ends when its folder is deleted at the end of the block.
     """
-    with (
-        tempfile.TemporaryDirectory(prefix="shard-node-", ignore_cleanup_errors=True) as folder,
-        mock.patch.dict(os.environ),
-    ):
-        for name in [name for name in os.environ if name.startswith("SHARDCTL_")]:
-            del os.environ[name]  # another cluster's credentials
+    original = _take_variables()
+    with tempfile.TemporaryDirectory(prefix="shard-node-", ignore_cleanup_errors=True) as folder:
         os.environ.update({"SHARDCTL_ENDPOINTS": LOCAL, FOLDER_VARIABLE: folder})
-        yield
+        try:
+            yield
+        finally:
+            _take_variables()
+            os.environ.update(original)
+
+
+def _take_variables() -> dict[str, str]:
+    """Remove the kit's variables, which include another cluster's credentials, and return them."""
+    return {name: os.environ.pop(name) for name in [*os.environ] if name.startswith("SHARDCTL_")}
