@@ -114,6 +114,7 @@ class Node:
         )
         stats.connections = machine.connections = lambda: self._listener.count
         stats.throttled = lambda: self._listener.held_back
+        stats.has_fast_path = lambda: self._listener.has_fast_path
         self.gc_tuner = machine.gc_tuner
         stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
         stats.config_faults = self._config_faults

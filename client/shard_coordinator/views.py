@@ -403,6 +403,7 @@ class ClusterView(Struct, frozen=True):
     is_outvoted: bool = False  # a majority of the nodes has another state
     config_faults: list[str] = []  # refused reloads, and credentials in use that do not work
     tokens_id: str | None = None  # equal on nodes whose tokens have the same labels
+    has_fast_path: bool = True  # false with an untested aiohttp release
 
 
 # Balancing and previews

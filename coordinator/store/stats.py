@@ -36,6 +36,8 @@ class NodeStats:
     """Connections that are queued because their address had many rejected requests."""
     api_certificate_left_s: Callable[[], float | None] = lambda: None
     """Seconds until the API certificate expires, or None without TLS."""
+    has_fast_path: Callable[[], bool] = lambda: True
+    """Whether the API serves frequent requests without aiohttp's request objects."""
     config_faults: Callable[[], list[str]] = list
     """Refused reloads, and credentials in use that clients or peers reject."""
     tokens_id: Callable[[], str | None] = lambda: None

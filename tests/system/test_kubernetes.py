@@ -161,7 +161,7 @@ async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
 
         objects = await kube.objects("configmaps,secrets,statefulsets")
         (container,) = pod_spec(objects)["containers"]
-        assert container["image"] == "registry.example/shard-coordinator:0.2.0"
+        assert container["image"] == "registry.example/shard-coordinator:0.3.0"
         uploaded = {file for item in objects.values() for file in item.get("data", ())}
         assert not uploaded & {"ca.key", "api-ca.key", "operator.token"}
         client = objects["ConfigMap", "shard-coordinator-client"]["data"]

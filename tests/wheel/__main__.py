@@ -127,7 +127,8 @@ async def check_node(full: Path, base: Path) -> None:
             assert await processes.terminate("node") == 0, "the node did not stop cleanly"
             for line in map(json.loads, (await asyncio.to_thread(log.read_text)).splitlines()):
                 assert line["level"] not in {"error", "critical"}, line
-                assert line["event"] != "aiohttp_unsupported", line
+                if line["event"] == "aiohttp_unsupported":
+                    assert line["installed"] not in line["supported"].split(","), line
         except Exception as error:
             error.add_note(f"Node log:\n{await asyncio.to_thread(log.read_text)}")
             raise

@@ -171,6 +171,7 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         is_outvoted=comparison.is_outvoted,
         config_faults=_config_faults(ctx),
         tokens_id=ctx.app.store.stats.tokens_id(),
+        has_fast_path=ctx.app.store.stats.has_fast_path(),
         log_entries=status.log_entries,
         log_bytes=status.log_bytes,
         snapshot_index=status.snapshot_index,

@@ -57,6 +57,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     config_faults: list[str]
     """Reloads that this node refused, and certificates or tokens in use that do not work."""
     tokens_id: str | None  #: A hash of the labels in this node's tokens file, if it has one.
+    has_fast_path: bool  #: False with an untested aiohttp release. Requests then cost more CPU.
     log_entries: int  #: Number of entries in the log.
     log_bytes: int  #: Size of the log.
     snapshot_index: int  #: Log index of the latest snapshot.

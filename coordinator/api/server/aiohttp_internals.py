@@ -21,7 +21,7 @@ from coordinator.config.settings import LimitSettings
 log = logging.getLogger("coordinator.api")
 
 TESTED_RELEASES: Final = ("3.14.4", "3.14.5")
-"""The releases that the `server` extra allows. A new one must pass tests/api and tests/hostile."""
+"""The releases that get the fast path. A new one must pass tests/api and tests/hostile."""
 HANDLER_NAMES: Final = (
     "_buffer_paused",
     "_close",

@@ -122,6 +122,11 @@ class Listener:
         await self._runner.cleanup()
 
     @property
+    def has_fast_path(self) -> bool:
+        """False if the installed aiohttp is untested."""
+        return self._fast_path is not None
+
+    @property
     def count(self) -> int:
         """The number of open connections, including queued ones."""
         return len(self._slots)

@@ -5,6 +5,7 @@ import importlib
 import inspect
 import pkgutil
 from collections import Counter
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -51,10 +52,12 @@ def test_one_class_uses_private_names_and_the_check_lists_them_all():
     assert used == {FastConnection: set(HANDLER_NAMES)}
 
 
-def test_the_server_extra_allows_exactly_the_tested_releases():
+def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release():
     allowed = SpecifierSet(",".join(str(r.specifier) for r in asked_for() if r.name == "aiohttp"))
-    releases = [f"3.{minor}.{patch}" for minor in range(30) for patch in range(30)]
-    assert tuple(allowed.filter([*releases, "4.0.0"])) == TESTED_RELEASES
+    releases = [*TESTED_RELEASES, "3.99.0"]
+    assert list(allowed.filter(["3.14.3", *releases, "4.0.0"])) == releases
+    lock = (Path(__file__).parents[3] / "configs/requirements.lock").read_text()
+    assert any(f"aiohttp=={release} " in lock for release in TESTED_RELEASES)
 
 
 async def serve_an_executor(monkeypatch) -> Counter[bool]:
@@ -66,6 +69,7 @@ async def serve_an_executor(monkeypatch) -> Counter[bool]:
         await api.join(ns, "e1")
         assert (await api.owner(ns, "7"))["executor"] == "e1"
         assert (await api.get(f"{ns}/shards/7/owner")).status == 200
+        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(offered[True])
     return offered
 
 
