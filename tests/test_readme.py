@@ -16,7 +16,7 @@ import pytest
 from bench.cluster import Nodes
 from bench.processes import Processes
 from shard_coordinator import Operator
-from tests.ports import free_port, free_ports
+from tests.wheel.readme import check_example
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
@@ -66,38 +66,8 @@ async def test_the_tour_does_what_it_says(cluster):
 
 @pytest.mark.long
 @pytest.mark.timeout(120)
-async def test_the_readme_example_counts_in_one_worker_and_saves(tmp_path):
-    source, script = re.search(
-        r"```python\n(.*?)```\s+```bash\n(.*?)```", README, re.DOTALL
-    ).groups()
-    (tmp_path / "app.py").write_text(source)
-    ports, web = free_ports(4), str(free_port())
-    dev = next(port for port in ports if port + 1 in ports)
-    script = script.replace(" dev &", f" dev --port {dev} &").replace(":8000", f":{web}")
-    variables = dict.fromkeys(["TMPDIR", "XDG_STATE_HOME"], str(tmp_path)) | {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "SHARDCTL_ENDPOINTS": f"127.0.0.1:{dev}",
-        "UVICORN_PORT": web,
-    }
-    shell = await asyncio.create_subprocess_exec(
-        *("/bin/bash", "-euc", f"trap 'kill $(jobs -p)' ERR\n{script}wait"),
-        cwd=tmp_path,
-        env=os.environ | variables,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        start_new_session=True,
-    )
-    try:
-        async with asyncio.timeout(100):
-            output = (await shell.communicate())[0].decode()
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(shell.pid, signal.SIGKILL)
-    assert shell.returncode == 0, output
-    first, second = map(json.loads, re.findall(r'{"name".*?}', output))
-    assert (first["count"], second) == (1, first | {"count": 2})
-    with contextlib.closing(sqlite3.connect(tmp_path / "counts.db")) as database:
-        assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
+def test_the_readme_example_counts_in_one_worker_and_saves():
+    check_example(Path(sys.executable).parent)
 
 
 @pytest.mark.long

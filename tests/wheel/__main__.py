@@ -3,7 +3,7 @@
 Installs the wheel twice outside the checkout, with `[server,cli]` and without extras, and runs a
 node, an executor, a router and shardctl. Then checks the import names in a project with its own
 `client`, installed from the wheel and from a git URL of the last commit. Both installs also run
-`dev` and `demo`. Needs a package index.
+the README's example, `dev` and `demo`. Needs a package index.
 """
 
 import argparse
@@ -24,6 +24,7 @@ from packaging.requirements import Requirement
 
 from coordinator.demo.processes import Processes
 from tests.ports import free_ports
+from tests.wheel import readme
 
 ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv")
@@ -110,6 +111,11 @@ def check_missing_extras_are_named(base: Path) -> None:
         ([base / "shardctl", "--help"], 2, "[cli]"),
         ([base / "shard-coordinator", "--help"], 2, "[server]"),
         ([base / "python", "service.py"], 1, "[server]"),
+        (
+            ["env", "SHARDCTL_LOCAL_DIR=local", base / "python", "service.py", "local://"],
+            1,
+            "[server]",
+        ),
     ):
         error = run(*argv, status=status).stderr
         assert extra in error.splitlines()[-1], error
@@ -137,7 +143,7 @@ async def check_node(full: Path, base: Path) -> None:
 def install_url(url: str, python: str) -> Path:
     venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
-    run(*UV, "pip", "install", "--python", venv, "pytest", f"shard-coordinator[server,cli] @ {url}")
+    run(*UV, "pip", "install", "--python", venv, "pytest", "httpx", *readme.requirements(url))
     return venv / "bin"
 
 
@@ -216,6 +222,7 @@ def main() -> None:
             print(f"dev, demo and import names, installed from {source}", flush=True)
             with contextlib.chdir(tempfile.mkdtemp(dir=temporary)):
                 scripts = install_url(url, python)
+                readme.check_example(scripts)
                 asyncio.run(check_dev(scripts))
                 check_demo(scripts)
                 check_import_names(scripts)

@@ -1,0 +1,78 @@
+"""Runs the README's example, and the manual's test of it, with the programs in one `bin` folder."""
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import signal
+import sqlite3
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from tests.ports import free_port
+
+ROOT = Path(__file__).parents[2]
+WAIT_S = 90
+_EXAMPLE = (ROOT / "README.md").read_text().partition("## Example")[2].partition("\n## ")[0]
+INSTALL, SOURCE, RUN, TRY = re.findall(r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL)[:4]
+
+
+def requirements(url: str) -> list[str]:
+    """Return the arguments of the install command, with `url` in place of the clone."""
+    pip, install, own, *others = shlex.split(INSTALL)
+    assert (pip, install, own[0]) == ("pip", "install", ".")
+    return [f"shard-coordinator{own[1:]} @ {url}", *others]
+
+
+def check_example(scripts: Path) -> None:
+    port = free_port()
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
+        Path(folder, "app.py").write_text(SOURCE)
+        own = {name: text for name, text in os.environ.items() if not name.startswith("SHARD")}
+        own |= {"TMPDIR": folder, "XDG_STATE_HOME": folder, "UVICORN_PORT": str(port)}
+        own |= {"PATH": f"{scripts}:{os.environ['PATH']}", "PYTHONPATH": ""}
+
+        def shell(script: str) -> subprocess.CompletedProcess[str]:
+            argv = ["/bin/bash", "-euc", script.replace(":8000", f":{port}")]
+            options = {"capture_output": True, "text": True, "timeout": WAIT_S}
+            return subprocess.run(argv, cwd=folder, env=own, check=False, **options)
+
+        server = subprocess.Popen(
+            ["/usr/bin/env", *shlex.split(RUN)],
+            cwd=folder,
+            env=own,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+        try:
+            deadline = time.monotonic() + WAIT_S
+            while shell("curl -sf 127.0.0.1:8000/docs").returncode:
+                assert server.poll() is None
+                assert time.monotonic() < deadline
+                time.sleep(0.2)
+            done = shell(TRY)
+            assert done.returncode == 0, done.stderr
+            first, second = map(json.loads, re.findall(r'{"name".*?}', done.stdout))
+            assert (first["count"], second) == (1, first | {"count": 2})
+            assert "acme" in done.stdout.rpartition("}")[2]
+            os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
+            assert server.wait(WAIT_S) == 0
+        except Exception as error:
+            log.seek(0)
+            error.add_note(log.read())
+            raise
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+            server.wait()
+        with contextlib.closing(sqlite3.connect(Path(folder, "counts.db"))) as database:
+            assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
+        manual = (ROOT / "docs/web.md").read_text().partition("## Test")[2]
+        test = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
+        Path(folder, "test_app.py").write_text(test)
+        done = shell("pytest test_app.py")
+        assert done.returncode == 0, done.stdout
