@@ -79,12 +79,12 @@ bench: setup ## run all benchmarks (two hours), write bench/results/ and update 
 	@$(BIN)/python -m bench $(ARGS)
 
 fuzz: setup ## run coverage-guided fuzzing for one minute (ARGS="--seconds N --json")
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
-	@$(BIN)/python -m bench.fuzz $(ARGS)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
+	@$(BIN)/python -m tests.fuzz $(ARGS)
 
 fuzz-api: setup ## send 20,000 requests generated from /openapi.json to three nodes (ARGS="--cases N --json")
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
-	@$(BIN)/python -m bench.fuzz_api $(ARGS)
+	@$(BIN)/python -m tests.fuzz_api $(ARGS)
 
 lock: setup ## write the server's pinned dependencies and their hashes to configs/requirements.lock
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[audit]'

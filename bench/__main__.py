@@ -14,7 +14,7 @@ from typing import Final
 
 from bench.headlines import HEADLINES, headline_table
 from bench.report import PAGE, RESULTS, read_runs, store_run, update_page
-from bench.rows import module_of, progress
+from tests.rig.results import module_of, progress
 
 BENCHES: Final[dict[str, tuple[str, ...]]] = {
     "consensus": (),

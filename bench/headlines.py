@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from bench.report import Run
-from bench.rows import Table, shown
+from tests.rig.results import Table, shown
 
 HEADLINES: Final = {
     "scale-recovery": {

@@ -17,10 +17,10 @@ from typing import Final
 
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Rule, Uber, run
-from bench.balance.snapshots import Snapshot, read_snapshot
 from bench.balance.starts import hashed
-from bench.rows import progress
 from coordinator.core.planner import best_possible
+from tests.rig.load_snapshots import Snapshot, read_snapshot
+from tests.rig.results import progress
 
 DATA: Final = Path(__file__).parent / "data" / "mergify_like.csv"
 HIGH_MARK: Final = 75.0

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, cast
 
-from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
 from bench.snapshots.meter import Meter
 from coordinator.core.commands import AbortHandoffs, Command, Outcome, StartHandoffs
 from coordinator.core.controller.balancing.planner_input import build_planner_input
@@ -34,6 +33,7 @@ from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.leader.loop import LeaderLoop
 from coordinator.store.stats import NodeStats
 from coordinator.store.store import ReplicatedStore
+from tests.rig.results import Bar, Row, lower_is_better, machine, missed, progress, publish
 
 PROMISES_S: Final = {
     (10_000, 100): 0.020,

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from bench.chart import LogAxis, save, shares
 from bench.report_tables import TABLES
-from bench.rows import Row, Spread, Table, module_of, shown
 from coordinator import __version__
+from tests.rig.results import Row, Spread, Table, module_of, shown
 
 RESULTS: Final = Path(__file__).with_name("results")
 PAGE: Final = Path(__file__).parents[1] / "docs" / "benchmarks.md"

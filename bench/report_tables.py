@@ -7,7 +7,7 @@ the value of the system it was compared with.
 from collections.abc import Mapping
 from typing import Final
 
-from bench.rows import Table
+from tests.rig.results import Table
 
 
 def _grid(corner: str, columns: Mapping[str, str], lines: Mapping[str, str]) -> Table:

@@ -95,6 +95,15 @@ def test_import_contracts_hold() -> None:
     assert result.returncode == 0, result.stdout
 
 
+def test_only_the_tests_of_the_benchmarks_import_them() -> None:
+    graph = grimp.build_graph("tests", "bench", cache_dir=None)
+    importers = {
+        found["importer"] for found in graph.find_matching_direct_imports("tests.** -> bench.**")
+    }
+    assert importers
+    assert {name for name in importers if not name.startswith("tests.bench.")} == set()
+
+
 def modules_of(source: str) -> list[Path]:
     base = ROOT / source.replace(".", "/")
     return [one for one in MODULES if one == base.with_suffix(".py") or base in one.parents]

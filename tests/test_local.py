@@ -15,7 +15,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from bench.asgi.servers import run_servers
 from shard_coordinator import Executor, Operator, errors
 from shard_coordinator._support import local_folder
 from shard_coordinator._support.endpoints import parse_endpoints
@@ -23,6 +22,7 @@ from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.local_node import LocalTransport
 from tests.asgi.counters import read_journal
 from tests.ports import free_port
+from tests.rig.web_servers import run_servers
 from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]

@@ -14,10 +14,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from bench.processes import TETHER
 from coordinator.config.settings import parse_settings
 from coordinator.process import changed_sections
 from tests.ports import free_ports
+from tests.rig.processes import TETHER
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

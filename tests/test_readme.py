@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Operator
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.wheel.readme import check_example
 
 ROOT = Path(__file__).parent.parent

@@ -24,10 +24,10 @@ from bench.api import kinds, target
 from bench.api.driven import driven
 from bench.api.driver import FIRST_SEQUENCE, Drive, Driven
 from bench.api.kinds import Kind
-from bench.cluster import Nodes
-from bench.cpu import cpu_s
-from bench.processes import Processes, free_ports
-from bench.rows import Bar, Row, machine, missed, progress, publish
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes, free_ports
+from tests.rig.results import Bar, Row, machine, missed, progress, publish
 
 PEER: Final = "bare aiohttp handler"
 DIRECT: Final = "direct to the leader"

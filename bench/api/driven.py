@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from bench.api.driver import Drive, Driven
-from bench.processes import Processes
+from tests.rig.processes import Processes
 
 SLACK_S: Final = 15.0
 """Time allowed for a driver's startup and exit, in addition to the measurement."""

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 import uvloop
 
-from bench.rows import percentile
+from tests.rig.results import percentile
 
 FIRST_SEQUENCE = 1_000_000_000
 """Always ten digits or four bytes, so the length of a heartbeat is constant."""

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from bench.api.driver import FIRST_SEQUENCE, JSON, Request
-from bench.cluster import Nodes
+from tests.rig.nodes import Nodes
 
 NAMESPACE: Final = "bench"
 LOOKUPS: Final = 200

@@ -18,8 +18,8 @@ from typing import Final
 import aiohttp
 
 from bench.asgi import overhead, skew, startup
-from bench.asgi.servers import run_servers
-from bench.rows import Bar, Row, machine, missed, progress, publish
+from tests.rig.results import Bar, Row, machine, missed, progress, publish
+from tests.rig.web_servers import run_servers
 
 BARS: Final = {
     "startup": [Bar("first_request", 1.0), Bar("reload_stall", 1.0)],

@@ -8,10 +8,10 @@ from typing import Final
 
 import aiohttp
 
-from bench.asgi.servers import Servers
-from bench.cpu import cpu_s
-from bench.processes import free_ports
-from bench.rows import Row, higher_is_better
+from tests.rig.cpu import cpu_s
+from tests.rig.processes import free_ports
+from tests.rig.results import Row, higher_is_better
+from tests.rig.web_servers import Servers
 
 APP: Final = "bench.asgi.app:app"
 CONNECTIONS: Final = 32

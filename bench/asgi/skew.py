@@ -15,10 +15,10 @@ from typing import Final
 import aiohttp
 
 from bench.asgi.overhead import APP
-from bench.asgi.servers import Servers, wait_for_port
-from bench.cpu import cpu_s
-from bench.processes import free_ports
-from bench.rows import Row, lower_is_better, percentile, progress
+from tests.rig.cpu import cpu_s
+from tests.rig.processes import free_ports
+from tests.rig.results import Row, lower_is_better, percentile, progress
+from tests.rig.web_servers import Servers, wait_for_port
 
 WORKERS: Final = 4
 TENANTS: Final = 40

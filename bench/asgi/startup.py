@@ -6,9 +6,9 @@ from typing import Final
 
 import aiohttp
 
-from bench.asgi.servers import WAIT_S, Servers
-from bench.processes import free_ports
-from bench.rows import Row, lower_is_better
+from tests.rig.processes import free_ports
+from tests.rig.results import Row, lower_is_better
+from tests.rig.web_servers import WAIT_S, Servers
 
 TARGET_S: Final = 2.0
 RELOADS: Final = 3

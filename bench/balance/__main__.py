@@ -19,11 +19,11 @@ from typing import Final
 from bench.balance import solver
 from bench.balance.cases import METHODS, Asked, Row, rows_of
 from bench.balance.ours import LEVELS
-from bench.balance.snapshots import executor_counts, read_folder
 from bench.balance.starts import STARTS
 from bench.balance.verdict import misses, summary
 from bench.chart import axis, points, save
-from bench.rows import progress
+from tests.rig.load_snapshots import executor_counts, read_folder
+from tests.rig.results import progress
 
 CHART: Final = Path("bench/results/balance.svg")
 

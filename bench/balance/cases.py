@@ -12,9 +12,9 @@ from bench.balance import solver
 from bench.balance.fleet import Fleet, Tally
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Rule, Uber, run
-from bench.balance.snapshots import Snapshot
 from bench.balance.starts import STARTS
 from coordinator.core.planner import best_possible
+from tests.rig.load_snapshots import Snapshot
 
 NEAR: Final = 1.05
 """Moves are also counted until the hottest executor is within this factor of the bound."""

@@ -8,8 +8,8 @@ from typing import Final
 from bench.balance.fleet import Fleet, executor_name, executor_number
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import run
-from bench.balance.snapshots import Snapshot
 from coordinator.core.planner import PlanExecutor, PlanShard, hash_place, place
+from tests.rig.load_snapshots import Snapshot
 
 DRIFT_SIGMA: Final = 0.5
 """Each load is multiplied by exp(N(0, this)): two thirds of all stay within a factor of 1.65."""

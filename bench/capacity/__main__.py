@@ -19,10 +19,10 @@ import msgspec
 
 from bench.api import target
 from bench.capacity.executors import Counts, Group
-from bench.cluster import Nodes
-from bench.cpu import cpu_s
-from bench.processes import Processes
-from bench.rows import Row, machine, progress, publish
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, machine, progress, publish
 
 EXECUTORS: Final = 12_000
 STEP: Final = 1_000

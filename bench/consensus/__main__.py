@@ -20,8 +20,8 @@ from typing import Final
 from bench.consensus import etcd, fronts
 from bench.consensus.disk import sync_p50_ms
 from bench.consensus.measure import Measured
-from bench.processes import Processes, free_ports
-from bench.rows import (
+from tests.rig.processes import Processes, free_ports
+from tests.rig.results import (
     Bar,
     Row,
     higher_is_better,

@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from bench.rows import percentile
+from tests.rig.results import percentile
 
 BLOCK: Final = b"\0" * 4096
 SECONDS: Final = 1.0

@@ -14,7 +14,7 @@ from typing import Final
 import aiohttp
 
 from bench.api.driver import Request
-from bench.processes import Processes, free_ports
+from tests.rig.processes import Processes, free_ports
 
 READY_S: Final = 30.0
 ASK_S: Final = 2.0

@@ -14,12 +14,12 @@ from urllib.parse import quote
 from bench.api import target
 from bench.api.driven import driven
 from bench.api.driver import Drive, Request
-from bench.cluster import Nodes
 from bench.consensus import etcd
 from bench.consensus.measure import VALUE
-from bench.cpu import cpu_s
-from bench.processes import Processes
-from bench.rows import Row, higher_is_better, lower_is_better, progress
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, higher_is_better, lower_is_better, progress
 
 CONNECTIONS: Final = (1, 64, 256)
 """1 for unloaded latency, 64 for a busy service and 256 for peak throughput."""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from bench.rows import percentile
+from tests.rig.results import percentile
 
 IN_FLIGHT: Final = 2_000
 """Writes in flight while throughput is measured."""

@@ -21,11 +21,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from bench.cluster import Nodes
-from bench.failover.elections import rivals
-from bench.failover.registers import Registers
-from bench.processes import Processes
-from bench.rows import (
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.ownership import Activity, epoch_faults, overlaps
+from coordinator.demo.records import read_records
+from coordinator.demo.workload import Workload, read_series
+from shard_coordinator._support.clock import lease_now_s
+from tests.rig.elections import rivals
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.registers import Registers
+from tests.rig.results import (
     Bar,
     Row,
     lower_is_better,
@@ -36,11 +41,6 @@ from bench.rows import (
     publish,
     spread,
 )
-from coordinator.demo.fleet import Fleet
-from coordinator.demo.ownership import Activity, epoch_faults, overlaps
-from coordinator.demo.records import read_records
-from coordinator.demo.workload import Workload, read_series
-from shard_coordinator._support.clock import lease_now_s
 
 EXECUTORS: Final = 4
 SHARDS: Final = 60

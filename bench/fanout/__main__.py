@@ -23,13 +23,13 @@ import aiohttp
 import msgspec
 
 from bench.api.target import Fleet, furnish
-from bench.cluster import Nodes
-from bench.cpu import cpu_s
 from bench.fanout.routers import Watch
 from bench.fanout.watchers import LOOK_S, REACH_S, Watchers
 from bench.idle import living
-from bench.processes import Processes
-from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Bar, Row, lower_is_better, machine, missed, progress, publish
 
 SMALL: Final = Fleet("fanout-small", 10, 100)
 LARGE: Final = Fleet("fanout-large", 1_000, 100)

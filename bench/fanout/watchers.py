@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from bench.fanout.routers import Seen, Told, Watch
-from bench.processes import Processes
+from tests.rig.processes import Processes
 
 ROUTERS: Final = "bench.fanout.routers"
 WATCHERS: Final = 2

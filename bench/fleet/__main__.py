@@ -17,13 +17,13 @@ from functools import partial
 from typing import Final
 
 from bench.fleet import report
-from bench.fleet.harness import Case, Result, run
-from bench.fleet.loads import FILES
-from bench.fleet.mixed import mixed
 from bench.fleet.peers import PEERS, under
-from bench.fleet.scenarios import RECOVERY
-from bench.fleet.stability import STABILITY
-from bench.rows import machine, progress, publish
+from tests.fleet.harness import Case, Result, run
+from tests.fleet.loads import FILES
+from tests.fleet.mixed import mixed
+from tests.fleet.scenarios import RECOVERY
+from tests.fleet.stability import STABILITY
+from tests.rig.results import machine, progress, publish
 
 SCENARIOS: Final = {one.__name__: one for one in (*RECOVERY, *STABILITY, mixed)}
 

@@ -14,9 +14,9 @@ from typing import Final
 
 from bench.balance.fleet import Fleet as Placement
 from bench.balance.rules import Mergify, Rule, Uber
-from bench.fleet.harness import Fleet, Scenario
-from bench.fleet.process import NAMESPACE, Process
 from shard_coordinator import errors
+from tests.fleet.harness import Fleet, Scenario
+from tests.fleet.process import NAMESPACE, Process
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from bench.fleet.harness import Case, Result
-from bench.rows import Row, Table
+from tests.fleet.harness import Case, Result
+from tests.rig.results import Row, Table
 
 Results = Mapping[str, Mapping[str, Sequence[Result]]]
 """By scenario and method, one for each seed."""

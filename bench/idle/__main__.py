@@ -19,14 +19,14 @@ import msgspec
 
 from bench.api import target
 from bench.api.target import Fleet
-from bench.cluster import Nodes
-from bench.cpu import cpu_s
 from bench.idle.kit import Counts, Part
-from bench.processes import Processes
-from bench.release import ROOT, module_arguments, unpack_release
-from bench.rows import Bar, Row, lower_is_better, machine, missed, progress, publish
 from coordinator.core.model.policy import Policy
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.releases import ROOT, module_arguments, unpack_release
+from tests.rig.results import Bar, Row, lower_is_better, machine, missed, progress, publish
 
 EXECUTORS: Final = 1_000
 LOADS: Final = 100

@@ -12,8 +12,8 @@ import msgspec
 from bench.api import target
 from bench.api.target import Fleet, Held
 from bench.idle.executors import Executor, Live, Lived
-from bench.processes import Processes
-from bench.rows import progress
+from tests.rig.processes import Processes
+from tests.rig.results import progress
 
 INTERVAL_S: Final = 2.0
 """The default policy's heartbeat interval."""

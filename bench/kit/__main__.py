@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from bench.rows import Bar, Row, lower_is_better, machine, missed, publish
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import RoutingTable
+from tests.rig.results import Bar, Row, lower_is_better, machine, missed, publish
 
 SHARDS: Final = 100_000
 ROUNDS: Final = 300

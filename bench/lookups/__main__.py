@@ -22,12 +22,13 @@ import aiohttp
 import msgspec
 import uvloop
 
-from bench.cluster import Nodes
-from bench.cpu import cpu_s
-from bench.moves.served import MISDIRECTED, Task
-from bench.processes import Processes
-from bench.release import ReleaseUnavailableError, module_arguments, unpack_release
-from bench.rows import (
+from shard_coordinator import Operator, Router
+from tests.rig.cpu import cpu_s
+from tests.rig.http_executor import MISDIRECTED, Task
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.releases import ReleaseUnavailableError, module_arguments, unpack_release
+from tests.rig.results import (
     Row,
     higher_is_better,
     lower_is_better,
@@ -36,7 +37,6 @@ from bench.rows import (
     progress,
     publish,
 )
-from shard_coordinator import Operator, Router
 
 NAMESPACE: Final = "lookups"
 EXECUTORS: Final = 4
@@ -111,7 +111,7 @@ async def _start_executors(urls: list[str], processes: Processes, release: Path 
         for name in (f"executor-{number}" for number in range(EXECUTORS)):
             task = msgspec.json.encode(Task(name, f"host-of-{name}", urls, NAMESPACE)).decode()
             await processes.start(
-                name, [sys.executable, *_program(release, "bench.moves.served"), task]
+                name, [sys.executable, *_program(release, "tests.rig.http_executor"), task]
             )
         while len(await operator.executors(NAMESPACE)) < EXECUTORS:  # noqa: ASYNC110 - polls
             await asyncio.sleep(0.2)

@@ -19,11 +19,10 @@ from typing import Final
 
 import aiohttp
 
-from bench.cluster import Nodes
-from bench.moves.calls import Caller
-from bench.moves.fleet import NAMESPACE, ServedFleet
-from bench.processes import Processes
-from bench.rows import (
+from tests.rig.http_fleet import NAMESPACE, ServedFleet
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import (
     Bar,
     Row,
     Spread,
@@ -35,6 +34,7 @@ from bench.rows import (
     publish,
     spread,
 )
+from tests.rig.traffic import Caller
 
 EXECUTORS: Final = 4
 SHARDS: Final = 60

@@ -26,7 +26,7 @@ from typing import Final
 from bench.api import target
 from bench.peers import beats, handoffs, watching
 from bench.peers.installed import lacks, names
-from bench.rows import Bar, Row, machine, missed, progress, publish
+from tests.rig.results import Bar, Row, machine, missed, progress, publish
 
 BARS: Final = (Bar(f"{beats.OURS}_etcd_http", 3.0),)
 """The target compares HTTP with HTTP, using one driver. gRPC has none, since our API is HTTP

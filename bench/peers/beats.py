@@ -25,14 +25,14 @@ import msgspec
 from bench.api import target
 from bench.api.driven import driven
 from bench.api.driver import FIRST_SEQUENCE, Drive
-from bench.cluster import Nodes
 from bench.consensus import etcd
-from bench.cpu import cpu_s
 from bench.peers.driver import TTL_S, Keep, Kept, report
 from bench.peers.installed import lacks, start_redis
-from bench.processes import Processes
-from bench.rows import Row, higher_is_better, progress
 from coordinator.core.tracking.reports import REPORT_INTERVALS
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, higher_is_better, progress
 
 OURS: Final = "heartbeats_per_core_s"
 AT_REST: Final = "at_rest_per_core_s"

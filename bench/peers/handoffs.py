@@ -20,13 +20,13 @@ from typing import Any, Final
 import aiohttp
 
 from bench.api import target
-from bench.cluster import Nodes
 from bench.consensus import etcd
-from bench.cpu import cpu_s
 from bench.peers.installed import lacks
-from bench.processes import Processes
-from bench.rows import Row, lower_is_better, progress
 from shard_coordinator import Executor, Operator, Shard
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, lower_is_better, progress
 
 EXECUTORS: Final = ("executor-0", "executor-1")
 SHARDS: Final = 20

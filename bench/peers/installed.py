@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.consensus import etcd
-from bench.processes import Processes, free_ports
+from tests.rig.processes import Processes, free_ports
 
 READY_S: Final = 20.0
 LOOK_S: Final = 0.05

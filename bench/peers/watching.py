@@ -18,16 +18,16 @@ from typing import Any, Final
 import aiohttp
 
 from bench.api import target
-from bench.cluster import Nodes
 from bench.consensus import etcd
-from bench.cpu import cpu_s
 from bench.fanout.routers import Watch
 from bench.fanout.watchers import Watchers
 from bench.peers.driver import command
 from bench.peers.installed import lacks, start_redis
 from bench.peers.routers import VERSION
-from bench.processes import Processes
-from bench.rows import Row, lower_is_better, progress
+from tests.rig.cpu import cpu_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, lower_is_better, progress
 
 ROUTERS: Final = 1_000
 SHARDS: Final = 1_000

@@ -22,7 +22,7 @@ from bench.balance.rules import Mergify, Rule, Uber
 from bench.chart import axis, lines, save
 from bench.replay.play import Played, Setting, mean, play
 from bench.replay.series import Series, read_series
-from bench.rows import progress
+from tests.rig.results import progress
 
 CHART: Final = Path("bench/results/replay.svg")
 UBER_COOLDOWN_S: Final = 60.0

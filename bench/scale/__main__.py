@@ -26,10 +26,10 @@ from statistics import linear_regression
 from typing import Final
 
 from bench.failover.__main__ import tail_of_logs
-from bench.processes import Processes
-from bench.rows import Row, lower_is_better, progress, publish
 from bench.scale import growth, recovery
 from bench.scale.run import Run, Size
+from tests.rig.processes import Processes
+from tests.rig.results import Row, lower_is_better, progress, publish
 
 SIZES: Final = (100_000, 1_000_000)
 ENTRIES: Final = 2_000

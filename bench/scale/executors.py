@@ -14,9 +14,9 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from bench.cluster import Nodes
 from shard_coordinator.connection import NOT_MODIFIED
 from shard_coordinator.executor.assignments import POLL_WAIT_S, PREFER
+from tests.rig.nodes import Nodes
 
 CONNECTIONS: Final = 16
 ASK_S: Final = 30.0

@@ -15,7 +15,6 @@ from math import exp, log
 from typing import Final
 
 from bench.planner import BEGAN_S, HEARD_S, NAME, Fleet, fleet_of
-from bench.rows import progress
 from coordinator.core.commands import (
     Applied,
     AssignShards,
@@ -34,6 +33,7 @@ from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.store.codec import encode_snapshot, read_snapshot
+from tests.rig.results import progress
 
 SHARDS: Final = (1_000, 10_000, 100_000, 1_000_000)
 ON_EXECUTORS: Final = 100

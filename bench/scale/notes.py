@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from bench.rows import percentile
 from bench.scale.node import Change, Note
+from tests.rig.results import percentile
 
 LINE: Final = msgspec.json.Decoder(Note)
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from bench.processes import Processes
-from bench.release import unpack_release
-from bench.rows import Bar, Row, lower_is_better, missed, progress
 from bench.scale.run import Run, Size
 from bench.scale.stalls import OPERATIONS, StallRun
+from tests.rig.processes import Processes
+from tests.rig.releases import unpack_release
+from tests.rig.results import Bar, Row, lower_is_better, missed, progress
 
 LAG_MAX_MS: Final = 100.0
 MEMORY_MB: Final = 400.0

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.api.target import done
-from bench.cluster import Nodes
-from bench.processes import Processes
-from bench.release import module_arguments
-from bench.rows import Row, progress
 from bench.scale.executors import Executors
 from bench.scale.notes import Notebook, lag_of
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.releases import module_arguments
+from tests.rig.results import Row, progress
 
 NAMESPACE: Final = "scale"
 NEW: Final = {

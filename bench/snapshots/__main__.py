@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench.processes import Processes, free_ports
-from bench.rows import Row, progress, publish
+from tests.rig.processes import Processes, free_ports
+from tests.rig.results import Row, progress, publish
 
 STALL_MAX_MS: Final = 50.0
 RSS_MAX_MB: Final = 600.0

@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from bench.rows import percentile
+from tests.rig.results import percentile
 
 LOOK_EVERY_S: Final = 0.002
 

@@ -27,10 +27,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from bench.cluster import Nodes
-from bench.failover.elections import leaders_by_term, rivals
-from bench.processes import Processes
-from bench.rows import Row, progress, publish
 from bench.scale.notes import Notebook
 from bench.soak.churn import KILLED, Churn
 from bench.soak.flatness import trend
@@ -39,6 +35,10 @@ from coordinator.demo.ownership import epoch_faults, moves, overlaps
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.elections import leaders_by_term, rivals
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, progress, publish
 
 EXECUTORS: Final = 8
 SHARDS: Final = 120

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from bench.rows import progress
 from coordinator.demo.fleet import Fleet
 from shard_coordinator import ShardCoordinatorError
+from tests.rig.results import progress
 
 BETWEEN_S: Final = (0.3, 2.0)
 AWAY_S: Final = (0.5, 8.0)

@@ -8,13 +8,13 @@ import aiohttp
 import pytest
 import uvicorn
 
-from bench.asgi.servers import run_servers
 from shard_coordinator import Operator
 from shard_coordinator.asgi import ShardMiddleware, middleware
 from shard_coordinator.asgi.worker import Worker
 from tests.asgi.service import build_app
 from tests.client.conftest import NAMESPACE, Cluster
 from tests.ports import free_port
+from tests.rig.web_servers import run_servers
 from tests.waiting import until
 
 

@@ -15,12 +15,12 @@ import types
 import aiohttp
 import pytest
 
-from bench.asgi.servers import wait_for_port
-from bench.cluster import Nodes
 from coordinator.api.auth.tokens import generate_token, hash_token
 from shard_coordinator import FencedOut, Operator
 from tests.docs.pages import ROOT
 from tests.ports import free_port, free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.web_servers import wait_for_port
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]

@@ -14,10 +14,10 @@ from bench.balance.cases import Asked, Row, rows_of
 from bench.balance.fleet import Fleet
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Uber, run
-from bench.balance.snapshots import Snapshot, executor_counts, read_folder, read_snapshot
 from bench.balance.starts import STARTS
 from bench.balance.verdict import misses, near_ratio, summary
 from bench.chart import axis, lines, points
+from tests.rig.load_snapshots import Snapshot, executor_counts, read_folder, read_snapshot
 
 DATA = Path(__file__).parents[2] / "bench" / "data"
 

@@ -3,7 +3,7 @@
 import math
 import os
 
-from bench.cpu import cpu_s
+from tests.rig.cpu import cpu_s
 
 
 def test_it_grows_with_what_is_computed():

@@ -1,6 +1,6 @@
 """Leaders are read from the node logs by term."""
 
-from bench.failover.elections import leaders_by_term, rivals
+from tests.rig.elections import leaders_by_term, rivals
 
 
 def test_two_leaders_of_one_term_are_told_and_one_that_led_twice_is_not(tmp_path):

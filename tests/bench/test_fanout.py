@@ -8,8 +8,8 @@ from aiohttp.test_utils import TestServer
 
 from bench.fanout.__main__ import ROUTERS, Change, bars_of, rows_of
 from bench.fanout.routers import Fleet, Watch, connect
-from bench.rows import missed
 from tests.ports import free_port
+from tests.rig.results import missed
 
 WAIT_S = 20.0
 

@@ -13,7 +13,7 @@ from bench.peers.beats import rows_of
 from bench.peers.driver import command, field, report, varint
 from bench.peers.installed import lacks
 from bench.peers.routers import EtcdRouter, RedisRouter
-from bench.rows import missed
+from tests.rig.results import missed
 
 
 def test_numbers_and_bytes_are_written_as_protobuf_has_them():

@@ -6,8 +6,8 @@ import pytest
 from aiohttp import ClientSession, ClientTimeout, web
 from aiohttp.test_utils import TestServer
 
-from bench.failover.registers import Register, Registers, Try
 from tests.ports import free_port
+from tests.rig.registers import Register, Registers, Try
 
 
 def done(number, began_at, ended_at):

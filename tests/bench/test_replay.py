@@ -9,12 +9,12 @@ import pytest
 from bench import mergify
 from bench.balance.ours import Ours
 from bench.balance.rules import Mergify, run
-from bench.balance.snapshots import read_snapshot
 from bench.balance.starts import hashed
 from bench.replay import __main__ as replay
 from bench.replay.play import Setting, play
 from bench.replay.series import read_series
 from coordinator.demo.workload import SERIES
+from tests.rig.load_snapshots import read_snapshot
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,8 @@ from bench.chart import LogAxis, shares
 from bench.headlines import HEADLINES, headline_table
 from bench.report import BEGIN, CHART, END, PAGE, read_runs, store_run, update_page
 from bench.report_tables import TABLES
-from bench.rows import Row, Spread
 from coordinator import __version__
+from tests.rig.results import Row, Spread
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import json
 import math
 
-from bench.rows import (
+from tests.rig.results import (
     Bar,
     Row,
     higher_is_better,

@@ -7,7 +7,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from bench.rows import Row
 from bench.scale import recovery
 from bench.scale.__main__ import bars_of, judged
 from bench.scale.growth import fitted
@@ -15,6 +14,7 @@ from bench.scale.node import Change, Note
 from bench.scale.notes import Notebook, lag_of
 from bench.scale.run import Size
 from bench.soak.flatness import trend
+from tests.rig.results import Row
 
 
 def note(at: float, *stalls_ms: float, looks: int = 100) -> Note:

@@ -11,9 +11,9 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Executor, Operator, Shard
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 NAMESPACE = "flights"

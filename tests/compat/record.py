@@ -6,8 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.release import COMMITS, module_arguments, unpack_release
 from tests.compat.release import FIXTURES
+from tests.rig.releases import COMMITS, module_arguments, unpack_release
 
 if __name__ == "__main__":
     *_, version = COMMITS

@@ -10,9 +10,9 @@ import pytest
 
 import client
 import shard_coordinator
-from bench.release import ROOT
 from client._aliases import ALIASES
 from tests.compat.release import read_fixture
+from tests.rig.releases import ROOT
 
 
 def python(*arguments):

@@ -6,7 +6,6 @@ import tomllib
 
 import pytest
 
-from bench.release import ROOT
 from coordinator.api.auth.tokens import TokenEntry
 from coordinator.config.settings import Settings
 from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, OTHERS, PREFIX
@@ -14,6 +13,7 @@ from shard_coordinator.cli.commands.root import shardctl
 from tests.compat import describe
 from tests.compat.compare import interface_breaks
 from tests.compat.release import VERSIONS, cases, read_all, read_fixture
+from tests.rig.releases import ROOT
 
 KITS = read_all("kit.json")
 

@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from bench.cluster import Nodes
 from shard_coordinator import Operator, Router
 from tests.compat import test_rolling_upgrade as upgrade
+from tests.rig.nodes import Nodes
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
-from bench.release import COMMITS, ReleaseUnavailableError, module_arguments, unpack_release
 from shard_coordinator import Conflict, Operator, Router
 from tests.fencing_store import FencingStore
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.releases import COMMITS, ReleaseUnavailableError, module_arguments, unpack_release
 from tests.system.cluster import agree
 from tests.waiting import until
 

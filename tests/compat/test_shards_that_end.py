@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.release import module_arguments
 from shard_coordinator import Executor, Operator, Router, Switchboard
 from tests.client.conftest import NAMESPACE, Cluster
 from tests.compat.test_rolling_upgrade import processes, release  # noqa: F401 - fixtures
 from tests.fencing_store import FencingStore
+from tests.rig.nodes import Nodes
+from tests.rig.releases import module_arguments
 from tests.waiting import until
 
 # ruff: noqa: F811 - the fixtures

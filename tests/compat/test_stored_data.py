@@ -6,8 +6,6 @@ import socket
 import msgspec
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes, free_ports
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.core.model.load_checkpoint import unpack_chunk
 from coordinator.core.planner import run_to_completion
@@ -18,6 +16,8 @@ from shard_coordinator import Owner, Router
 from shard_coordinator.table_file import read_table
 from tests.compat.compare import data_changes, snapshot_tables
 from tests.compat.release import VERSIONS, cases, read_all, read_fixture
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes, free_ports
 from tests.store.encoding import decode_snapshot
 from tests.waiting import until
 

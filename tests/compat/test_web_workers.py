@@ -9,11 +9,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from bench.release import module_arguments
 from tests.asgi import conftest as asgi
 from tests.client.conftest import NAMESPACE
 from tests.compat import test_rolling_upgrade as upgrade
 from tests.ports import free_port
+from tests.rig.releases import module_arguments
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

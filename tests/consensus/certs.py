@@ -4,8 +4,8 @@ import shutil
 import ssl
 from pathlib import Path
 
-from bench.cluster import make_certificates
 from coordinator.consensus import PeerCertificates
+from tests.rig.nodes import make_certificates
 
 
 def make_certs(folder, *nodes, days=365):

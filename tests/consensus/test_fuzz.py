@@ -1,6 +1,6 @@
 """Decoders reject invalid bytes quickly and with the documented error.
 
-`python -m bench.fuzz` runs the same targets longer, guided by coverage.
+`python -m tests.fuzz` runs the same targets longer, guided by coverage.
 """
 
 import random
@@ -13,8 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bench.fuzz.corpus import framed, spoiled, valid, valid_messages
-from bench.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, strangers
 from coordinator.consensus.base.codec import (
     FRAME_BYTES_MAX,
     REQUIRED_FIELDS,
@@ -24,6 +22,8 @@ from coordinator.consensus.base.codec import (
     unpack,
 )
 from coordinator.consensus.transport.handshake import encode_hello
+from tests.fuzz.corpus import framed, spoiled, valid, valid_messages
+from tests.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, strangers
 
 SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 CORPUS = valid()
@@ -132,9 +132,9 @@ def frames_with_a_broken_check():
 
 
 def test_without_atheris_the_command_says_so_and_ends_with_2():
-    hidden = "import sys; sys.modules['atheris'] = None; import runpy; sys.argv = ['bench.fuzz']"
+    hidden = "import sys; sys.modules['atheris'] = None; import runpy; sys.argv = ['tests.fuzz']"
     ended = subprocess.run(
-        [sys.executable, "-c", f"{hidden}; runpy.run_module('bench.fuzz', run_name='__main__')"],
+        [sys.executable, "-c", f"{hidden}; runpy.run_module('tests.fuzz', run_name='__main__')"],
         capture_output=True,
         text=True,
         timeout=30,

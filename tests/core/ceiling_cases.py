@@ -2,7 +2,7 @@
 
 import random
 
-from bench.ceilings import Case
+from tests.rig.ceilings import Case
 
 
 def skewed_case(shards, executors, seed=0):

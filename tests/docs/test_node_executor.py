@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Operator
 from tests.ports import free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 NODE = shutil.which("node")

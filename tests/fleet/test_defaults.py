@@ -2,11 +2,11 @@
 
 import pytest
 
-from bench.fleet.harness import Case, run
-from bench.fleet.loads import FILES
-from bench.fleet.mixed import mixed
-from bench.fleet.scenarios import RECOVERY
-from bench.fleet.stability import STABILITY
+from tests.fleet.harness import Case, run
+from tests.fleet.loads import FILES
+from tests.fleet.mixed import mixed
+from tests.fleet.scenarios import RECOVERY
+from tests.fleet.stability import STABILITY
 
 pytestmark = pytest.mark.timeout(600)
 

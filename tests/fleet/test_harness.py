@@ -2,19 +2,15 @@
 
 import asyncio
 import itertools
-import json
 import random
-import subprocess
-import sys
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bench.fleet.harness import Case, run
-from bench.fleet.loads import FILES, HEAVIEST, best_possible, draw
-from bench.fleet.peers import PEERS, under
-from bench.fleet.process import NAMESPACE, STOP_S
+from tests.fleet.harness import Case, run
+from tests.fleet.loads import FILES, HEAVIEST, best_possible, draw
+from tests.fleet.process import NAMESPACE, STOP_S
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=6), st.integers(1, 3))
@@ -92,38 +88,3 @@ def test_a_seed_repeats_and_a_killed_executor_hands_nothing_over():
     for seed, trace in zip((1, 1, 2), traces, strict=True):
         assert run(scenario, Case(seed), trace.append).unmet == ()
     assert traces[0] == traces[1] != traces[2]
-
-
-@pytest.mark.parametrize(("peer", "shards", "moves"), [("uber", 100, 22), ("mergify", 40, 4)])
-def test_a_peer_rule_alone_moves_shards_at_its_pace(peer, shards, moves):
-    async def scenario(fleet):
-        fleet.workload.reporting = "none"
-        await fleet.warm_up(1, shards=shards, seconds=20)
-        fleet.event("join")
-        fleet.join(1)
-        await asyncio.sleep(66)
-
-    assert run(under(PEERS[peer], scenario), Case()).moves == moves
-
-
-def bench(*arguments):
-    command = [sys.executable, "-m", "bench.fleet", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
-
-
-def test_the_comparison_prints_a_table_of_all_methods():
-    ended = bench("scale_out", "--size", "3", "--compare", "--json")
-    *rows, summary = map(json.loads, ended.stdout.splitlines())
-    assert summary["tables"][0]["head"][1:] == ["ours", "uber", "mergify"]
-    assert {row["name"]: row["value"] for row in rows}["scale_out_mergify_moves"] == 6
-    assert ended.returncode == (1 if summary["missed"] else 0)
-
-
-@pytest.mark.parametrize(
-    ("argument", "message"),
-    [("nothing", "unknown scenario"), ("--seeds=5-2", "such as 0-9"), ("--size=1", "at least 3")],
-)
-def test_bad_arguments_are_explained(argument, message):
-    ended = bench(argument)
-    assert ended.returncode == 2
-    assert message in ended.stderr

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.runtime.fd_limits import RESERVED, max_connections, raise_limit
 from tests.hostile.callers import Caller, crowd
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 
 FILES = 200
 FEW_FILES = (

@@ -12,7 +12,7 @@ from tests.supply.lock import ROOT
 def test_requests_generated_from_openapi_get_only_documented_responses():
     pytest.importorskip("schemathesis", reason="needs the extra `fuzz`")
     ended = subprocess.run(
-        [sys.executable, "-m", "bench.fuzz_api", "--cases", "1", "--examples", "1", "--json"],
+        [sys.executable, "-m", "tests.fuzz_api", "--cases", "1", "--examples", "1", "--json"],
         cwd=ROOT,
         capture_output=True,
         text=True,

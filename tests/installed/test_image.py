@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.processes import free_ports
 from tests.installed.debian import INSTALL_WITHIN_S, ROOT, needed, run, steps, wait_for
+from tests.rig.processes import free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needed]
 

@@ -22,8 +22,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.cluster import Nodes
-from bench.processes import Processes
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 
 TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nsenter": "util-linux"}
 """Required command -> its Debian package."""

@@ -22,9 +22,9 @@ from pathlib import Path
 
 import aiohttp
 
-from bench.cluster import Nodes
-from bench.processes import Processes
-from bench.rows import percentile, progress
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import percentile, progress
 
 WRITERS = 8
 PAUSE_S = (0.0, 0.02)

@@ -3,13 +3,13 @@
 import asyncio
 import contextlib
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.demo.fleet import Fleet
 from coordinator.demo.lookups import classify
 from coordinator.demo.ownership import by_key, epoch_faults, overlaps
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 
 LEASE_S = 2.0
 POLICY = {

@@ -7,8 +7,8 @@ import sys
 
 import aiohttp
 
-from bench.cluster import Nodes
 from tests.consensus.certs import make_certs
+from tests.rig.nodes import Nodes
 
 API_NAME = "localhost"
 PROGRAM_S = 50

@@ -6,12 +6,12 @@ import signal
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.demo.fleet import Fleet
 from coordinator.demo.ownership import by_key, epoch_faults, moves, overlaps
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 
 NAMESPACE = "flights"
 EXECUTORS = {f"executor-{number}": f"host-{number}" for number in range(1, 5)}

@@ -17,11 +17,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.provision import authority
 from shard_coordinator import Operator
 from tests.ports import free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -9,10 +9,10 @@ import time
 import msgspec
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Operator
 from tests.fencing_store import FencingStore
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.system.namespaces import NamespacedNodes, Network, lack
 from tests.system.worker import Task
 from tests.waiting import until

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Executor, Operator, ShardCoordinatorError
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 NAMESPACE = "moved"

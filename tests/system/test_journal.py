@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 

@@ -11,11 +11,11 @@ import sys
 
 import pytest
 
-from bench.processes import Processes
 from coordinator.provision import authority
 from shard_coordinator import Operator, errors
 from tests.dns import StubDns
 from tests.ports import free_ports
+from tests.rig.processes import Processes
 from tests.system.test_deployment_guide import block, typed
 from tests.waiting import until
 

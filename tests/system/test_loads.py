@@ -5,10 +5,10 @@ import contextlib
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from shard_coordinator import Executor, Operator
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

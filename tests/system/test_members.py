@@ -4,9 +4,9 @@ import asyncio
 import json
 import sys
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from tests.ports import free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 NAMESPACE = "members"

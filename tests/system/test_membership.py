@@ -6,11 +6,11 @@ import signal
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Operator
 from tests.client.cli_run import run
 from tests.client.fleet import CallbackLog
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from bench.processes import Processes
+from tests.rig.processes import Processes
 from tests.system.namespaces import Network, lack
 
 pytestmark = pytest.mark.skipif(lack() is not None, reason=lack() or "")
@@ -43,7 +43,7 @@ def test_killed_test_leaves_no_interface(tmp_path):
     script = f"""
         import asyncio
         from pathlib import Path
-        from bench.processes import Processes
+        from tests.rig.processes import Processes
         from tests.system.namespaces import Network
 
         async def run():

@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from coordinator.demo.lookups import Outage
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.system.running import judged, running
 
 WRITES_AGAIN_S = 2.0

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from bench.failover.elections import rivals
-from bench.failover.registers import DEFINITE, Registers
-from bench.processes import Processes
+from tests.rig.elections import rivals
+from tests.rig.processes import Processes
+from tests.rig.registers import DEFINITE, Registers
 from tests.system.cluster import Beats, agree, term_of
 from tests.system.namespaces import NamespacedNodes, Network, lack
 from tests.waiting import until

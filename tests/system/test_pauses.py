@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.failover.elections import leaders_by_term, rivals
-from bench.failover.registers import DEFINITE, Registers
-from bench.processes import Processes
+from tests.rig.elections import leaders_by_term, rivals
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.registers import DEFINITE, Registers
 from tests.system.cluster import Beats, agree
 from tests.waiting import until
 

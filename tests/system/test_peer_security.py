@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from tests.consensus.certs import make_certs
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

@@ -7,10 +7,10 @@ import sys
 import msgspec
 import pytest
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from shard_coordinator import Operator
 from shard_coordinator.errors import ShardCoordinatorError
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.system.worker import Task
 from tests.waiting import until
 

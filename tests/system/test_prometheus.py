@@ -10,9 +10,9 @@ import msgspec
 import pytest
 import yaml
 
-from bench.cluster import Nodes
-from bench.processes import Processes
 from tests.ports import free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 from tests.waiting import until
 
 pytestmark = [

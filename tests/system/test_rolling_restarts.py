@@ -6,12 +6,12 @@ import contextlib
 import aiohttp
 import pytest
 
-from bench.cluster import Nodes
-from bench.moves.calls import Caller, Traffic
-from bench.moves.fleet import NAMESPACE, ServedFleet
-from bench.moves.served import Task
-from bench.processes import Processes
 from shard_coordinator import ShardCoordinatorError
+from tests.rig.http_executor import Task
+from tests.rig.http_fleet import NAMESPACE, ServedFleet
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.traffic import Caller, Traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from bench.processes import Processes
 from shard_coordinator import Executor, Operator, Router, errors
+from tests.rig.processes import Processes
 from tests.system.secured import SecuredNodes
 from tests.waiting import until
 

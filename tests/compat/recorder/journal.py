@@ -9,10 +9,10 @@ import random
 import sqlite3
 from pathlib import Path
 
-from bench.processes import free_ports
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.core import commands as c
 from coordinator.core.model.types import NamespaceKind
+from coordinator.demo.processes import free_ports
 from coordinator.force_new_cluster import recover_from_journal
 from coordinator.runtime.clock import SystemClock
 from coordinator.store.codec import FORMATS

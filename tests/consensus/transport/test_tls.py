@@ -14,7 +14,6 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bench.fuzz.corpus import spoiled
 from coordinator.consensus import (
     ConsensusConfig,
     ConsensusError,
@@ -33,6 +32,7 @@ from coordinator.consensus.transport.tls import (
 from tests.consensus.certs import client_context, copy_of, files_of, make_certs
 from tests.consensus.cluster import Cluster, Register
 from tests.consensus.transport.test_links import connect, framed, read_frame, said_until_closed
+from tests.fuzz.corpus import spoiled
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

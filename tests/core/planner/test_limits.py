@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from bench.ceilings import balance
 from coordinator.core.model.eligibility import Limits, Usage
 from coordinator.core.model.pools import Pool, PoolMap
 from coordinator.core.planner import (
@@ -22,6 +21,7 @@ from coordinator.core.planner import (
     whatif,
 )
 from tests.core.ceiling_cases import lower_bound, skewed_case
+from tests.rig.ceilings import balance
 
 OPTIONS = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=100)
 POOLS = PoolMap([Pool(name="eu", prefixes=("eu",), zones=("eu",))])

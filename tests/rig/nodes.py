@@ -4,10 +4,10 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.processes import Processes
 from coordinator.api.auth.tokens import generate_token, hash_token
 from coordinator.demo.nodes import LocalNodes
 from coordinator.provision.authority import issue_for_members
+from tests.rig.processes import Processes
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Final
 
-from bench.fleet.loads import HEAVIEST, best_possible, draw
-from bench.fleet.process import NAMESPACE, Ledger, Process, Workload
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
+from tests.fleet.loads import HEAVIEST, best_possible, draw
+from tests.fleet.process import NAMESPACE, Ledger, Process, Workload
 
 LEVEL: Final = 1.25
 """Level: every shard runs, and the hottest executor is within this factor of `best_possible`."""

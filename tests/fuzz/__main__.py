@@ -1,7 +1,7 @@
 """Fuzzes the decoders for peer traffic and stored data.
 
-`python -m bench.fuzz --seconds 60 [--json]`. Coverage-guided with atheris (`pip install
-'shard-coordinator[bench]'`). Targets run in turn, each in its own process. Exit status: 0 if
+`python -m tests.fuzz --seconds 60 [--json]`. Coverage-guided with atheris (`pip install
+'shard-coordinator[fuzz]'`). Targets run in turn, each in its own process. Exit status: 0 if
 nothing is found, 1 if an input fails (it is saved and printed), 2 if atheris is missing.
 """
 
@@ -25,7 +25,7 @@ def fuzz(target: str, arguments: list[str]) -> None:
     import atheris
 
     with atheris.instrument_imports(include=["coordinator.consensus", "coordinator.store.codec"]):
-        from bench.fuzz.targets import TARGETS
+        from tests.fuzz.targets import TARGETS
     atheris.Setup([sys.argv[0], *arguments], TARGETS[target])
     atheris.Fuzz()
 
@@ -37,7 +37,7 @@ def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, 
             (Path(corpus) / f"seed-{number}").write_bytes(seed)
         ended = subprocess.run(
             [
-                *(sys.executable, "-m", "bench.fuzz", "--target", target, "--"),
+                *(sys.executable, "-m", "tests.fuzz", "--target", target, "--"),
                 *(f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES_MAX}"),
                 *(f"-rss_limit_mb={MEMORY_MB_MAX}", f"-timeout={INPUT_S_MAX}"),
                 *("-print_final_stats=1", "-verbosity=1", f"-artifact_prefix={kept}/"),
@@ -67,26 +67,26 @@ def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, 
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.fuzz", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--seconds", type=int, default=60, help="total duration (60)")
     parser.add_argument("--json", action="store_true", help="print one JSON object per target")
     parser.add_argument("--only", help="fuzz only this target")
     parser.add_argument(
-        "--keep", type=Path, default=Path("bench/results"), help="directory for failing inputs"
+        "--keep", type=Path, default=Path("build/fuzz"), help="directory for failing inputs"
     )
     parser.add_argument("--target", help=argparse.SUPPRESS)
     parser.add_argument("rest", nargs="*", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if importlib.util.find_spec("atheris") is None:
         sys.stderr.write(
-            "bench.fuzz needs atheris, which this Python does not have: pip install"
-            " 'shard-coordinator[bench]' (Linux on x86-64). The tests fuzz the same targets"
+            "tests.fuzz needs atheris, which this Python does not have: pip install"
+            " 'shard-coordinator[fuzz]' (Linux on x86-64). The tests fuzz the same targets"
             " without it: pytest tests/consensus/test_fuzz.py\n"
         )
         return 2
     if arguments.target:
         fuzz(arguments.target, arguments.rest)
-    from bench.fuzz.corpus import valid
+    from tests.fuzz.corpus import valid
 
     corpus = valid()
     if arguments.only is not None and arguments.only not in corpus:

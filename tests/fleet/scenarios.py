@@ -7,8 +7,8 @@ and 200 shards.
 import asyncio
 from typing import Final
 
-from bench.fleet.harness import LEVEL, SHARDS_PER_EXECUTOR, WARM_UP_S, Fleet, Scenario
-from bench.fleet.process import NAMESPACE
+from tests.fleet.harness import LEVEL, SHARDS_PER_EXECUTOR, WARM_UP_S, Fleet, Scenario
+from tests.fleet.process import NAMESPACE
 
 LEASES_OVER_S: Final = 12.0
 DRAIN_IN_FLIGHT: Final = 64

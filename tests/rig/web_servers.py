@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from bench.processes import Processes, free_ports
 from shard_coordinator import Operator
+from tests.rig.processes import Processes, free_ports
 
 WAIT_S: Final = 60.0
 _ROOT: Final = Path(__file__).parents[2]

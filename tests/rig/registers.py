@@ -15,7 +15,7 @@ from typing import Final, Self
 import aiohttp
 import msgspec
 
-from bench.cluster import Nodes
+from tests.rig.nodes import Nodes
 
 PAUSE_S: Final = 0.04
 """The delay after a response. Six writers make about 120 writes per second."""

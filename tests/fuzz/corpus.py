@@ -4,7 +4,6 @@ import random
 from itertools import pairwise
 from typing import Any, Final
 
-from bench.fuzz.targets import HELLO
 from coordinator.consensus.base.codec import NONCE_FIELDS, OPTIONAL_FIELDS, REQUIRED_FIELDS, pack
 from coordinator.consensus.storage.snapshot_format import SnapshotWriter
 from coordinator.consensus.transport.handshake import Rejection, encode_hello, encode_rejection
@@ -13,6 +12,7 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS, encode_snapshot
+from tests.fuzz.targets import HELLO
 
 ENTRY: Final = (b"\0command", 8, 3)
 SPECIAL: Final[dict[str, Any]] = {

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from bench.fleet.harness import Fleet, Scenario
+from tests.fleet.harness import Fleet, Scenario
 
 
 async def at_rest(fleet: Fleet) -> None:

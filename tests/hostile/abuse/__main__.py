@@ -1,8 +1,8 @@
 """Sends slow, oversized, long-polling and unread requests to a local cluster, all at once.
 
-`python -m bench.attack --seconds 30 [--json]`. The attackers connect to the leader of three nodes
-while legitimate executors send it 160 heartbeats per second. Authentication is off, which models a
-stolen token. Exits with 0 if the targets are met.
+`python -m tests.hostile.abuse --seconds 30 [--json]`. The attackers connect to the leader of three
+nodes while legitimate executors send it 160 heartbeats per second. Authentication is off, which
+models a stolen token. Exits with 0 if the targets are met.
 """
 
 import argparse
@@ -20,11 +20,11 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from bench.attack.attackers import Attack
-from bench.attack.honest import EXECUTORS, Fleet, Notes
-from bench.cluster import Nodes
-from bench.processes import Processes
-from bench.rows import Row, percentile, progress, publish
+from tests.hostile.abuse.attackers import Attack
+from tests.hostile.abuse.honest import EXECUTORS, Fleet, Notes
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, percentile, progress, publish
 
 QUIET_S: Final = 5.0
 P99_MAX_MS: Final = 250.0
@@ -173,7 +173,7 @@ async def attack(
     )
     path = folder / "attack.json"
     path.write_bytes(msgspec.json.encode(order))
-    argv = [sys.executable, "-m", "bench.attack.attackers", str(path)]
+    argv = [sys.executable, "-m", "tests.hostile.abuse.attackers", str(path)]
     started = await processes.start("attackers", argv, has_output=True)
     assert started.stdout is not None
     async with asyncio.timeout(arguments.seconds + 60):
@@ -201,7 +201,7 @@ def _faults(folder: Path, names: list[str]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.attack", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.hostile.abuse", description=__doc__)
     parser.add_argument("--seconds", type=float, default=30.0, help="attack duration (30)")
     parser.add_argument(
         "--slow",

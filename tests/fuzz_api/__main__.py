@@ -1,6 +1,6 @@
 """Fuzzes three real nodes with requests generated from /openapi.json.
 
-`python -m bench.fuzz_api [--json]`. Runs one schemathesis process per node concurrently, each with
+`python -m tests.fuzz_api [--json]`. Runs one schemathesis process per node concurrently, each with
 its own seed, until `--cases` requests are sent: valid ones, invalid ones and sequences that follow
 OpenAPI links. Exits with 0 if all responses match the document, none is an undocumented server
 error, no node logs a failure and all nodes end in the same state. Exits with 1 otherwise, or 2 if
@@ -20,9 +20,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from bench.cluster import Nodes
-from bench.processes import Processes
-from bench.rows import progress
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import progress
 
 HERE: Final = Path(__file__).parent
 CASES: Final = 20_000
@@ -40,7 +40,7 @@ async def hammer(
     """Run schemathesis once against one node and return its counts and findings."""
     report = folder / f"{node}-{seed}.json"
     os.environ["FUZZ_API_REPORT"] = str(report)
-    os.environ["SCHEMATHESIS_HOOKS"] = "bench.fuzz_api.hooks"
+    os.environ["SCHEMATHESIS_HOOKS"] = "tests.fuzz_api.hooks"
     name = f"schemathesis-{node}"
     started = await processes.start(
         name,
@@ -134,7 +134,7 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.fuzz_api", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz_api", description=__doc__)
     parser.add_argument("--cases", type=int, default=CASES, help=f"minimum cases ({CASES})")
     parser.add_argument("--examples", type=int, default=60, help="per operation and round (60)")
     parser.add_argument("--seed", type=int, default=1, help="seed of the first run (1)")

@@ -1,10 +1,10 @@
 """An executor process that serves calls for its shards over HTTP.
 
-`python -m bench.moves.served JSON`, with the fields of `Task`. Each call carries a minimum epoch.
-It is served if the shard runs here under that epoch or a later one. It is rejected immediately if
-the shard was released under that epoch, so that the caller tries the next owner. It waits if the
-epoch has not arrived yet. On SIGTERM the process hands off its shards, then rejects late calls for
-`Task.linger_s`.
+`python -m tests.rig.http_executor JSON`, with the fields of `Task`. Each call carries a minimum
+epoch. It is served if the shard runs here under that epoch or a later one. It is rejected
+immediately if the shard was released under that epoch, so that the caller tries the next owner. It
+waits if the epoch has not arrived yet. On SIGTERM the process hands off its shards, then rejects
+late calls for `Task.linger_s`.
 """
 
 import asyncio

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import msgspec
 
-from bench.cluster import Nodes
-from bench.moves.served import Task
-from bench.processes import Processes
 from shard_coordinator import Operator, Router, ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.http_executor import Task
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
 
 NAMESPACE: Final = "served"
 UP_S: Final = 20.0
@@ -69,7 +69,8 @@ class ServedFleet:
             self._task, name=name, host=f"host-of-{name}", urls=self.nodes.urls, **changes
         )
         await self.processes.start(
-            name, [sys.executable, "-m", "bench.moves.served", msgspec.json.encode(task).decode()]
+            name,
+            [sys.executable, "-m", "tests.rig.http_executor", msgspec.json.encode(task).decode()],
         )
 
     def _look(self) -> None:

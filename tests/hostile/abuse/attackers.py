@@ -1,7 +1,7 @@
 """Runs all hostile clients concurrently in one process.
 
-`python -m bench.attack.attackers FILE`, with the fields of `Attack`. Prints their outcomes as one
-JSON line. Each kind uses its own loopback address, as it would on a network.
+`python -m tests.hostile.abuse.attackers FILE`, with the fields of `Attack`. Prints their outcomes
+as one JSON line. Each kind uses its own loopback address, as it would on a network.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 import uvloop
 
-from bench.cpu import give_way
+from tests.rig.cpu import give_way
 
 GIVE_WAY: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.

@@ -4,8 +4,8 @@ import asyncio
 import math
 from typing import Final
 
-from bench.fleet.harness import Fleet
-from bench.fleet.process import Reporting
+from tests.fleet.harness import Fleet
+from tests.fleet.process import Reporting
 
 USED_MAX: Final = 0.8
 """No event leaves more demand than this fraction of the capacity, so every shard has room."""

@@ -6,9 +6,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from bench.balance.snapshots import read_snapshot
+from tests.rig.load_snapshots import read_snapshot
 
-DATA: Final = Path(__file__).parent.with_name("data")
+DATA: Final = Path(__file__).parents[2] / "bench" / "data"
 FILES: Final = {
     "flights": "flights_routes_week.csv.gz",
     "mergify": "mergify_like.csv",

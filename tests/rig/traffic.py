@@ -10,9 +10,9 @@ from typing import Final
 
 import aiohttp
 
-from bench.moves.served import MISDIRECTED
 from shard_coordinator import Owner, Router
 from shard_coordinator._support.clock import lease_now_s
+from tests.rig.http_executor import MISDIRECTED
 
 TRIES_MAX: Final = 20
 WAIT_S: Final = 0.05

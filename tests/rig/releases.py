@@ -1,4 +1,4 @@
-"""Unpacks a release from git history, to compare or run it with the current code."""
+"""Unpacks a release from git history, to run it with the current code."""
 
 import subprocess
 from pathlib import Path
@@ -8,7 +8,7 @@ COMMITS: Final = {
     "0.1.0": "0f3641fd0f929ee8e7504a02b756cf990acedfc3",
     "0.2.0": "78666a02ef7a4a495e274d61a4ed71f321e734f2",
 }
-ROOT: Final = Path(__file__).parents[1]
+ROOT: Final = Path(__file__).parents[2]
 
 
 class ReleaseUnavailableError(Exception):

@@ -1,0 +1,1 @@
+"""Nodes, executors, traffic and checks that the tests and the benchmarks share."""

@@ -1,0 +1,93 @@
+"""Runs the planner under a memory ceiling until no shard moves."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import floor, fsum
+from pathlib import Path
+from typing import Final
+
+from coordinator.api.admin.plans import LEVELS
+from coordinator.core.model.eligibility import Limits, Room, Usage
+from coordinator.core.planner import (
+    Holdings,
+    PlanExecutor,
+    PlanOptions,
+    PlanShard,
+    place,
+    plan_pass,
+)
+from shard_coordinator.errors import BadFile
+from shard_coordinator.transfer.sheet import read_sheet
+
+CEILING_RATIO: Final = 1.25
+PASSES_MAX: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """Shards with a load and a memory size, and the executors to put them on."""
+
+    loads: dict[str, float]
+    memory: dict[str, int]
+    executors: tuple[str, ...]
+    ceiling: int
+
+    @classmethod
+    def read(cls, name: str, executors: int, folder: Path) -> "Case":
+        """Read a file with the columns `key,load,memory`."""
+        sheet = read_sheet(folder / f"{name}.csv", required=("load", "memory"))
+        rows = {sheet.text(row, "key"): row for row in sheet.rows}
+        if not rows:
+            raise BadFile(f"{sheet.name} lists no shards")
+        loads = {key: sheet.number(row, "load") for key, row in rows.items()}
+        memory = {key: round(sheet.number(row, "memory")) for key, row in rows.items()}
+        return cls.of(loads, memory, executors)
+
+    @classmethod
+    def of(cls, loads: dict[str, float], memory: dict[str, int], executors: int) -> "Case":
+        """Name the executors and derive their ceiling."""
+        return cls(
+            loads,
+            memory,
+            tuple(f"e{number}" for number in range(executors)),
+            floor(CEILING_RATIO * sum(memory.values()) / executors),
+        )
+
+    def hottest(self, owners: Mapping[str, str]) -> float:
+        """Return the highest executor load divided by the mean."""
+        totals = dict.fromkeys(self.executors, 0.0)
+        for key, load in self.loads.items():
+            totals[owners[key]] += load
+        return max(totals.values()) * len(totals) / fsum(totals.values())
+
+
+def balance(case: Case) -> tuple[dict[str, str], int]:
+    """Return the planner's final owners and its number of moves. Raises if it breaks a ceiling."""
+    executors = [PlanExecutor(name) for name in case.executors]
+    empty = Usage(max_memory=case.ceiling)
+    limits = Limits(dict.fromkeys(case.executors, empty), case.memory)
+    unmeasured = [PlanShard(key, 0.0) for key in case.loads]
+    first = place(unmeasured, executors, {}, {}, room=Room(limits))
+    if first.unplaced:
+        raise ValueError(f"{len(first.unplaced)} shards fit nowhere")
+    owners = {choice.key: choice.target for choice in first.placed}
+    start_gap, stop_gap = LEVELS["tight"] or (0.0, 0.0)
+    options = PlanOptions(start_gap=start_gap, stop_gap=stop_gap, budget=32, per_executor=4)
+    moves = 0
+    for _ in range(PASSES_MAX):
+        held: dict[str, list[PlanShard]] = {name: [] for name in case.executors}
+        for key, name in owners.items():
+            held[name].append(PlanShard(key, case.loads[key]))
+        used = {name: sum(case.memory[shard.key] for shard in held[name]) for name in held}
+        usage = {name: empty.plus(len(held[name]), used[name]) for name in held}
+        holdings = replace(Holdings.of(held), limits=replace(limits, usage=usage))
+        plan = plan_pass(executors, holdings, options)
+        for move in plan.moves:
+            owners[move.key] = move.target
+            used[move.target] += case.memory[move.key]
+        if max(used.values()) > case.ceiling:
+            raise ValueError("an executor exceeds the memory ceiling")
+        if not plan.moves:
+            return owners, moves
+        moves += len(plan.moves)
+    raise ValueError(f"shards still move after {PASSES_MAX} passes")
