@@ -5,7 +5,7 @@ import contextlib
 import logging
 import os
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from types import TracebackType
 from typing import Final, Self, Unpack
@@ -106,6 +106,7 @@ class Router:
         self._saving: asyncio.Task[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self._refreshed_at: float | None = None
+        self._wants_snapshot = False
 
     async def __aenter__(self) -> Self:
         if self._file is not None:
@@ -239,9 +240,7 @@ class Router:
         refresh, and there is at most one per `REFRESH_EVERY_S`.
         """
         while not _has_new_target(owner := self._table.owner(key), epoch):
-            if self._refresh is None or self._refresh.done():
-                self._refresh = asyncio.create_task(self._refresh_once())
-            refresh, applied = self._refresh, asyncio.ensure_future(self._applied.wait())
+            refresh, applied = self._start_refresh(), asyncio.ensure_future(self._applied.wait())
             try:
                 await asyncio.wait({refresh, applied}, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -249,6 +248,19 @@ class Router:
             if refresh.done():
                 return self._table.owner(key)
         return owner
+
+    def refresh(self) -> Awaitable[object]:
+        """Request the whole table, which omits departed executors. Await the result to wait for it.
+
+        Callers share refreshes as in `misdirected`. After a failure, the table stays as it is.
+        """
+        self._wants_snapshot = True
+        return asyncio.shield(self._start_refresh())
+
+    def _start_refresh(self) -> asyncio.Task[None]:
+        if self._refresh is None or self._refresh.done():
+            self._refresh = asyncio.create_task(self._refresh_once())
+        return self._refresh
 
     async def _run(self) -> None:
         while True:
@@ -283,12 +295,13 @@ class Router:
         self._refreshed_at = self._clock()
         # The current node may be the one that is behind.
         self._connection.move_on()
+        is_whole, self._wants_snapshot = self._wants_snapshot, False
         with contextlib.suppress(errors.ShardCoordinatorError):  # keep the current table
-            await self._poll(0.0)
+            await self._poll(0.0, is_whole=is_whole)
 
-    async def _poll(self, wait_s: float) -> None:
+    async def _poll(self, wait_s: float, *, is_whole: bool = False) -> None:
         cursor = self._table.cursor
-        after = None if cursor is None or self._table.needs_snapshot else str(cursor)
+        after = None if cursor is None or is_whole or self._table.needs_snapshot else str(cursor)
         call = calls.routing(self._namespace, after=after, wait_s=wait_s)
         if after is None:
             timeout_s = min(_SNAPSHOT_STEP_S * (self._failures + 1), _SNAPSHOT_TIMEOUT_S)

@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 
 from tests.asgi import conftest as asgi
+from tests.asgi import test_sticky as sticky
 from tests.client.conftest import NAMESPACE
 from tests.compat import test_rolling_upgrade as upgrade
 from tests.ports import free_port
@@ -34,15 +35,29 @@ async def owner_of(http, url):
     return None
 
 
-async def test_each_version_forwards_to_the_other(fleet, processes, release):
+@pytest.fixture
+async def old(fleet, processes, release):
+    """The URL of the key "x" at a worker of the release, which owns that key."""
     shutil.copy(Path(__file__).with_name("released_worker.py"), release)
     port, http = free_port(), fleet.http
     program = [sys.executable, *module_arguments(release, "released_worker")]
     await processes.start("old", [*program, str(port), NAMESPACE, *fleet.endpoints])
     old = f"http://127.0.0.1:{port}/k/x"
     assert await until(lambda: owner_of(http, old), 60) == "old"
+    return old
+
+
+async def test_the_release_gets_no_sticky_sessions(fleet, old):
+    await sticky.start(fleet, "new")
+    assert {(await sticky.begin(fleet, "new"))[0] for _ in range(5)} == {"new"}
+    for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
+        assert await fleet.json("new", "/plain", headers={"x-session": value}) == "new"
+    assert await owner_of(fleet.http, old) == "old"
+
+
+async def test_each_version_forwards_to_the_other(fleet, processes, old):
     await fleet.start("new")
-    new = fleet.url("new", "/k/x")
+    new, http = fleet.url("new", "/k/x"), fleet.http
 
     for url, owner, successor in ((new, "old", "new"), (old, "new", "old")):
         assert await owner_of(http, url) == owner

@@ -147,3 +147,24 @@ class Relays:
                 exchange.cancel()
             else:
                 exchange.wind_down(self._limits, now, now)
+
+
+class SessionRequests(Relays):
+    """The requests of the `Sticky` sessions that this worker serves."""
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def wind_down(self) -> None:
+        """End the requests that would delay the exit. Background tasks get their full time."""
+        now = lease_now_s()
+        for exchange in self._open:
+            exchange.wind_down(self._limits, now, now)
+            if now >= self._limits.ends_at(self._limits.exit_began_at):
+                exchange.cancel()
+
+    async def finished(self) -> None:
+        """Wait until the requests have ended, or have ignored their cancellation."""
+        ends_at = self._limits.ends_at(lease_now_s()) + CLOSE_GRACE_S
+        while self._open and lease_now_s() < ends_at:  # noqa: ASYNC110 - also waits for the time
+            await asyncio.sleep(0.01)

@@ -76,19 +76,23 @@ class LocalShards:
             self._cpu_s, self._uses_threads = now, total_s - loop_s > total_s * _THREAD_SHARE_MIN
 
     async def admit(self, shard: Shard) -> bool:
-        """Wait until a request for a running shard may begin. Return whether the shard still runs.
+        """Wait until a request for a running shard may begin. Return whether it still runs."""
+        if time.monotonic() < self._slice_ends_at:
+            return True
+        await self.wait_for_turn()
+        return shard.may_act() and not shard.activity.is_closed
+
+    async def wait_for_turn(self) -> None:
+        """Wait until a request may begin.
 
         A backlog of CPU-bound requests would otherwise run in one iteration of the event loop, and
         delay the heartbeats until the lease is lost.
         """
-        if time.monotonic() < self._slice_ends_at:
-            return True
         while time.monotonic() >= self._slice_ends_at:
             if not self._is_slice_due:
                 self._is_slice_due = True
                 asyncio.get_running_loop().call_soon(self._begin_slice)
             await asyncio.sleep(0)
-        return shard.may_act() and not shard.activity.is_closed
 
     def _begin_slice(self) -> None:
         self._slice_ends_at, self._is_slice_due = time.monotonic() + _SLICE_S, False

@@ -5,7 +5,7 @@ import functools
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Unpack
 
 from shard_coordinator import errors
@@ -39,13 +39,14 @@ from shard_coordinator.asgi.messages import (
     with_restart_code,
 )
 from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.asgi.sessions import Forward
 from shard_coordinator.asgi.signals import exits_only_by_signal
+from shard_coordinator.asgi.sticky import SessionId, Sticky
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX, LEAVE_TIMEOUT_S
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
-from shard_coordinator.table import Owner
 
 _log: Final = logging.getLogger("client.asgi")
 
@@ -79,6 +80,7 @@ class ShardMiddleware:
         namespace: The namespace, which only this service may join.
         key: A path prefix such as "/rooms/{room}", or a function from `Request` to key. A request
             that does not match, or whose key is None, runs in the worker that received it.
+            For sessions whose id the server makes, pass a `Sticky`.
         state: A generator function that takes the `Shard`, yields its state and then saves it.
             It can raise `Reject`, or the framework's `HTTPException`, for a key that is unknown.
         always: Keys that run without a request, such as that of a scheduler.
@@ -103,7 +105,7 @@ class ShardMiddleware:
         app: App,
         *,
         namespace: str,
-        key: str | KeyFunction,
+        key: str | KeyFunction | Sticky,
         state: StateGenerator | None = None,
         always: Iterable[Key] = (),
         shard_count: int | None = None,
@@ -121,8 +123,10 @@ class ShardMiddleware:
         self._option_error: Exception | None = None
         try:
             _check_options(shard_count, peer_host, executor_options)
-            self._read_key = key_reader(key)
             self._always = read_always(always, shard_count)
+            self._read_key = _reader(
+                key, shard_count, has_unused_state=bool(state and not self._always)
+            )
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             leave_timeout_s = executor_options.get("leave_timeout_s", LEAVE_TIMEOUT_S)
             concurrency = executor_options.get("max_concurrent_callbacks", CONCURRENT_CALLBACKS_MAX)
@@ -139,7 +143,14 @@ class ShardMiddleware:
         self._ready_path: Final = ready_path
         self._timeout_s: Final = timeout_s
         self._settings: Final = WorkerSettings(
-            endpoints, namespace, name, peer_host, peer_port, router_token_file, executor_options
+            endpoints,
+            namespace,
+            name,
+            peer_host,
+            peer_port,
+            router_token_file,
+            executor_options,
+            has_sessions=isinstance(key, Sticky),
         )
         self._worker: Worker | None = None
         self._waiting = 0
@@ -184,6 +195,9 @@ class ShardMiddleware:
             raise RuntimeError(_NO_WORKER)
         if scope["type"] == "websocket":
             send = with_restart_code(send)
+        if isinstance(key, SessionId):
+            await self._route(worker, key, scope, receive, key.tagging(send))
+            return
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
         shard = None if worker.executor is None else worker.executor.owned(key)
@@ -255,7 +269,7 @@ class ShardMiddleware:
             await self._worker.close()
 
     async def _route(
-        self, worker: Worker, key: str, scope: Scope, receive: Receive, send: Send
+        self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
     ) -> None:
         if _is_test_client(scope) and worker.has_no_coordinator:
             raise RuntimeError(f"{worker.router.last_error}. {_TEST_ADVICE}")
@@ -264,13 +278,13 @@ class ShardMiddleware:
             self._check_order(scope, portable, worker.lifespan)
         first = await receive() if has_small_body(scope) else None
 
-        async def there(owner: Owner) -> None:
-            link = await worker.peers.link(owner.address, worker.name)
+        async def there(address: str, key: str) -> None:
+            link = await worker.peers.link(address, worker.name)
             relay = functools.partial(forward, link, key, portable, receive, first=first)
             await worker.relays.run(scope, send, relay)
 
         try:
-            shard = await self._deliver(worker, key, there)
+            here = await self._deliver(worker, key, there)
         except OwnerError as error:
             if error.original is None:
                 raise
@@ -280,20 +294,26 @@ class ShardMiddleware:
             self._warn("request_not_served shard=%r error=%s", key, error)
             await respond(scope, send, *_response_for(error))
             return
-        if shard is not None:
-            receive = receive if first is None else prepend(first, receive)
-            await worker.shards.serve(shard, self.app, scope, receive, send)
+        receive = receive if first is None else prepend(first, receive)
+        if isinstance(here, Shard):
+            await worker.shards.serve(here, self.app, scope, receive, send)
+        elif here:
+            await worker.shards.wait_for_turn()
+            run = functools.partial(self.app, scope, receive)
+            await worker.sessions.requests.run(scope, send, run)
 
     async def _deliver(
-        self, worker: Worker, key: str, there: Callable[[Owner], Awaitable[None]]
-    ) -> Shard | None:
-        """Forward the request, or return its shard once that runs in this worker."""
+        self, worker: Worker, key: str | SessionId, there: Forward
+    ) -> Shard | bool | None:
+        """Forward the request, or return its shard (for a session, True) once it can run here."""
         deadline = lease_now_s() + self._timeout_s
         delay_s = _RETRY_S
         while True:
             # Even during an outage one attempt is made: the owner may still have its lease.
             wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
             try:
+                if isinstance(key, SessionId):
+                    return await worker.sessions.deliver(key, there)
                 return await self._attempt(worker, key, there, wait_s)
             except (errors.Unavailable, errors.RateLimited) as error:
                 if isinstance(error, errors.RateLimited):
@@ -311,7 +331,7 @@ class ShardMiddleware:
             delay_s = min(delay_s * 2, _RETRY_MAX_S)
 
     async def _attempt(
-        self, worker: Worker, key: str, there: Callable[[Owner], Awaitable[None]], wait_s: float
+        self, worker: Worker, key: str, there: Forward, wait_s: float
     ) -> Shard | None:
         if worker.router.is_parked(key):
             raise errors.ShardParked("the shard is parked")
@@ -323,7 +343,9 @@ class ShardMiddleware:
                 raise errors.Unassigned("the shard has no owner")
             self._looked_up.add(key)
             asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
-        shard = await worker.switchboard.call(key, _local, there, timeout_s=wait_s)
+        shard = await worker.switchboard.call(
+            key, _local, lambda owner: there(owner.address, key), timeout_s=wait_s
+        )
         if shard is not None and not await worker.shards.admit(shard):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
@@ -351,6 +373,18 @@ def _check_options(shard_count: int | None, peer_host: str | None, others: Execu
         raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
     if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
         raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _reader(
+    key: str | KeyFunction | Sticky, shard_count: int | None, *, has_unused_state: bool
+) -> Callable[[Scope], str | SessionId | None]:
+    if not isinstance(key, Sticky):
+        return key_reader(key)
+    if shard_count is not None or has_unused_state:
+        raise ValueError(
+            "Sticky sessions are not shards: omit `shard_count`, and `state` without `always`"
+        )
+    return functools.partial(SessionId, key)
 
 
 def _is_test_client(scope: Scope) -> bool:

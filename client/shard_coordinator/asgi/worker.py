@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import logging
 import math
 import os
@@ -29,6 +30,7 @@ from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
 from shard_coordinator.asgi.peers import PeerClient, PeerServer
 from shard_coordinator.asgi.portable import describe_error
+from shard_coordinator.asgi.sessions import EXISTING, LOAD, NEW, Sessions
 from shard_coordinator.asgi.signals import ExitSignals
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
@@ -57,6 +59,7 @@ class WorkerSettings:
     peer_port: int
     router_token_file: str | os.PathLike[str] | None
     executor_options: Mapping[str, Any]
+    has_sessions: bool = False
 
 
 class Worker:
@@ -86,6 +89,7 @@ class Worker:
         )
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
+        self.sessions: Final = Sessions(self, self.router, self.peers, shards.limits)
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
         self._listeners: list[Listener] | None = None
@@ -105,6 +109,11 @@ class Worker:
     def name(self) -> str:
         """The executor name."""
         return f"{self._prefix}-{self._number.value}"
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the worker has begun to exit."""
+        return self._should_leave.is_set()
 
     @property
     def is_in_outage(self) -> bool:
@@ -163,7 +172,9 @@ class Worker:
 
     def _has_responses(self) -> bool:
         has_polled = self.router.is_ready or self.router.last_error is not None
-        return has_polled and self.switchboard is not None
+        is_listed = self.router.last_error is not None or self.sessions.is_listed
+        is_usable = is_listed or not self._settings.has_sessions
+        return has_polled and is_usable and self.switchboard is not None
 
     def keep_running(self, keys: tuple[str, ...]) -> None:
         """Keep these shards running somewhere in the fleet, until this worker leaves."""
@@ -177,7 +188,10 @@ class Worker:
     def watch_server(self, scope: Scope) -> None:
         """Learn from the server's first request which sockets it listens on."""
         if self._listeners is None:
-            self._listeners = find_listeners(scope)
+            found = find_listeners(scope)
+            # A call that the application makes to itself has neither a socket nor a port.
+            if found or (scope.get("server") or ("", 0))[1] is not None:
+                self._listeners = found
 
     async def stop(self) -> None:
         """Hand off the shards and leave. Signals stay delayed, so the application can shut down."""
@@ -210,10 +224,12 @@ class Worker:
             await asyncio.sleep(_TICK_S)
             self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
             self.shards.observe_threads()
+            self.sessions.sample()
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
                 self.relays.wind_down()
+                self.sessions.requests.wind_down()
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
@@ -224,8 +240,14 @@ class Worker:
                 await node.start(_LOCAL_START_S)
             self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
             await self._resources.enter_async_context(self.router)
+            self._resources.push_async_callback(self.sessions.close)
             port = self._settings.peer_port and self._settings.peer_port + self._number.value
-            await self._stay_joined(await server.listen(await self._find_host(), port))
+            address = await server.listen(await self._find_host(), port)
+            if self._settings.has_sessions:
+                self.sessions.address = address
+            await self._stay_joined(address)
+            self.sessions.address = ""
+            await self.sessions.requests.finished()
         except Exception as error:
             if self._is_starting:
                 raise
@@ -286,6 +308,18 @@ class Worker:
         outcome, reason = Kind.REJECT, "the shard is not running there"
         try:
             request = ForwardedRequest(channel, payload, self.lifespan)
+            if request.key in {NEW, EXISTING, LOAD}:
+                await self.shards.wait_for_turn()
+                if not self.sessions.admit(request.key):
+                    return
+                if request.key == LOAD:
+                    outcome, reason = Kind.END, self.sessions.load
+                    return
+                outcome, reason = Kind.ABORT, "the worker exited"
+                run = functools.partial(self._app, request.scope, request.receive)
+                await self.sessions.requests.run(request.scope, channel.send, run)
+                outcome, reason = Kind.END, ""
+                return
             if self.switchboard is None:
                 return
             try:

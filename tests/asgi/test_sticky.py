@@ -1,0 +1,211 @@
+"""`Sticky` sessions. The ids are tested alone, and their routing over real sockets."""
+
+import asyncio
+import collections
+import itertools
+
+import aiohttp
+import pytest
+from fastapi import Request, Response
+
+from shard_coordinator.asgi import ShardMiddleware, Sticky
+from shard_coordinator.asgi.sessions import Load
+from shard_coordinator.asgi.sticky import SessionId
+from tests.asgi.service import build_app
+from tests.client.conftest import NAMESPACE
+from tests.waiting import until
+
+TAG, OTHER = "0123456789abcdef", "f" * 16
+COOKIE, HEADER = Sticky(cookie="sid"), Sticky(header="X-Session")
+
+
+async def exchange(sticky, request, response=(), scheme="http"):
+    """Return the tags, and the headers that the application and the client get."""
+    scope = {"headers": [(name.encode(), text.encode()) for name, text in request]}
+    session, sent = SessionId(sticky, scope := scope | {"scheme": scheme}), asyncio.Queue()
+    session.worker = TAG
+    headers = [(name.encode(), text.encode()) for name, text in response]
+    await session.tagging(sent.put)({"type": "http.response.start", "headers": headers})
+    both = scope["headers"], sent.get_nowait()["headers"]
+    return session.tags, *([text.decode() for _, text in one] for one in both)
+
+
+@pytest.mark.parametrize("value", ["abc", '"a b"', "a=b==", f"w{OTHER}~abc", "é"])
+async def test_the_application_gets_its_own_id_back(value):
+    _, _, (sent,) = await exchange(HEADER, [], [("X-Session", value)])
+    assert await exchange(HEADER, [("x-session", sent)]) == ([TAG], [value], [])
+    _, _, (sent,) = await exchange(COOKIE, [], [("Set-Cookie", f"sid={value}; Secure")])
+    assert sent.endswith("; Secure")
+    cookies = [("cookie", f"a=1; {sent.removesuffix('; Secure')}; xsid=w{TAG}~2")]
+    assert await exchange(COOKIE, cookies) == ([TAG], [f"a=1; sid={value}; xsid=w{TAG}~2"], [])
+
+
+@pytest.mark.parametrize("deletion", ["sid=; Max-Age=0", 'sid=""; Max-Age=0'])
+async def test_a_deleted_cookie_names_no_worker(deletion):
+    request = [("cookie", f"sid=w{TAG}~1; sid-worker=w{TAG}~2")]
+    _, seen, sent = await exchange(COOKIE, request, [("set-cookie", deletion)])
+    assert seen == ["sid=1"]
+    assert sent == [deletion, "sid-worker=; Max-Age=0; Path=/; HttpOnly; SameSite=Lax"]
+
+
+async def test_an_application_without_a_cookie_never_sees_the_middlewares():
+    _, _, (sent,) = await exchange(COOKIE, [], scheme="https")
+    assert sent.startswith(f"sid-worker=w{TAG}~")
+    assert sent.endswith("SameSite=None; Secure")
+    assert await exchange(COOKIE, [("cookie", sent.partition(";")[0])]) == ([TAG], [], [])
+
+
+def test_wrong_options_are_explained():
+    for options in ({}, {"cookie": "a", "header": "b"}):
+        with pytest.raises(TypeError, match="either `cookie` or `header`"):
+            Sticky(**options)
+    for name in ("", "a b", "a=b", "é", 7):
+        with pytest.raises(ValueError, match="needs a name"):
+            Sticky(cookie=name)
+    for options in ({"shard_count": 4}, {"state": lambda _: (yield)}):
+        with pytest.raises(ValueError, match="not shards"):
+            ShardMiddleware(None, namespace="n", key=COOKIE, **options)
+
+
+def test_a_busy_core_outweighs_a_count_of_sessions():
+    assert Load(3, 0.01).cost < Load(4, 0.02).cost < Load(100, 0.1).cost < Load(3, 0.9).cost
+
+
+async def start(fleet, worker, key=HEADER, **options):
+    app, known, numbers = build_app(worker, fleet.events, fleet.gate), set(), itertools.count()
+
+    @app.get("/session")
+    async def session(request: Request, response: Response, *, rotate: bool = False):
+        sid = request.headers.get("x-session") or request.cookies.get("sid")
+        is_known = sid in known
+        if sid is None or rotate:
+            known.discard(sid)
+            known.add(new := f"{worker}{next(numbers)}")
+            response.headers["x-session"] = new
+            response.set_cookie("sid", new)
+        return {"worker": worker, "id": sid, "is_known": is_known}
+
+    options |= {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": worker}
+    app.add_middleware(ShardMiddleware, key=key, **options)
+    await fleet.serve(worker, app)
+
+
+async def begin(fleet, via):
+    """Return a new session's worker, and the headers that continue the session."""
+    response = await fleet.get(via, "/session")
+    return (await response.json())["worker"], {"x-session": response.headers["x-session"]}
+
+
+async def begin_on(fleet, worker):
+    async def attempt():
+        found, headers = await begin(fleet, worker)
+        return found == worker and headers
+
+    return await until(attempt)
+
+
+@pytest.fixture
+async def two(fleet):
+    await start(fleet, "a")
+    await start(fleet, "b")
+    await until(lambda: len(fleet.worker("a").router.executors()) == 2)
+    return fleet
+
+
+@pytest.mark.long
+async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two):
+    sessions = [await begin(two, "a") for _ in range(24)]
+    assert min(collections.Counter(worker for worker, _ in sessions)[name] for name in "ab") >= 6
+    await start(two, "c")
+    for (worker, headers), via in itertools.product(sessions, "abc"):
+        seen = await two.json(via, "/session", headers=headers)
+        assert (seen["worker"], seen["is_known"]) == (worker, True)
+    assert (await begin(two, "c"))[0] == "c"
+    assert two.worker("a").router.owners() == {}
+
+
+@pytest.mark.long
+async def test_a_browser_follows_a_rotated_cookie(fleet):
+    for name in "ab":
+        await start(fleet, name, COOKIE)
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as fleet.http:
+        (worker,) = {await fleet.json(via, "/plain") for via in "abab"}
+        await fleet.json("a", "/session")
+        for number, via in enumerate("abab"):
+            seen = await fleet.json(via, "/session?rotate=1")
+            assert seen == {"worker": worker, "id": f"{worker}{number}", "is_known": True}
+
+
+@pytest.mark.long
+async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(two):
+    old = (await begin_on(two, "b"))["x-session"]
+    await two.stop("b")
+    assert (await two.json("a", "/session", headers={"x-session": old}))["is_known"] is False
+    await start(two, "b")
+    assert two.worker("b").name == "b-0"
+    await until(lambda: two.worker("a").router.cursor == two.worker("b").router.cursor)
+    garbled = ["w~", "b-0~x", f"w{TAG[1:]}~x", "x" * 5000]
+    for sent, plain in [(f"w{TAG}~x", "x"), *zip(garbled, garbled, strict=True)]:
+        first, second = [
+            await two.json(via, "/session", headers={"x-session": sent}) for via in "ab"
+        ]
+        assert first == second
+        assert (first["id"], first["is_known"]) == (plain, False)
+    await two.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
+    await until(lambda: two.worker("a").router.executors()["b-0"].status != "active")
+    assert (await two.json("a", "/session", headers={"x-session": old}))["worker"] == "a"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("action", ["drain_executor", "cordon_executor"])
+async def test_a_worker_out_of_service_keeps_its_sessions_and_gets_no_more(two, action):
+    headers = await begin_on(two, "b")
+    async with two.http.ws_connect(two.url("a", "/k/x/ws"), headers=headers) as socket:
+        await getattr(two.operator, action)(NAMESPACE, "b-0", reason="test")
+        await until(lambda: two.worker("b").router.executors()["b-0"].status != "active")
+        assert {(await begin(two, via))[0] for via in "ab" * 5} == {"a"}
+        for via in "ab":
+            assert (await two.json(via, "/session", headers=headers))["is_known"]
+        await socket.send_str("open")
+        assert await socket.receive_bytes() == b"b:open"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("via", ["a", "b"])
+async def test_an_exit_finishes_requests_and_ends_streams(two, via):
+    headers = await begin_on(two, "b")
+    slow = asyncio.create_task(two.json(via, "/k/x/slow", headers=headers))
+    await until(lambda: "begun" in two.events)
+    async with (
+        two.http.get(two.url(via, "/k/x/stream"), headers=headers) as stream,
+        two.http.ws_connect(two.url(via, "/k/x/ws"), headers=headers) as socket,
+    ):
+        assert await stream.content.readline() == b"data: b\n"
+        stopping = asyncio.create_task(two.stop("b"))
+        assert (await socket.receive()).data == 1012
+        assert await stream.read() == b"\n"
+    assert (await begin(two, "a"))[0] == "a"
+    two.gate.set()
+    assert await slow == "b"
+    await stopping
+
+
+@pytest.mark.long
+async def test_sessions_begin_and_continue_while_the_coordinator_is_down(two):
+    headers = await begin_on(two, "b")
+    await two.cluster.stop()
+    assert (await two.json("a", "/session", headers=headers))["is_known"]
+    assert {(await begin(two, "a"))[0] for _ in range(8)} == {"a", "b"}
+
+
+@pytest.mark.long
+async def test_an_unreachable_worker_is_not_taken_for_gone(fleet):
+    await start(fleet, "b")
+    headers = await begin_on(fleet, "b")
+    await start(fleet, "a", timeout_s=0.5)
+    sessions = fleet.worker("b").sessions
+    address, sessions.address = sessions.address, ""  # it rejects all requests
+    response = await fleet.get("a", "/session", headers=headers)
+    assert (response.status, response.headers["retry-after"]) == (503, "1")
+    sessions.address = address
+    assert (await fleet.json("a", "/session", headers=headers))["is_known"]
