@@ -74,9 +74,9 @@ browser: setup ## test the dashboard and write screenshots/ (needs chromium; acc
 	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
-bench: setup ## run all benchmarks (two hours), write bench/results/ and update docs/benchmarks.md (ARGS=--quick: headline ratios in ten minutes)
+bench: setup ## run the benchmarks (up to two hours), write bench/results/ and update docs/benchmarks.md (ARGS=--quick: small sizes)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
-	@$(BIN)/python -m bench $(ARGS)
+	@$(BIN)/python -m bench all $(ARGS)
 
 fuzz: setup ## run coverage-guided fuzzing for one minute (ARGS="--seconds N --json")
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fuzz]'

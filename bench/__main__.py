@@ -1,108 +1,46 @@
-"""Runs the benchmarks in turn: `python -m bench [NAME ...] [--quick] [--keep]`.
-
-Stores each one's output in `bench/results/NAME.jsonl`, prints the headline ratios and updates
-docs/benchmarks.md. Exits with 0 only if every benchmark meets its targets.
-"""
+"""Runs a benchmark: `python -m bench NAME [OPTIONS]`. Each lists its options with `--help`."""
 
 import argparse
-import os
-import subprocess
 import sys
-import time
-from pathlib import Path
+from collections.abc import Sequence
+from importlib import import_module
 from typing import Final
 
-from bench.headlines import HEADLINES, headline_table
-from bench.report import PAGE, RESULTS, read_runs, store_run, update_page
-from tests.rig.results import module_of, progress
-
-BENCHES: Final[dict[str, tuple[str, ...]]] = {
-    "consensus": (),
-    "api": (),
-    "peers": (),
-    "fanout": (),
-    "fanout-1000": ("--routers", "1000"),
-    "fanout-10000": ("--routers", "10000"),
-    "idle": (),
-    "capacity": (),
-    "capacity-all": ("--admit-all",),
-    "failover": (),
-    "failover-silent": ("--silent",),
-    "moves": (),
-    "lookups": (),
-    "fleet": ("--compare", "--patience", "900"),
-    "planner": (),
-    "kit": (),
-    "asgi": (),
-    "scale": (),
-    "scale-recovery": ("--recovery",),
-    "scale-fixed": ("--kind", "fixed", "--no-growth"),
-    "soak": ("--minutes", "30"),
+COMMANDS: Final = {
+    "all": ("bench.suite", "run the benchmarks that need no data, and update docs/benchmarks.md"),
+    "api": ("bench.api.command", "heartbeats and lookups per CPU second"),
+    "asgi": ("bench.asgi.command", "the cost of the ASGI middleware"),
+    "balance": ("bench.balance.command", "balance quality on load snapshots"),
+    "capacity": ("bench.capacity.command", "the largest fleet that keeps its leases"),
+    "ceilings": ("bench.ceilings", "balance quality under a memory ceiling"),
+    "failover": ("bench.failover", "the write outage when the leader is lost"),
+    "fanout": ("bench.fanout.command", "the time until all routers see a change"),
+    "fleet": ("bench.fleet.command", "recovery with default settings, in virtual time"),
+    "idle": ("bench.idle.command", "the nodes' CPU use at rest"),
+    "lookups": ("bench.lookups", "first lookups of new keys"),
+    "mergify": ("bench.mergify", "balance quality with single-core processes"),
+    "moves": ("bench.moves", "how long a moving shard is unavailable"),
+    "peers": ("bench.peers.command", "heartbeats, notifications and moves beside etcd and Redis"),
+    "replay": ("bench.replay.command", "balance quality under changing load"),
+    "scale": ("bench.scale.command", "time, memory and stalls with up to a million shards"),
+    "soak": ("bench.soak.command", "memory growth under churn"),
+    "writes": ("bench.writes", "HTTP writes beside etcd"),
 }
-"""Arguments by name, for the benchmarks that need no external data."""
-
-QUICK: Final[dict[str, tuple[str, ...]]] = {
-    "consensus": ("--rounds", "1"),
-    "api": ("--rounds", "1", "--seconds", "0.5"),
-    "peers": ("--rounds", "1", "--seconds", "1"),
-    "fanout": ("--routers", "1000", "--changes", "2"),
-    "idle": ("--executors", "250", "--seconds", "10"),
-    "capacity": ("--executors", "100", "--step", "100"),
-    "lookups": ("--keys", "1000"),
-    "fleet": ("scale_out", "--size", "4", "--patience", "0"),
-    "scale": ("--shards", "2000", "--executors", "50", "--no-growth", "--quick"),
-    "asgi": ("--rounds", "1", "--settle", "2", "--seconds", "2"),
-    "soak": ("--minutes", "1"),
-}
-"""Overrides for `--quick`, whose ratios are noisier and come from smaller fleets."""
+"""The module and summary of each command. Modules are imported on use: some need extras."""
 
 
-def run(name: str, arguments: tuple[str, ...], folder: Path) -> bool:
-    """Run one benchmark and store its results. Return whether it met its targets."""
-    began = time.monotonic()
-    progress(f"== bench.{name} {' '.join(arguments)}".rstrip())
-    argv = [sys.executable, "-m", f"bench.{module_of(name)}", "--json", *arguments]
-    result = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=False)
-    if result.stdout.strip():
-        store_run(folder, name, arguments, result.stdout)
-    else:
-        (folder / f"{name}.jsonl").unlink(missing_ok=True)  # or it would pass for this run's result
-    progress(f"== bench.{name} ended with {result.returncode} in {time.monotonic() - began:.0f} s")
-    return result.returncode == 0
-
-
-def main() -> int:
-    """Run the selected benchmarks and update the page."""
-    parser = argparse.ArgumentParser(prog="bench", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(BENCHES)}")
-    parser.add_argument(
-        "--quick",
-        action="store_true",
-        help="short rounds and small fleets; without names, only the headline ratios",
+def main(argv: Sequence[str]) -> int:
+    """Pass the options to the named command and return its exit status."""
+    parser = argparse.ArgumentParser(
+        prog="python -m bench",
+        description=__doc__,
+        epilog="\n".join(f"{name:10} {summary}" for name, (_, summary) in COMMANDS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--keep", action="store_true", help="do not update docs/benchmarks.md")
-    args = parser.parse_args()
-    unknown = [name for name in args.names if name not in BENCHES]
-    if unknown:
-        parser.error(f"unknown benchmark: {', '.join(unknown)}")
-    quick, folder = (QUICK, RESULTS / "quick") if args.quick else ({}, RESULTS)
-    names = args.names or list(HEADLINES if args.quick else BENCHES)
-    failed = [
-        name
-        for name in names
-        if not run(name, BENCHES[name] + quick.get(module_of(name), ()), folder)
-    ]
-    headlines = headline_table(names, read_runs(folder))
-    if headlines.lines:
-        print(headlines.markdown())
-    progress(f"Results are in {os.path.relpath(folder)}")
-    if not args.keep and not args.quick:
-        updated = update_page(PAGE, read_runs(RESULTS))
-        progress(f"Tables updated in {os.path.relpath(PAGE)}: {', '.join(updated) or 'none'}")
-    if failed:
-        progress(f"Failed or missed a target: {', '.join(failed)}")
-    return 1 if failed else 0
+    parser.add_argument("name", choices=COMMANDS, metavar="NAME", help="listed below")
+    module, _ = COMMANDS[parser.parse_args(argv[:1]).name]
+    return int(import_module(module).main(argv[1:]))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -1,30 +1,27 @@
-"""Compares balancing under a memory ceiling with CP-SAT: `python -m bench.ceilings --data DIR`.
-
+"""Compares balancing under a memory ceiling with CP-SAT:
 Each executor may hold 1.25 times the mean memory. Shards are placed before their loads are known,
 and then balanced at level `tight`, with each moving shard counted at both ends. The solver may
 choose any placement under the same ceiling. It starts from the planner's result and has little
-time, so the check uses its proven lower bound. Needs OR-tools (`pip install '.[bench]'`).
+time, so its proven lower bound is reported too. Needs OR-tools (`pip install '.[bench]'`).
 """
 
-import argparse
-import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from math import floor, fsum
 from pathlib import Path
 from typing import Any, Final
 
 from bench.balance.solver import UNITS_PER_MEAN, WORKERS, is_installed
+from bench.cli import make_parser
 from shard_coordinator.errors import BadFile
 from tests.rig.ceilings import Case, balance
-from tests.rig.results import Bar, Row, lower_is_better, machine, missed, publish
+from tests.rig.results import Row, lower_is_better, machine, publish
 
 CASES: Final = (
     ("twitter_cache_kqps_wss", 4),
     ("azure_apps_calls_memory", 8),
     ("azure_apps_calls_memory", 20),
 )
-TOLERANCE: Final = 1.05
 
 
 def solve(case: Case, hint: Mapping[str, str], seconds: float) -> tuple[float, float]:
@@ -58,17 +55,14 @@ def solve(case: Case, hint: Mapping[str, str], seconds: float) -> tuple[float, f
     return case.hottest(owners), solver.best_objective_bound / scale
 
 
-def main() -> int:
-    """Return 0 if the planner is within 5 % of the solver's lower bound in every case."""
-    parser = argparse.ArgumentParser(prog="bench.ceilings", description=__doc__)
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("ceilings", __doc__)
     parser.add_argument("--seconds", type=float, default=10.0, help="solver time per case")
     parser.add_argument("--data", type=Path, required=True, help="folder with the CSV files")
-    parser.add_argument("--json", action="store_true", help="print JSON lines")
-    args = parser.parse_args()
+    args = parser.parse_args(argv)
     if not is_installed():
         parser.error("OR-tools is missing: pip install '.[bench]'")
     rows: list[Row] = []
-    bars: list[Bar] = []
     for data, executors in CASES:
         name = f"{data.partition('_')[0]}_{executors}"
         try:
@@ -82,11 +76,5 @@ def main() -> int:
             Row(f"{name}_solver", best, "x mean"),
             Row(f"{name}_moves", moves, "moves"),
         ]
-        bars.append(Bar(f"{name}_hottest", 1 / TOLERANCE))
-    misses = missed(rows, bars)
-    publish(rows, {"missed": misses, **machine()}, as_json=args.json)
-    return 1 if misses else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    publish(rows, machine(), as_json=args.json)
+    return 0

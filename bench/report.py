@@ -13,7 +13,7 @@ from typing import Any, Final
 from bench.chart import LogAxis, save, shares
 from bench.report_tables import TABLES
 from coordinator import __version__
-from tests.rig.results import Row, Spread, Table, module_of, shown
+from tests.rig.results import Row, Spread, Table, shown
 
 RESULTS: Final = Path(__file__).with_name("results")
 PAGE: Final = Path(__file__).parents[1] / "docs" / "benchmarks.md"
@@ -37,7 +37,7 @@ def store_run(folder: Path, name: str, arguments: Sequence[str], output: str) ->
     """Save a benchmark's JSON lines, adding its command and environment to the summary."""
     *rows, last = output.splitlines()
     summary = json.loads(last) | {
-        "command": " ".join([f"python -m bench.{module_of(name)}", *arguments]),
+        "command": " ".join(["python -m bench", *arguments]),
         "environment": _describe_environment(),
         "libraries": {library: version(library) for library in LIBRARIES},
     }
@@ -97,7 +97,7 @@ def _cell(reference: str, runs: Mapping[str, Run]) -> str:
 def _caption(runs: Iterable[Run]) -> str:
     commands: dict[str, list[str]] = {}
     for run in runs:
-        note = "" if run.summary.get("ok") else " (missed a target)"
+        note = "" if run.summary.get("ok") else " (failed a check)"
         command = f"`{run.summary['command']}`{note}"
         commands.setdefault(run.summary["environment"], []).append(command)
     text = " ".join(f"{where}: {', '.join(listed)}." for where, listed in commands.items())

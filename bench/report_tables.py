@@ -29,16 +29,15 @@ TABLES: Final = {
             "The same, vs Redis": "heartbeats_per_core_s_redis",
             "The same with loads in one heartbeat of five, vs Redis": "at_rest_per_core_s_redis",
             "Time to notify 1,000 routers, vs etcd watches": "routers_know_etcd_http",
-            "The same, vs polling Redis every second": "routers_know_redis",
             "Time to move a shard, vs etcd": "move_etcd_http",
         },
     ),
     "writes": _grid(
         "HTTP writes",
         {
-            "Journal": "consensus:http_{}_journal_{}",
-            "In memory": "consensus:http_{}_memory_{}",
-            "etcd": "consensus:http_{}_journal_{}:peer",
+            "Journal": "writes:http_{}_journal_{}",
+            "In memory": "writes:http_{}_memory_{}",
+            "etcd": "writes:http_{}_journal_{}:peer",
         },
         {
             "1 connection, p50": "write_latency_p50 1",
@@ -46,15 +45,6 @@ TABLES: Final = {
             "64 connections, p99": "write_latency_p99 64",
             "64 connections, throughput": "writes_per_s 64",
             "256 connections, throughput": "writes_per_s 256",
-        },
-    ),
-    "raft": _grid(
-        "Raft layer alone, in memory",
-        {"Coordinator": "consensus:{}", "Stock PySyncObj": "consensus:{}:peer"},
-        {
-            "Write latency p50, vs batching on": "write_latency_p50",
-            "The same, vs its fastest setting": "write_latency_p50_best_peer",
-            "Throughput with 2,000 writes in flight": "writes_per_s_at_2000",
         },
     ),
     "api": _grid(
@@ -90,7 +80,7 @@ TABLES: Final = {
     ),
     "idle": _grid(
         "CPU at rest",
-        {"Coordinator": "idle:{}", "Release 0.1.0": "idle:{}:peer"},
+        {"Result": "idle:{}"},
         {"Leader": "leader", "Follower": "follower"},
     ),
     "capacity": _grid(
@@ -114,15 +104,15 @@ TABLES: Final = {
             "Fetch the full routing table": "whole_table_took",
             "Catch up an empty node": "catch_up_took",
             "Restart from the journal": "restart_took",
-            "1 executor lost: lease expiry to reassignment": "loss_of_one_rehomed_after_expiry",
+            "1 executor lost: lease expiry to reassignment": "loss_of_one_reassigned_after_expiry",
         },
     ),
     "recovery": _grid(
         "",
-        {"Coordinator": "{}", "Release 0.1.0": "{}:peer"},
+        {"Result": "{}"},
         {
             "1,000,000 shards, 100 of 1,000 executors lost: expiry until all new owners know": (
-                "scale-recovery:loss_of_a_tenth_told_after_expiry"
+                "scale-recovery:loss_of_a_tenth_notified_after_expiry"
             ),
             "1,000,000 shards: first placement, from the first join": "scale-recovery:place_took",
             "1,000,000 shards: peak memory of a node": "scale-recovery:memory_max",
@@ -137,8 +127,6 @@ TABLES: Final = {
         {
             "Longest stall": "scale-recovery:{}_lag_max",
             "Elections": "scale-recovery:{}_elections",
-            "Stall in 0.1.0": "scale-recovery:{}_lag_max:peer",
-            "Elections in 0.1.0": "scale-recovery:{}_elections:peer",
         },
         {
             "Create a fixed namespace of 1,000,000 shards": "create",
@@ -147,36 +135,18 @@ TABLES: Final = {
             "Cancel a reservation of 50,000 shards": "cancel_reservation",
         },
     ),
-    "planner": _grid(
-        "Balancing pass",
-        {"CPU time": "planner:pass_{}", "Longest event loop step": "planner:turn_{}"},
-        {
-            "10,000 shards on 100 executors": "10000_on_100",
-            "100,000 on 1,000": "100000_on_1000",
-            "1,000,000 on 1,000": "1000000_on_1000",
-        },
-    ),
     "asgi": _grid(
         "FastAPI under uvicorn",
-        {"With the middleware": "asgi:{0}", "Without": "asgi:{1}"},
+        {"With the middleware": "asgi:{}", "Without": "asgi:{}:peer"},
         {
-            "Local requests per CPU second": "local_per_core_s local_per_core_s:peer",
-            "Forwarded, both workers counted": "forwarded_per_core_s forwarded_per_core_s:peer",
-            "From starting uvicorn to the first response": "first_request first_request_bare",
-            "Longest stall during a reload": "reload_stall reload_stall_bare",
-            "Skewed tenants, vs nginx's hash: hottest worker": "skew_hottest skew_hottest:peer",
-            "The same: p50": "skew_p50 skew_p50:peer",
-            "The same: p99": "skew_p99 skew_p99:peer",
-        },
-    ),
-    "kit": _grid(
-        "",
-        {"Time": "kit:{}"},
-        {
-            "Owner lookup in a table of 100,000 shards": "owner",
-            "Entering and leaving a busy section": "busy_section",
-            "Import, excluding aiohttp": "import_beside_aiohttp",
+            "Local requests per CPU second": "local_per_core_s",
+            "Forwarded, both workers counted": "forwarded_per_core_s",
+            "From starting uvicorn to the first response": "first_request",
+            "Longest stall during a reload": "reload_stall",
+            "Skewed tenants, vs nginx's hash: hottest worker": "skew_hottest",
+            "The same: p50": "skew_p50",
+            "The same: p99": "skew_p99",
         },
     ),
 }
-"""Table layouts by section name. `bench.fleet` supplies its own table."""
+"""Table layouts by section name. The fleet benchmark supplies its own table."""

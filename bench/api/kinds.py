@@ -9,8 +9,6 @@ from bench.api.driver import JSON, MSGPACK, Request
 from bench.api.target import LARGE, USUAL, Fleet, Held
 
 LINEARIZABLE: Final = "?consistency=linearizable"
-JUDGED: Final = ("heartbeats_100_json", "lookups_local")
-"""A fleet's typical requests. The targets apply to these."""
 
 
 @dataclass(frozen=True, slots=True)

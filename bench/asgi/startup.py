@@ -10,19 +10,19 @@ from tests.rig.processes import free_ports
 from tests.rig.results import Row, lower_is_better
 from tests.rig.web_servers import WAIT_S, Servers
 
-TARGET_S: Final = 2.0
 RELOADS: Final = 3
 
 
 async def measure(servers: Servers, http: aiohttp.ClientSession) -> list[Row]:
-    """Return the times with their targets, and those of the bare application."""
+    """Return the times beside those of the bare application."""
     bare = await _run(servers, http, "reload-bare")
     ours = await _run(servers, http, "reload", NAMESPACE="reload")
-    rows = []
-    for name, value, bare_value in zip(("first_request", "reload_stall"), ours, bare, strict=True):
-        rows.append(lower_is_better(name, value, "s", "target", TARGET_S))
-        rows.append(Row(f"{name}_bare", bare_value, "s"))
-    return rows
+    return [
+        lower_is_better(name, value, "s", "bare application", bare_value)
+        for name, value, bare_value in zip(
+            ("first_request", "reload_stall"), ours, bare, strict=True
+        )
+    ]
 
 
 async def _run(

@@ -1,7 +1,4 @@
-"""Measures each method on one case: a snapshot, an initial state and an executor count.
-
-The targets are in `verdict`.
-"""
+"""Measures each method on one case: a snapshot, an initial state and an executor count."""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -5,16 +5,17 @@ Answers each line on stdin with its `Counts` as a JSON line.
 
 import asyncio
 import gc
-import importlib
 import logging
 import random
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import uvloop
+
+from shard_coordinator import Executor, Shard
 
 UTILIZATION: Final = 0.5
 NOISE: Final = 0.5
@@ -27,8 +28,6 @@ JOIN_TIMEOUT_S: Final = 120.0
 class Part(msgspec.Struct, frozen=True):
     """The executors of one process."""
 
-    source: str
-    """The source tree whose kit is used."""
     urls: list[str]
     namespace: str
     names: list[str]
@@ -42,15 +41,15 @@ class Counts(msgspec.Struct):
     stops: int = 0
 
 
-def _executor(kit: Any, part: Part, name: str, counts: Counts) -> Any:
+def _executor(part: Part, name: str, counts: Counts) -> Executor:
     rng, keys = random.Random(name), set[str]()
     mean = UTILIZATION / part.shards_each
 
-    async def start(shard: Any) -> None:
+    async def start(shard: Shard) -> None:
         keys.add(shard.key)
         counts.running += 1
 
-    async def stop(shard: Any) -> None:
+    async def stop(shard: Shard) -> None:
         keys.discard(shard.key)
         counts.running -= 1
         counts.stops += 1
@@ -58,7 +57,7 @@ def _executor(kit: Any, part: Part, name: str, counts: Counts) -> Any:
     async def loads() -> dict[str, float]:
         return {key: mean * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
 
-    return kit.Executor(
+    return Executor(
         part.urls,
         namespace=part.namespace,
         name=name,
@@ -75,14 +74,12 @@ def _executor(kit: Any, part: Part, name: str, counts: Counts) -> Any:
 async def run(part: Part) -> None:
     """Join, then print the counts for each line on stdin until it closes."""
     gc.disable()  # a real executor does not scan the objects of hundreds of others
-    sys.path.insert(0, part.source)
-    kit = importlib.import_module("client")  # the import name that the release has too
     counts = Counts()
     async with AsyncExitStack() as stack:
 
         async def join(number: int, name: str) -> None:
             await asyncio.sleep(JOIN_S * number / len(part.names))
-            await stack.enter_async_context(_executor(kit, part, name, counts))
+            await stack.enter_async_context(_executor(part, name, counts))
 
         await asyncio.gather(*map(join, range(len(part.names)), part.names))
         while await asyncio.to_thread(sys.stdin.readline):

@@ -25,7 +25,7 @@ import msgspec
 from bench.api import target
 from bench.api.driven import driven
 from bench.api.driver import FIRST_SEQUENCE, Drive
-from bench.consensus import etcd
+from bench.peers import etcd
 from bench.peers.driver import TTL_S, Keep, Kept, report
 from bench.peers.installed import lacks, start_redis
 from coordinator.core.tracking.reports import REPORT_INTERVALS

@@ -20,7 +20,7 @@ from typing import Any, Final
 import aiohttp
 
 from bench.api import target
-from bench.consensus import etcd
+from bench.peers import etcd
 from bench.peers.installed import lacks
 from shard_coordinator import Executor, Operator, Shard
 from tests.rig.cpu import cpu_s

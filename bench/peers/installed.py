@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from bench.consensus import etcd
+from bench.peers import etcd
 from tests.rig.processes import Processes, free_ports
 
 READY_S: Final = 20.0

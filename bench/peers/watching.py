@@ -1,8 +1,7 @@
 """Measures the latency and server CPU cost of notifying routers of a shard change.
 
 Uses 1,000 routers, 1,000 shards and one change per second. Our routers long-poll three nodes. Each
-etcd router watches all shards at one of three nodes. Each Redis router reads all owners once per
-second.
+etcd router watches all shards at one of three nodes.
 """
 
 import asyncio
@@ -18,12 +17,10 @@ from typing import Any, Final
 import aiohttp
 
 from bench.api import target
-from bench.consensus import etcd
 from bench.fanout.routers import Watch
 from bench.fanout.watchers import Watchers
-from bench.peers.driver import command
-from bench.peers.installed import lacks, start_redis
-from bench.peers.routers import VERSION
+from bench.peers import etcd
+from bench.peers.installed import lacks
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -34,7 +31,6 @@ SHARDS: Final = 1_000
 CHANGES: Final = 8
 EVERY_S: Final = 1.0
 NAMESPACE: Final = "watched"
-ASK_S: Final = 10.0
 PEERS: Final = "bench.peers.routers"
 
 Change = Callable[[int], Awaitable[int]]
@@ -111,32 +107,6 @@ async def of_etcd(folder: Path) -> AsyncIterator[Watched]:
         yield Watched(watchers, pids, change)
 
 
-@asynccontextmanager
-async def of_redis(folder: Path) -> AsyncIterator[Watched]:
-    """One Redis that is polled."""
-    async with Processes(folder) as processes:
-        port = await start_redis(folder, processes)
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-
-        async def change(number: int) -> int:
-            owner = f"executor-{number}"
-            writer.write(command("HSET", "owners", f"shard-{number}", owner))
-            writer.write(command("INCR", VERSION))
-            async with asyncio.timeout(ASK_S):
-                _, version = await reader.readline(), await reader.readline()
-            return int(version[1:])
-
-        try:
-            for number in range(SHARDS):
-                await change(number)
-            pids = processes.pids
-            watch = Watch([f"redis://127.0.0.1:{port}"], "owners", "", ROUTERS)
-            watchers = await Watchers.start(folder, processes, "redis", watch, PEERS)
-            yield Watched(watchers, pids, change)
-        finally:
-            writer.close()
-
-
 async def told_of(watched: Watched) -> Told:
     """Change one shard per second and wait until every router is notified."""
     last_s: list[float] = []
@@ -152,7 +122,7 @@ async def told_of(watched: Watched) -> Told:
 
 
 System = Callable[[Path], AbstractAsyncContextManager[Watched]]
-SYSTEMS: Final[dict[str, System]] = {"ours": ours, "etcd_http": of_etcd, "redis": of_redis}
+SYSTEMS: Final[dict[str, System]] = {"ours": ours, "etcd_http": of_etcd}
 
 
 async def run(folder: Path, rounds: int) -> dict[str, list[Told]]:
@@ -183,6 +153,6 @@ def rows_of(found: dict[str, list[Told]], names: dict[str, str]) -> list[Row]:
         for name, unit in (("last_s", "s"), ("cpu_us", "us")):
             mine = median(getattr(one, name) for one in found["ours"])
             beside = median(getattr(one, name) for one in theirs)
-            label = {"last_s": "routers_know", "cpu_us": "router_told_each_second"}[name]
+            label = {"last_s": "routers_know", "cpu_us": "cpu_per_router_second"}[name]
             rows.append(lower_is_better(f"{label}_{peer}", mine, unit, names[peer], beside))
     return rows

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 import coordinator.__main__ as product
-from bench.snapshots.meter import look
+from bench.scale.meter import look
 from coordinator import process
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.node import Node

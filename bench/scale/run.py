@@ -14,7 +14,6 @@ from bench.scale.executors import Executors
 from bench.scale.notes import Notebook, lag_of
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.releases import module_arguments
 from tests.rig.results import Row, progress
 
 NAMESPACE: Final = "scale"
@@ -70,8 +69,6 @@ class Run:
     folder: Path
     processes: Processes
     entries: int
-    release: Path | None = None
-    """The unpacked release to run instead of the current code."""
     rows: list[Row] = field(default_factory=list)
     nodes: Nodes = field(init=False)
     executors: Executors = field(init=False)
@@ -88,7 +85,7 @@ class Run:
         """Record a result."""
         self.rows.append(Row(f"{name}_{self.size.label}", value, unit))
 
-    async def go(self) -> None:
+    async def all_phases(self) -> None:
         """Run every phase."""
         async with self._fleet():
             await self._beats()
@@ -141,9 +138,7 @@ class Run:
     async def _start(self, name: str, life: int = 1) -> None:
         notes = self.folder / f"{name}-{life}.notes"
         self.books[name] = Notebook(notes)
-        module = "bench.scale.node"
-        program = module_arguments(self.release, module) if self.release else ("-m", module)
-        self.nodes.program = (*program, str(notes), str(self.entries))
+        self.nodes.program = ("-m", "bench.scale.node", str(notes), str(self.entries))
         await self.nodes.start(name)
 
     @asynccontextmanager
@@ -298,8 +293,8 @@ class Run:
             await self._until(lambda: self._is_settled(len(living) - count))
             told_at = await self.executors.all_told()
         over_at = max(one.acknowledged_at for one in lost) + LEASE_S * STRETCH
-        self.row(f"{name}_rehomed_after_expiry", self._settled_at(began) - over_at, "s")
-        self.row(f"{name}_told_after_expiry", told_at - over_at, "s")
+        self.row(f"{name}_reassigned_after_expiry", self._settled_at(began) - over_at, "s")
+        self.row(f"{name}_notified_after_expiry", told_at - over_at, "s")
         held_now = (
             [len(await self.executors.set_of(one)) for one in living[count:]] if count > 1 else []
         )
@@ -307,7 +302,7 @@ class Run:
             raise RuntimeError(f"after {name}, the executors own {sum(held_now)} shards")
 
     def _middle_loss(self) -> None:
-        name = "rehomed_after_expiry"
+        name = "reassigned_after_expiry"
         took = [
             row.value
             for row in self.rows

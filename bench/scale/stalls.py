@@ -14,7 +14,6 @@ PATH: Final = f"/v1/namespaces/{NAMESPACE}"
 EXECUTOR: Final = "/executors/large"
 LEASE_S: Final = 120.0
 """Outlasts the run, so the executor sends heartbeats only to join and leave."""
-OPERATIONS: Final = ("create", "announced_restart", "inherit", "cancel_reservation")
 
 
 class StallRun(Run):

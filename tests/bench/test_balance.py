@@ -1,4 +1,4 @@
-"""Tests of the balance benchmark's rules, input files and targets."""
+"""Tests of the balance benchmark's rules, input files and results."""
 
 import gzip
 import json
@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from bench.balance import __main__ as balance
+from bench.balance import command as balance
 from bench.balance import solver
 from bench.balance.cases import Asked, Row, rows_of
 from bench.balance.fleet import Fleet
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Uber, run
 from bench.balance.starts import STARTS
-from bench.balance.verdict import misses, near_ratio, summary
+from bench.balance.summary import near_ratio, summary
 from bench.chart import axis, lines, points
 from tests.rig.load_snapshots import Snapshot, executor_counts, read_folder, read_snapshot
 
@@ -163,24 +163,26 @@ def test_a_row_says_what_each_method_left_and_what_it_cost() -> None:
         assert (row.moved_load > 0.0) is (row.moves > 0)
 
 
-def test_the_bars_hold_on_real_loads_and_are_missed_by_a_worse_planner() -> None:
-    assert misses(rows("default"), "default") == []
-    assert misses(rows("tight"), "tight") == []
-    worse = [
-        replace(row, spread=row.spread + 0.3, moves=row.moves + 999, moved_load=1.0)
-        if row.method == "ours"
-        else row
-        for row in rows()
-    ]
-    assert len(misses(worse, "default")) == 3
-    assert len(misses(worse, "tight")) == 3
+def test_default_level_beats_the_uber_rule_on_real_loads() -> None:
+    means = summary(rows("default"))
+    ours, uber, unguarded = (means[f"hash.{name}"] for name in ("ours", "uber", "uber_unguarded"))
+    assert ours["excess_mean"] < uber["excess_mean"]
+    assert ours["moves"] < uber["moves"]
+    assert ours["moved_load_mean"] < unguarded["moved_load_mean"]
+
+
+def test_tight_level_ends_within_half_a_point_of_the_bound_on_real_loads() -> None:
+    ours = [row for row in rows("tight") if row.method == "ours"]
+    assert len(ours) == len(CASES)
+    for row in ours:
+        assert row.spread <= 1.01 * row.bound + 0.005
 
 
 def solved(ours: Row, **changes: object) -> Row:
     return replace(ours, method="solver", **changes)  # type: ignore[arg-type]
 
 
-def test_beside_a_solver_one_percent_of_its_spread_and_a_quarter_more_moves_are_allowed() -> None:
+def test_moves_are_compared_only_with_a_proven_minimum() -> None:
     ours = replace(
         next(row for row in rows("tight") if row.method == "ours"),
         spread=0.1,
@@ -188,10 +190,8 @@ def test_beside_a_solver_one_percent_of_its_spread_and_a_quarter_more_moves_are_
         moves_to_near=5,
     )
     fine = solved(ours, spread=0.0995, moves_to_near=4, moves_to_near_proven=4)
-    assert misses([ours, fine], "tight") == []
     assert near_ratio([ours, fine]) == 1.25
     better = solved(ours, spread=0.098, moves_to_near=3, moves_to_near_proven=3)
-    assert len(misses([ours, better], "tight")) == 2
     assert summary([ours, better])["moves_to_near_over_proven"] == pytest.approx(5 / 3, abs=0.001)
     assert near_ratio([ours]) is None
     assert near_ratio([ours, replace(better, moves_to_near=4)]) is None
@@ -216,13 +216,12 @@ def test_the_planner_continues_a_descent_that_its_budget_cut_short() -> None:
 
 
 def test_the_command_prints_rows_and_a_summary_and_draws(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "small.csv").write_text("key,load\n" + "".join(f"s{n},{n}\n" for n in range(40)))
     chart = tmp_path / "charts" / "one.svg"
     options = ["--data", str(tmp_path), "--executors", "4", "--json", "--svg", str(chart)]
-    monkeypatch.setattr("sys.argv", ["bench.balance", *options])
-    assert balance.main() in (0, 1)
+    assert balance.main([*options]) == 0
     printed = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [(one["start"], one["method"]) for one in printed[:-1]] == [
         (start, method)
@@ -235,13 +234,9 @@ def test_the_command_prints_rows_and_a_summary_and_draws(
 
 @pytest.mark.parametrize("options", [["--starts", "nowhere"], ["--methods", "magic"], []])
 def test_what_cannot_be_compared_is_said_in_so_many_words(
-    tmp_path: Path,
-    options: list[str],
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path, options: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("sys.argv", ["bench.balance", "--data", str(tmp_path), *options])
-    assert balance.main() == 2
+    assert balance.main(["--data", str(tmp_path), *options]) == 2
     assert capsys.readouterr().err
 
 

@@ -6,30 +6,18 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from bench.fanout.__main__ import ROUTERS, Change, bars_of, rows_of
+from bench.fanout.command import ROUTERS, Change, rows_of
 from bench.fanout.routers import Fleet, Watch, connect
 from tests.ports import free_port
-from tests.rig.results import missed
 
 WAIT_S = 20.0
 
 
-def changes(last_s, size):
-    return [Change(last_s=last_s, first_s=0.01, bytes_per_router=size, cpu_s=0.1)] * 3
-
-
-def test_a_slow_last_router_and_a_change_that_grows_with_the_shards_are_missed():
-    good = rows_of(ROUTERS, changes(0.4, 460), changes(0.4, 463), 2.0)
-    assert missed(good, bars_of(ROUTERS)) == []
-    slow = rows_of(ROUTERS, changes(0.4, 460), changes(0.6, 463), 2.0)
-    assert [one.split(":")[0] for one in missed(slow, bars_of(ROUTERS))] == ["last_router_knows"]
-    large = rows_of(ROUTERS, changes(0.4, 460), changes(0.4, 900), 2.0)
-    assert [one.split(":")[0] for one in missed(large, bars_of(ROUTERS))] == ["bytes_per_change"]
-
-
-def test_the_time_is_judged_only_for_as_many_routers_as_it_is_promised_for():
-    few = rows_of(10, changes(9.0, 460), changes(9.0, 460), 2.0)
-    assert missed(few, bars_of(10)) == []
+def test_rows_compare_the_size_of_a_change_in_a_small_and_a_large_namespace():
+    small, large = [Change(0.1, 0.05, 400.0, 1.0)], [Change(0.6, 0.05, 800.0, 1.0)]
+    rows = {row.name: row for row in rows_of(ROUTERS, small, large, 2.0)}
+    assert rows["last_router_knows"].value == 0.6
+    assert rows["bytes_per_change"].ratio == 0.5
 
 
 @pytest.fixture

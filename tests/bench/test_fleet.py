@@ -24,7 +24,7 @@ def test_a_peer_rule_alone_moves_shards_at_its_pace(peer, shards, moves):
 
 
 def bench(*arguments):
-    command = [sys.executable, "-m", "bench.fleet", *arguments]
+    command = [sys.executable, "-m", "bench", "fleet", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -33,7 +33,7 @@ def test_the_comparison_prints_a_table_of_all_methods():
     *rows, summary = map(json.loads, result.stdout.splitlines())
     assert summary["tables"][0]["head"][1:] == ["ours", "uber", "mergify"]
     assert {row["name"]: row["value"] for row in rows}["scale_out_mergify_moves"] == 6
-    assert result.returncode == (1 if summary["missed"] else 0)
+    assert result.returncode == (1 if summary["failures"] else 0)
 
 
 @pytest.mark.parametrize(

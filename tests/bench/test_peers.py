@@ -5,15 +5,12 @@ import math
 
 import pytest
 
-from bench.consensus import etcd
 from bench.fanout.routers import Fleet, Watch
-from bench.peers import handoffs, watching
-from bench.peers.__main__ import BARS
+from bench.peers import etcd, handoffs, watching
 from bench.peers.beats import rows_of
 from bench.peers.driver import command, field, report, varint
 from bench.peers.installed import lacks
-from bench.peers.routers import EtcdRouter, RedisRouter
-from tests.rig.results import missed
+from bench.peers.routers import EtcdRouter
 
 
 def test_numbers_and_bytes_are_written_as_protobuf_has_them():
@@ -37,7 +34,6 @@ def test_ratios_are_taken_round_by_round():
     (row,) = rows_of(found, {"etcd_http": "etcd x"})
     assert (row.value, row.peer_value, row.peer) == (300.0, 100.0, "etcd x")
     assert math.isclose(row.ratio or 0.0, 3.1)
-    assert missed([row], BARS) == []
 
 
 def test_without_a_peer_there_is_our_figure_alone():
@@ -48,11 +44,11 @@ def test_without_a_peer_there_is_our_figure_alone():
 def test_routers_and_moves_are_compared_by_their_medians():
     told = {
         "ours": [watching.Told(0.2, 80.0), watching.Told(9.9, 90.0), watching.Told(0.1, 100.0)],
-        "redis": [watching.Told(1.0, 45.0)],
+        "etcd_http": [watching.Told(1.0, 45.0)],
     }
-    know, cost = watching.rows_of(told, {"redis": "Redis x"})
-    assert (know.name, know.value, know.ratio) == ("routers_know_redis", 0.2, 5.0)
-    assert (cost.name, cost.value, cost.ratio) == ("router_told_each_second_redis", 90.0, 0.5)
+    know, cost = watching.rows_of(told, {"etcd_http": "etcd x"})
+    assert (know.name, know.value, know.ratio) == ("routers_know_etcd_http", 0.2, 5.0)
+    assert (cost.name, cost.value, cost.ratio) == ("cpu_per_router_second_etcd_http", 90.0, 0.5)
     moves = {"ours": [handoffs.Moved(0.02, 0.004)], "etcd_http": [handoffs.Moved(0.01, 0.008)]}
     took, spent = handoffs.rows_of(moves, {"etcd_http": "etcd x"})
     assert (took.name, took.ratio) == ("move_etcd_http", 0.5)
@@ -85,17 +81,6 @@ def test_a_watch_that_is_refused_is_told_of():
     fleet = Fleet(Watch([], "/shards/", "", routers=1))
     EtcdRouter(fleet).data_received(b"HTTP/1.1 503 Service Unavailable\r\n\r\n")
     assert (fleet.waiting, fleet.refused) == (0, 1)
-
-
-async def test_a_poll_of_redis_is_over_with_its_version_and_only_a_new_one_counts():
-    fleet = Fleet(Watch([], "owners", "", routers=1))
-    router = RedisRouter(fleet)
-    table = b"*2\r\n$7\r\nshard-1\r\n$10\r\nexecutor-1\r\n"
-    for version in (b"5", b"5", b"6"):
-        for part in (table[:9], table[9:], b"$1\r\n" + version + b"\r\n"):
-            router.data_received(part)
-    assert fleet.waiting == 1
-    assert {version: seen.routers for version, seen in fleet.seen.items()} == {5: 1, 6: 1}
 
 
 @pytest.mark.skipif("etcd_http" in lacks(), reason=f"{lacks().get('etcd_http')}")

@@ -10,7 +10,7 @@ from bench import mergify
 from bench.balance.ours import Ours
 from bench.balance.rules import Mergify, run
 from bench.balance.starts import hashed
-from bench.replay import __main__ as replay
+from bench.replay import command as replay
 from bench.replay.play import Setting, play
 from bench.replay.series import read_series
 from coordinator.demo.workload import SERIES
@@ -52,30 +52,31 @@ def test_without_a_rule_nothing_moves_and_the_judging_begins_when_the_window_is_
 
 
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     series, chart = SERIES, tmp_path / "replay.svg"
     options = ["--series", str(series), "--executors", "10", "--horizon-s", "259200"]
-    monkeypatch.setattr("sys.argv", ["bench.replay", *options, "--json", "--svg", str(chart)])
-    assert replay.main() == 0
+    assert replay.main([*options, "--json", "--svg", str(chart)]) == 0
     printed = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     rows = {row["method"]: row for row in printed[:-1]}
     assert list(rows) == ["hash", "uber", "mergify", "ours"]
     assert rows["hash"]["excess_over_best"] > 0.5
     assert rows["ours"]["excess_over_best"] <= 0.06
     assert rows["ours"]["moves"] <= 20
+    assert rows["ours"]["excess_over_best"] <= 0.9 * rows["uber"]["excess_over_best"]
     assert chart.read_text().count("polyline") == 3
 
 
 def test_under_a_quiet_mark_no_process_is_worse_off_than_under_mergifys_rule(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("sys.argv", ["bench.mergify", "--json"])
-    assert mergify.main() == 0
+    assert mergify.main(["--json"]) == 0
     printed = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     quiet = [row for row in printed[:-1] if row["method"] == "ours_quiet"]
     assert [row["processes"] for row in quiet] == list(range(8, 17))
     assert all(row["worst"] <= max(65.0, 1.04 * row["bound"]) for row in quiet)
+    theirs = {row["processes"]: row["worst"] for row in printed[:-1] if row["method"] == "mergify"}
+    assert all(row["worst"] <= theirs[row["processes"]] for row in quiet)
     assert all(row["moves"] <= 10 for row in quiet)
 
 
@@ -95,13 +96,8 @@ def test_so_it_is_with_the_policy_that_is_shipped_for_this_case() -> None:
         assert ours_worst <= their_worst, processes
 
 
-def test_where_mergifys_rule_does_better_the_bench_says_so(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sys.argv", ["bench.mergify", "--processes", "12", "--quiet-mark", "99"])
-    assert mergify.main() == 1
-    shown = capsys.readouterr()
-    assert "12 processes" in shown.err
-    assert "published hash" in shown.out
-    rows = mergify.rows_of(read_snapshot(mergify.DATA), 12, "level", 65.0)
-    assert mergify.misses(rows) == []
+def test_mergify_table_shows_the_published_figures(capsys: pytest.CaptureFixture[str]) -> None:
+    assert mergify.main(["--processes", "12"]) == 0
+    head, line = capsys.readouterr().out.splitlines()
+    assert "published hash" in head
+    assert line.split()[:2] == ["12", "105"]

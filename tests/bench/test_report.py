@@ -6,11 +6,11 @@ from dataclasses import asdict
 
 import pytest
 
-from bench.__main__ import BENCHES, QUICK
+from bench.__main__ import COMMANDS, main
 from bench.chart import LogAxis, shares
-from bench.headlines import HEADLINES, headline_table
 from bench.report import BEGIN, CHART, END, PAGE, read_runs, store_run, update_page
 from bench.report_tables import TABLES
+from bench.suite import QUICK, RUNS
 from coordinator import __version__
 from tests.rig.results import Row, Spread
 
@@ -24,7 +24,7 @@ def page(tmp_path):
 
 def publish(page, name, *records, **summary):
     output = "\n".join(map(json.dumps, [*map(asdict, records), {"ok": True, **summary}]))
-    store_run(page.parent, name, BENCHES[name], output)
+    store_run(page.parent, name, [name.partition("-")[0], *RUNS[name]], output)
     return update_page(page, read_runs(page.parent))
 
 
@@ -43,14 +43,14 @@ def test_run_replaces_only_its_own_section(page):
         assert page.read_text().replace(text, section(PAGE, "peers")) == PAGE.read_text()
 
 
-def test_targets_are_not_shown_as_peers_but_a_miss_is_noted(page):
-    publish(page, "kit", Row("owner", 2e-6, "s", "target", 1e-6, 0.5), ok=False)
-    assert "shards | 2 µs |\n" in section(page, "kit")
-    assert "`python -m bench.kit` (missed a target)" in section(page, "kit").replace("\n", " ")
+def test_caption_has_the_command_and_notes_a_failed_check(page):
+    publish(page, "idle", Row("leader", 2e-6, "s"), ok=False)
+    assert "| Leader | 2 µs |\n" in section(page, "idle")
+    assert "`python -m bench idle` (failed a check)" in section(page, "idle").replace("\n", " ")
 
 
 def test_full_run_updates_every_marked_section(page):
-    for name in BENCHES:
+    for name in RUNS:
         updated = publish(page, name, tables=[{"head": ["scenario"], "lines": [["deploy"]]}])
     marked = re.findall(BEGIN.format(r"(\w+)"), PAGE.read_text())
     assert sorted(updated) == sorted(marked) == sorted([*TABLES, "fleet"])
@@ -90,18 +90,18 @@ def test_distribution_has_one_step_per_value_on_a_log_axis():
     assert up[0] > up[1] == up[2] > up[3]
 
 
-def test_quick_arguments_name_existing_benchmarks():
-    assert QUICK.keys() <= BENCHES.keys()
+def test_every_run_names_a_benchmark_that_has_quick_arguments():
+    assert {name.partition("-")[0] for name in RUNS} == QUICK.keys() <= COMMANDS.keys()
 
 
-def test_headlines_are_rows_of_the_page():
-    cells = {cell for table in TABLES.values() for line in table.lines for cell in line[1:]}
-    assert {f"{name}:{row}" for name, rows in HEADLINES.items() for row in rows} <= cells
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_help(name, capsys):
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main([name, "--help"])
+    assert f"usage: python -m bench {name} " in capsys.readouterr().out
 
 
-def test_a_headline_shows_its_ratio_or_that_it_is_missing(page):
-    publish(page, "lookups", Row("first_lookups_per_s", 30.0, "keys/s", "0.1.0", 20.0, 1.5))
-    assert headline_table(["idle", "lookups", "kit"], read_runs(page.parent)).lines == [
-        ["Leader CPU at rest", "", "not measured"],
-        ["First lookups of new keys", "0.1.0", "1.5"],
-    ]
+def test_manual_quotes_only_existing_commands():
+    text = "\n".join(path.read_text() for path in PAGE.parent.rglob("*.md"))
+    quoted = set(re.findall(r"python\s-m\sbench\s?(\.?[a-z]+)", text))
+    assert quoted == COMMANDS.keys()

@@ -1,14 +1,12 @@
-"""Ratios have the right direction, and a missing measurement fails its target."""
+"""Ratios have the right direction, and JSON output ends with the summary."""
 
 import json
 import math
 
 from tests.rig.results import (
-    Bar,
     Row,
     higher_is_better,
     lower_is_better,
-    missed,
     percentile,
     publish,
     spread,
@@ -18,13 +16,6 @@ from tests.rig.results import (
 def test_a_ratio_above_one_means_better_for_rates_and_durations_alike():
     assert higher_is_better("rate", 30.0, "1/s", "peer", 10.0).ratio == 3.0
     assert lower_is_better("time", 10.0, "ms", "peer", 30.0).ratio == 3.0
-
-
-def test_a_bar_is_missed_by_less_by_nothing_and_by_what_cannot_be_told():
-    rows = [Row("good", 1, "x", "p", 1, 10.0), Row("bad", 1, "x", "p", 1, 9.9)]
-    rows.append(higher_is_better("odd", 1.0, "x", "p", 0.0))
-    bars = [Bar("good", 10.0), Bar("bad", 10.0), Bar("absent", 1.0), Bar("odd", 1.0)]
-    assert [fault.split(":")[0] for fault in missed(rows, bars)] == ["bad", "absent", "odd"]
 
 
 def test_percentiles_are_values_that_occurred():

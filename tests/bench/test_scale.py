@@ -1,20 +1,14 @@
-"""Tests of the scale and soak statistics: slopes, growth and event loop lag."""
+"""Tests of the scale and soak statistics: slopes and event loop lag."""
 
-import math
 import random
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from bench.scale import recovery
-from bench.scale.__main__ import bars_of, judged
-from bench.scale.growth import fitted
 from bench.scale.node import Change, Note
 from bench.scale.notes import Notebook, lag_of
-from bench.scale.run import Size
 from bench.soak.flatness import trend
-from tests.rig.results import Row
 
 
 def note(at: float, *stalls_ms: float, looks: int = 100) -> Note:
@@ -54,21 +48,6 @@ def test_notes_are_read_as_they_come_and_half_a_line_later(tmp_path: Path):
     assert [one.at for one in book.changes(2.0)] == [2.0]
 
 
-def test_growth_is_the_slope_through_logarithms():
-    sizes = (1_000, 10_000, 100_000)
-    assert fitted(sizes, [0.5 * size for size in sizes]).exponent == pytest.approx(1.0)
-    assert fitted(sizes, [size * math.log(size) for size in sizes]).exponent > 1.05
-    assert fitted(sizes, [3.0] * 3).factor == pytest.approx(3.0)
-
-
-def test_what_is_above_its_bar_or_was_not_measured_is_said():
-    bars = {"lag": 20.0, "memory": 600.0, "absent": 1.0}
-    rows, broken = judged([Row("lag", 21.0, "ms"), Row("memory", 500.0, "MB")], bars)
-    assert [one.split(":")[0] for one in broken] == ["lag", "absent"]
-    assert [round(row.ratio or 0.0, 2) for row in rows] == [0.95, 1.2]
-    assert any("catch_up_lag_max" in name for name in bars_of(Size(10, 2, "open")))
-
-
 def test_noise_is_flat_and_a_leak_is_not():
     chance = random.Random(1)
     noise = [(second, 60.0 + chance.gauss(0.0, 0.5)) for second in range(1_200)]
@@ -103,16 +82,3 @@ def test_an_interval_holds_the_true_slope_nineteen_times_in_twenty_also_when_min
 def test_two_minutes_tell_nothing():
     assert trend([(second, float(second)) for second in range(100)]).is_flat(0.0, 1.0)
     assert trend([]).mean == 0.0
-
-
-def test_recovery_targets_are_limits_and_ratios_to_the_release():
-    values = dict.fromkeys(recovery.SHOWN, 0.0) | {
-        "create_elections": 1.0,
-        "place_took": 5.0,
-        "loss_of_a_tenth_told_after_expiry": 2.0,
-    }
-    ours = {name: Row(name, value, "") for name, value in values.items()}
-    released = {name: Row(name, 20.0, "") for name in values}
-    _, missed = recovery.judge(ours, released, is_quick=False)
-    assert missed == ["create_elections: 1, target 0", "place_took: ratio 4, target 5"]
-    assert recovery.judge(ours, released, is_quick=True)[1] == missed[:1]

@@ -27,7 +27,7 @@ COSTLY = {
 def check(scenario, case):
     size = f" --size {case.size}" if case.size else ""
     arguments = f"{scenario.__name__} --seeds {case.seed} --loads {case.loads}{size}"
-    assert run(scenario, case).unmet == (), f"python -m bench.fleet {arguments} --trace"
+    assert run(scenario, case).unmet == (), f"python -m bench fleet {arguments} --trace"
 
 
 @pytest.mark.parametrize(

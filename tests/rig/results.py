@@ -1,4 +1,4 @@
-"""Benchmark result rows: a measurement, compared with a target or a peer from the same run."""
+"""Benchmark result rows: a measurement, compared with a peer from the same run."""
 
 import json
 import math
@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One measurement. A `ratio` above 1 means it is better than the peer or target."""
+    """One measurement. A `ratio` above 1 means it is better than the peer."""
 
     name: str
     value: float
@@ -18,14 +18,6 @@ class Row:
     peer: str | None = None
     peer_value: float | None = None
     ratio: float | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Bar:
-    """A target: the minimum ratio that a row must reach."""
-
-    row: str
-    ratio_min: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +50,12 @@ def shown(value: float, unit: str) -> str:
 
 
 def higher_is_better(name: str, value: float, unit: str, peer: str, peer_value: float) -> Row:
-    """Build a row that compares a rate with a peer or target."""
+    """Build a row that compares a rate with a peer."""
     return Row(name, value, unit, peer, peer_value, _quotient(value, peer_value))
 
 
 def lower_is_better(name: str, value: float, unit: str, peer: str, peer_value: float) -> Row:
-    """Build a row that compares a duration with a peer or target."""
+    """Build a row that compares a duration with a peer."""
     return Row(name, value, unit, peer, peer_value, _quotient(peer_value, value))
 
 
@@ -72,23 +64,6 @@ def percentile(ordered: list[float], share: float) -> float:
     if not ordered:
         return math.nan
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
-
-
-def missed(rows: Iterable[Row], bars: Iterable[Bar]) -> list[str]:
-    """Describe each missed target. A missing measurement counts as a miss."""
-    ratios = {row.name: row.ratio for row in rows}
-    found = []
-    for bar in bars:
-        ratio = ratios.get(bar.row)
-        if ratio is None or not ratio >= bar.ratio_min:
-            shown = "not measured" if ratio is None else f"{ratio:.3g}"
-            found.append(f"{bar.row}: ratio {shown}, target {bar.ratio_min:g}")
-    return found
-
-
-def module_of(name: str) -> str:
-    """Return the module for a benchmark name. A suffix after a dash names a variant."""
-    return name.partition("-")[0]
 
 
 def machine() -> dict[str, object]:

@@ -9,13 +9,13 @@ import gc
 import itertools
 import logging
 import re
-import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import Final
 
+from bench.cli import make_parser
 from bench.fleet import report
 from bench.fleet.peers import PEERS, under
 from tests.fleet.harness import Case, Result, run
@@ -35,13 +35,9 @@ def _seeds(text: str) -> range:
     return seeds
 
 
-def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="bench.fleet",
-        description=__doc__,
-        epilog="\n".join(f"{name:25} {one.__doc__}" for name, one in SCENARIOS.items()),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def _options(argv: Sequence[str]) -> argparse.Namespace:
+    parser = make_parser("fleet", __doc__)
+    parser.epilog = "\n".join(f"{name:25} {one.__doc__}" for name, one in SCENARIOS.items())
     add = parser.add_argument
     add("names", nargs="*", metavar="SCENARIO", help="listed below; default: all")
     add("--seeds", type=_seeds, default=range(1), metavar="A-B", help="default: 0")
@@ -50,8 +46,7 @@ def _options() -> argparse.Namespace:
     add("--patience", type=int, default=0, metavar="S", help="wait beyond a missed deadline")
     add("--trace", action="store_true", help="print events and each executor's load/shards")
     add("--compare", action="store_true", help="also run the Uber rule and the Mergify rule")
-    add("--json", action="store_true", help="JSON lines of the medians, the summary last")
-    options = parser.parse_args()
+    options = parser.parse_args(argv)
     if unknown := [name for name in options.names if name not in SCENARIOS]:
         parser.error(f"unknown scenario {', '.join(unknown)}; --help lists them")
     if options.size is not None and options.size < 3:
@@ -61,8 +56,8 @@ def _options() -> argparse.Namespace:
     return options
 
 
-def main() -> int:
-    options = _options()
+def main(argv: Sequence[str]) -> int:
+    options = _options(argv)
     logging.basicConfig(level=logging.ERROR)
     gc.set_threshold(50_000)
     say: Callable[[str], None] = progress if options.json else partial(print, flush=True)
@@ -89,13 +84,9 @@ def main() -> int:
     if options.json:
         summary = {
             "ok": not failed,
-            "missed": [f"{where}: {what}" for where, what in failed.items()],
+            "failures": [f"{where}: {what}" for where, what in failed.items()],
             "tables": [asdict(report.table(results))],
             **machine(),
         }
         publish(report.rows(results), summary, as_json=True)
     return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -5,7 +5,7 @@ Our write pins a shard to its current owner, which appends one log entry and mov
 
 import random
 import subprocess
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -14,8 +14,8 @@ from urllib.parse import quote
 from bench.api import target
 from bench.api.driven import driven
 from bench.api.driver import Drive, Request
-from bench.consensus import etcd
-from bench.consensus.measure import VALUE
+from bench.cli import Result, make_parser, run_benchmark
+from bench.peers import etcd
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -26,6 +26,8 @@ CONNECTIONS: Final = (1, 64, 256)
 KEYS: Final = 50
 """The number of distinct keys that a connection cycles through."""
 SECONDS: Final = 3.0
+VALUE: Final = {"owner": "executor-17", "epoch": 1_829_347_823_616}
+"""What etcd stores, about the size of one assignment."""
 DURABLE: Final = "ours-journal"
 PEER: Final = "etcd"
 
@@ -50,21 +52,24 @@ Found = dict[tuple[str, int], Measured]
 """The best round of each server at each number of connections."""
 
 
-async def run(folder: Path, rounds: int) -> Found:
+async def run(folder: Path, rounds: int) -> Result:
     """Run all rounds for every server, skipping etcd if it is not installed."""
     servers: dict[str, Callable[[Path, Processes], Awaitable[Front]]] = {
         DURABLE: lambda at, processes: _ours(at, processes, has_journal=True),
         "ours": lambda at, processes: _ours(at, processes, has_journal=False),
     }
-    if etcd.lack() is None:
+    skipped = etcd.lack()
+    if skipped is None:
         servers[PEER] = _etcd
+    else:
+        progress(f"etcd is skipped: {skipped}")
     found: Found = {}
     for number in range(rounds):
         for name, start in servers.items():
             at = folder / f"front-{name}-{number}"
             at.mkdir()
             await _round(at, name, start, found)
-    return found
+    return Result(rows_of(found), {"skipped": {PEER: skipped} if skipped else {}})
 
 
 async def _round(
@@ -178,3 +183,10 @@ def peer_name() -> str:
     """The peer with its version."""
     told = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False)  # noqa: S607 - found on PATH, like the server
     return f"etcd {etcd.version_of(told.stdout)}, three nodes, synced to disk, v3 JSON gateway"
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("writes", __doc__)
+    parser.add_argument("--rounds", type=int, default=3, help="rounds per server (default 3)")
+    args = parser.parse_args(argv)
+    return run_benchmark(lambda folder: run(folder, max(1, args.rounds)), as_json=args.json)

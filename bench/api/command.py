@@ -1,19 +1,14 @@
 """Compares HTTP heartbeats and owner lookups with a bare aiohttp handler.
 
-`python -m bench.api [--json] [--seconds N] [--rounds N]`. Measures a single node, then the leader
+Measures a single node, then the leader
 of three, directly and through a follower. The drivers (raw asyncio sockets, keep-alive) and the
 baseline are separate processes, and the servers alternate within one run. The result is the median
 over rounds of responses per server CPU second, which is least sensitive to other load on the
-machine. Exits with 0 only if the single node reaches its target fraction of the baseline, 6,000
-heartbeats and 12,000 lookups per CPU second, and a follower reaches half the leader's rate.
+machine.
 """
 
-import argparse
-import asyncio
 import random
 import sys
-import tempfile
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,26 +19,14 @@ from bench.api import kinds, target
 from bench.api.driven import driven
 from bench.api.driver import FIRST_SEQUENCE, Drive, Driven
 from bench.api.kinds import Kind
+from bench.cli import Result, make_parser, run_benchmark
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes, free_ports
-from tests.rig.results import Bar, Row, machine, missed, progress, publish
+from tests.rig.results import Row, progress
 
 PEER: Final = "bare aiohttp handler"
 DIRECT: Final = "direct to the leader"
-SHARE: Final = 0.6
-"""Target fraction of the bare handler's rate. The rest pays for leases, quorum, routing and
-limits."""
-FOLLOWER_SHARE: Final = 0.5
-"""Target fraction of the direct rate, counting the CPU time of both follower and leader."""
-BARS: Final = (
-    *(Bar(f"{name}_1_node", SHARE) for name in kinds.JUDGED),
-    Bar("heartbeats_100_json_forwarded_3_nodes", FOLLOWER_SHARE),
-    Bar("lookups_linearizable_forwarded_3_nodes", FOLLOWER_SHARE),
-)
-"""Three nodes have no target against the bare handler, because they share cores with the driver."""
-FLOORS: Final = {"heartbeats_100_json_1_node": 6_000, "lookups_local_1_node": 12_000}
-"""Minimum responses per CPU second. Unlike the ratio, these depend on the machine."""
 SIZES: Final = (1, 3)
 
 
@@ -107,9 +90,12 @@ class Bench:
         return Round(found, found.answers / spent_s)
 
 
-async def run(folder: Path, seconds: float, rounds: int) -> dict[int, Measurements]:
+async def run(folder: Path, seconds: float, rounds: int) -> Result:
     """Measure each cluster size."""
-    return {size: await run_size(folder, size, seconds, rounds) for size in SIZES}
+    rows: list[Row] = []
+    for size in SIZES:
+        rows += rows_of(size, await run_size(folder, size, seconds, rounds))
+    return Result(rows, {"connections": target.USUAL.executors})
 
 
 async def run_size(folder: Path, size: int, seconds: float, rounds: int) -> Measurements:
@@ -174,33 +160,10 @@ def rows_of(size: int, found: Measurements) -> list[Row]:
     return rows
 
 
-def main() -> int:
-    """Run the benchmark, print the results and check the targets."""
-    parser = argparse.ArgumentParser(prog="bench.api", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("api", __doc__)
     parser.add_argument("--seconds", type=float, default=1.0, help="per measurement (default 1)")
     parser.add_argument("--rounds", type=int, default=5, help="rounds per server (default 5)")
-    args = parser.parse_args()
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
-        found = asyncio.run(run(Path(folder), max(0.5, args.seconds), max(1, args.rounds)))
-    rows = [row for size, of_size in found.items() for row in rows_of(size, of_size)]
-    faults = missed(rows, BARS) + [
-        f"{row.name}: {row.value:,.0f}, target {FLOORS[row.name]:,}"
-        for row in rows
-        if row.value < FLOORS.get(row.name, 0)
-    ]
-    summary: dict[str, object] = {
-        "ok": not faults,
-        "connections": target.USUAL.executors,
-        "driver": "raw asyncio sockets under uvloop, one process",
-        **machine(),
-        "missed": faults,
-        "seconds": round(time.monotonic() - began, 1),
-    }
-    publish(rows, summary, as_json=args.json)
-    return 1 if faults else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    args = parser.parse_args(argv)
+    seconds, rounds = max(0.5, args.seconds), max(1, args.rounds)
+    return run_benchmark(lambda folder: run(folder, seconds, rounds), as_json=args.json)

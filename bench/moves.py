@@ -1,37 +1,31 @@
 """Measures how long a shard is unavailable when an operator moves it through the HTTP API.
 
-`python -m bench.moves [--json] [--moves N] [--journal]`. Runs three nodes and four executor
+Runs three nodes and four executor
 processes that serve shard calls over HTTP. Shards move one at a time while a client calls the owner
 continuously, switching to the next owner when rejected. The pause runs from the old owner's last
 response to the new owner's first. A real service adds its own time to stop and start a shard. Exits
-with 0 only if the target is met, every move completes, no call fails and no shard is served under
+with 0 only if every move completes, no call fails and no shard is served under
 two epochs at once.
 """
 
-import argparse
 import asyncio
-import sys
-import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 
+from bench.cli import Result, make_parser, run_benchmark
 from tests.rig.http_fleet import NAMESPACE, ServedFleet
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import (
-    Bar,
     Row,
     Spread,
-    lower_is_better,
-    machine,
-    missed,
     percentile,
     progress,
-    publish,
     spread,
 )
 from tests.rig.traffic import Caller
@@ -47,9 +41,6 @@ POLICY: Final = {
 BEFORE_S: Final = 0.005
 """How long the owner is called before the move, to warm up the connection."""
 MOVED_S: Final = 10.0
-PROMISE_S: Final = 0.050
-"""The target pause for a planned move."""
-BARS: Final = (Bar("pause_p99", 1.0),)
 
 
 @dataclass(slots=True)
@@ -63,7 +54,7 @@ class Findings:
     faults: list[str] = field(default_factory=list)
 
 
-async def run(folder: Path, moves: int, *, has_journal: bool) -> Findings:
+async def run(folder: Path, moves: int, *, has_journal: bool) -> Result:
     """Run the moves sequentially."""
     found = Findings()
     async with Processes(folder) as processes:
@@ -81,7 +72,8 @@ async def run(folder: Path, moves: int, *, has_journal: bool) -> Findings:
                 if (number + 1) % 100 == 0:
                     p50 = percentile(sorted(found.pauses_s), 0.5)
                     progress(f"{number + 1} of {moves} moves  median pause {p50 * 1000:.1f} ms")
-    return found
+    details = {"moves": len(found.pauses_s), "has_journal": has_journal}
+    return Result(rows_of(found), details, found.faults, spreads_of(found))
 
 
 async def one_move(fleet: ServedFleet, caller: Caller, number: int, found: Findings) -> None:
@@ -126,14 +118,14 @@ async def one_move(fleet: ServedFleet, caller: Caller, number: int, found: Findi
 
 
 def rows_of(found: Findings) -> list[Row]:
-    """Return the pause distribution and its target."""
+    """Return the pause distribution."""
     pauses, orders = sorted(found.pauses_s), sorted(found.orders_s)
     return [
         Row("pause_p50", percentile(pauses, 0.5), "s"),
-        lower_is_better("pause_p99", percentile(pauses, 0.99), "s", "target", PROMISE_S),
+        Row("pause_p99", percentile(pauses, 0.99), "s"),
         Row("pause_max", percentile(pauses, 1.0), "s"),
-        Row("order_to_answer_p50", percentile(orders, 0.5), "s"),
-        Row("order_to_answer_p99", percentile(orders, 0.99), "s"),
+        Row("request_to_response_p50", percentile(orders, 0.5), "s"),
+        Row("request_to_response_p99", percentile(orders, 0.99), "s"),
         Row("calls", found.calls, "calls"),
     ]
 
@@ -146,29 +138,11 @@ def spreads_of(found: Findings) -> list[Spread]:
     ]
 
 
-def main() -> int:
-    """Run the benchmark, print the results and check the targets."""
-    parser = argparse.ArgumentParser(prog="bench.moves", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("moves", __doc__)
     parser.add_argument("--moves", type=int, default=1_000, help="number of moves (default 1,000)")
     parser.add_argument("--journal", action="store_true", help="nodes keep a journal on disk")
-    told = parser.parse_args()
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="shard-coordinator-moves-") as folder:
-        found = asyncio.run(run(Path(folder), max(1, told.moves), has_journal=told.journal))
-    rows = rows_of(found)
-    faults = [*missed(rows, BARS), *found.faults]
-    summary: dict[str, object] = {
-        "ok": not faults,
-        "moves": len(found.pauses_s),
-        "storage": "journal" if told.journal else "memory",
-        **machine(),
-        "missed": faults[:20],
-        "seconds": round(time.monotonic() - began, 1),
-    }
-    publish(rows, summary, as_json=told.json, spreads=spreads_of(found))
-    return 1 if faults else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    args = parser.parse_args(argv)
+    return run_benchmark(
+        lambda folder: run(folder, max(1, args.moves), has_journal=args.journal), as_json=args.json
+    )

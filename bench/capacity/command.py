@@ -1,17 +1,15 @@
 """Grows a fleet until the cluster refuses joins or loses a lease.
 
-`python -m bench.capacity [--json] [--executors N] [--step N] [--admit-all]`. Three nodes use
+Three nodes use
 default settings. Each step adds a namespace with the default policy, 1,000 simulated executors and
 100 shards for each. If joins are refused, the leader is then killed, and the leases must hold under
 its successor too. `--admit-all` turns the refusals off. Exits with 0 only if no lease was lost, or
 with `--admit-all`. Takes under four minutes.
 """
 
-import argparse
 import asyncio
 import sys
-import tempfile
-import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,10 +17,11 @@ import msgspec
 
 from bench.api import target
 from bench.capacity.executors import Counts, Group
+from bench.cli import Result, make_parser, run_benchmark
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import Row, machine, progress, publish
+from tests.rig.results import Row, progress
 
 EXECUTORS: Final = 12_000
 STEP: Final = 1_000
@@ -95,7 +94,7 @@ async def grow(growth: Growth, nodes: Nodes, steps: int, step: int) -> dict[str,
     return found
 
 
-async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> dict[str, float]:
+async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> Result:
     """Start a cluster, create its namespaces and grow the fleet."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
@@ -106,39 +105,25 @@ async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> dict[
             for number in range(steps):
                 space = {"kind": "fixed", "shard_count": step * SHARDS_EACH}
                 await target.done(nodes, "PUT", f"/v1/namespaces/fleet-{number}", space)
-            return await grow(Growth(folder, processes, nodes), nodes, steps, step)
+            figures = await grow(Growth(folder, processes, nodes), nodes, steps, step)
         finally:
             await nodes.close()
+    rows = [Row(name, v, "% of a core" if name == "leader" else "") for name, v in figures.items()]
+    lost = figures.get("lost_after_election", figures["lost"])
+    failures = [f"{lost} executors lost their leases"] if lost and not admits_all else []
+    details = {"executors_max": steps * step, "shards_per_executor": SHARDS_EACH}
+    return Result(rows, details, failures)
 
 
-def main() -> int:
-    """Run the benchmark, print the results and check that the leases held."""
-    parser = argparse.ArgumentParser(prog="bench.capacity", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("capacity", __doc__)
     parser.add_argument("--executors", type=int, default=EXECUTORS, help=f"default {EXECUTORS:,}")
     parser.add_argument("--step", type=int, default=STEP, help=f"default {STEP:,}")
     parser.add_argument("--admit-all", action="store_true", help="never refuse a join")
-    args = parser.parse_args()
+    args = parser.parse_args(argv)
     if not 1 <= args.step <= args.executors <= 200 * args.step:
         parser.error("--executors must be 1 to 200 times --step, which must be positive")
-    began = time.monotonic()
     steps = args.executors // args.step
-    with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
-        found = asyncio.run(run(Path(folder), steps, args.step, admits_all=args.admit_all))
-    rows = [Row(name, v, "% of a core" if name == "leader" else "") for name, v in found.items()]
-    lost = found.get("lost_after_election", found["lost"])
-    faults = [f"{lost} executors lost their leases"] if lost and not args.admit_all else []
-    summary: dict[str, object] = {
-        "ok": not faults,
-        "executors_max": steps * args.step,
-        "shards_per_executor": SHARDS_EACH,
-        **machine(),
-        "missed": faults,
-        "seconds": round(time.monotonic() - began, 1),
-    }
-    publish(rows, summary, as_json=args.json)
-    return 1 if faults else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return run_benchmark(
+        lambda folder: run(folder, steps, args.step, admits_all=args.admit_all), as_json=args.json
+    )

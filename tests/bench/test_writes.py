@@ -3,10 +3,11 @@
 import base64
 import json
 
-from bench.consensus import etcd, fronts
-from bench.consensus.fronts import CONNECTIONS, DURABLE, PEER, Measured, best_of, rows_of
+from bench import writes
+from bench.peers import etcd
+from bench.writes import CONNECTIONS, DURABLE, PEER, Measured, best_of, rows_of
 
-OWNERS = [(str(number), f"executor-{number % 8}") for number in range(fronts.POOL)]
+OWNERS = [(str(number), f"executor-{number % 8}") for number in range(writes.POOL)]
 
 
 def measured(figure):
@@ -18,8 +19,8 @@ def found(*servers):
 
 
 def test_a_pin_names_the_executor_that_owns_the_shard_anyway():
-    (requests, *_) = fronts.pins(OWNERS, 4)
-    assert len(requests) == fronts.KEYS
+    (requests, *_) = writes.pins(OWNERS, 4)
+    assert len(requests) == writes.KEYS
     owners = dict(OWNERS)
     for request in requests:
         key = request.path.split("/")[-2]
@@ -27,8 +28,8 @@ def test_a_pin_names_the_executor_that_owns_the_shard_anyway():
 
 
 def test_a_put_carries_an_assignment_through_the_gateway():
-    (requests, *_) = fronts.puts(4)
-    assert len(requests) == fronts.KEYS
+    (requests, *_) = writes.puts(4)
+    assert len(requests) == writes.KEYS
     body = json.loads(requests[0].body)
     assert base64.b64decode(body["key"]).startswith(b"/bench/shards/")
     assert json.loads(base64.b64decode(body["value"]))["owner"] == "executor-17"
@@ -42,7 +43,7 @@ def test_without_the_peer_there_are_our_figures_and_no_ratio():
 
 
 def test_beside_the_peer_more_writes_and_less_time_are_better(monkeypatch):
-    monkeypatch.setattr(fronts, "peer_name", lambda: "peer")
+    monkeypatch.setattr(writes, "peer_name", lambda: "peer")
     figures = found(DURABLE, "ours", PEER)
     figures[PEER, 1] = Measured(4.0, 1.0, 1.0, 1.0)
     ratios = {row.name: row.ratio for row in rows_of(figures)}

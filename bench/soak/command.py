@@ -1,6 +1,6 @@
 """Checks three real nodes for leaks under churn of executors, shards, drains and leaders.
 
-`python -m bench.soak [--minutes N] [--seed S] [--json] [--keep DIR]`. Eight client kit executor
+Eight client kit executor
 processes run shards while `churn.py` injects operations and faults. The nodes use small ring
 buffers for events, changes and idempotency keys (`bench.soak.node`). Hundreds of initial writes
 fill them, so any later growth is unbounded.
@@ -14,23 +14,20 @@ Exits with 0 only if all of these hold:
 - After the churn stops, every shard runs and all nodes hold identical bytes.
 """
 
-import argparse
 import asyncio
 import contextlib
-import os
 import random
-import sys
-import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from bench.cli import Result, make_parser, run_benchmark
 from bench.scale.notes import Notebook
 from bench.soak.churn import KILLED, Churn
 from bench.soak.flatness import trend
-from coordinator.demo.fleet import Fleet, StepError
+from coordinator.demo.fleet import Fleet
 from coordinator.demo.ownership import epoch_faults, moves, overlaps
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
@@ -38,7 +35,7 @@ from shard_coordinator._support.clock import lease_now_s
 from tests.rig.elections import leaders_by_term, rivals
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import Row, progress, publish
+from tests.rig.results import Row, progress
 
 EXECUTORS: Final = 8
 SHARDS: Final = 120
@@ -230,47 +227,22 @@ class Soak:
                 found.broken.append(f"{name}: {what} grows by {span} an hour")
 
 
-async def soaked(folder: Path, minutes: float, seed: int) -> Measurements:
+async def measure(folder: Path, minutes: float, seed: int) -> Result:
     """Run the soak test."""
     async with Processes(folder) as processes:
-        soak = Soak(folder, processes, random.Random(seed))
-        try:
-            return await soak.go(minutes)
-        except (StepError, TimeoutError, RuntimeError) as failure:
-            return Measurements(broken=[f"{type(failure).__name__}: {failure}"])
+        found = await Soak(folder, processes, random.Random(seed)).go(minutes)
+    details = {"done": found.counts, "refused": found.refused, "seed": seed}
+    return Result(found.rows, details, found.broken)
 
 
-@contextlib.contextmanager
-def _folder(kept: str | None) -> Iterator[Path]:
-    if kept is not None:
-        Path(kept).mkdir(parents=True, exist_ok=True)
-        yield Path(kept)
-        return
-    with tempfile.TemporaryDirectory(prefix="shard-coordinator-soak-") as folder:
-        yield Path(folder)
-
-
-def main() -> int:
-    """Run the benchmark, print the results and check the targets."""
-    parser = argparse.ArgumentParser(prog="bench.soak", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("soak", __doc__)
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--keep", metavar="DIR", help="keep records and logs here")
-    told = parser.parse_args()
-    with _folder(told.keep) as folder:
-        found = asyncio.run(soaked(folder, told.minutes, told.seed))
-    summary: dict[str, Any] = {
-        "ok": not found.broken,
-        "missed": found.broken,
-        "load_average": round(os.getloadavg()[0], 1),
-        "done": found.counts,
-        "refused": found.refused,
-        "seed": told.seed,
-    }
-    publish(found.rows, summary, as_json=told.json)
-    return 1 if found.broken else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep records and logs here")
+    args = parser.parse_args(argv)
+    if args.keep:
+        args.keep.mkdir(parents=True, exist_ok=True)
+    return run_benchmark(
+        lambda folder: measure(args.keep or folder, args.minutes, args.seed), as_json=args.json
+    )

@@ -1,35 +1,28 @@
-"""Measures the ASGI middleware: `python -m bench.asgi [PART ...] [--json]`.
-
+"""Measures the ASGI middleware:
 Runs FastAPI under real uvicorn servers against the development node. `startup` times the first
 request and reloads. `overhead` compares throughput with the bare application, and needs wrk. `skew`
-compares balance and latency with nginx. Exits with 0 only if the targets are met.
+compares balance and latency with nginx.
 """
 
 import argparse
-import asyncio
 import os
 import shutil
-import sys
-import tempfile
-import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 
 from bench.asgi import overhead, skew, startup
-from tests.rig.results import Bar, Row, machine, missed, progress, publish
+from bench.cli import Result, make_parser, run_benchmark
+from tests.rig.results import Row, progress
 from tests.rig.web_servers import run_servers
 
-BARS: Final = {
-    "startup": [Bar("first_request", 1.0), Bar("reload_stall", 1.0)],
-    "overhead": [Bar("local_per_core_s", 0.85), Bar("forwarded_per_core_s", 0.35)],
-    "skew": [],
-}
+PARTS: Final = ("startup", "overhead", "skew")
 NGINX: Final = shutil.which("nginx", path=f"{os.environ.get('PATH')}:/usr/sbin") or ""
 
 
-async def measure(folder: Path, parts: list[str], args: argparse.Namespace) -> list[Row]:
+async def measure(folder: Path, parts: list[str], args: argparse.Namespace) -> Result:
     """Run the parts in turn. A response with an error status ends the run."""
     rows: list[Row] = []
     async with (
@@ -49,39 +42,22 @@ async def measure(folder: Path, parts: list[str], args: argparse.Namespace) -> l
                 rows += await skew.measure(
                     servers, http, NGINX, settle_s=args.settle, seconds=args.seconds
                 )
-    return rows
+    return Result(rows)
 
 
-def main() -> int:
-    """Run the benchmark, print the results and check the targets."""
-    parser = argparse.ArgumentParser(prog="bench.asgi", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(BARS)}")
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("asgi", __doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)}")
     parser.add_argument("--rounds", type=int, default=9, help="rounds of `overhead`")
     parser.add_argument("--settle", type=float, default=60.0, help="seconds for `skew` to balance")
     parser.add_argument("--seconds", type=float, default=30.0, help="seconds that `skew` measures")
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
-    args = parser.parse_args()
-    parts = args.parts or list(BARS)
-    if unknown := set(parts) - BARS.keys():
+    args = parser.parse_args(argv)
+    parts = args.parts or list(PARTS)
+    if unknown := set(parts) - set(PARTS):
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     if args.rounds < 1 or args.seconds < 1:
         parser.error("--rounds and --seconds must be at least 1")
     for part, program, path in [("overhead", "wrk", shutil.which("wrk")), ("skew", "nginx", NGINX)]:
         if part in parts and not path:
             parser.error(f"{part} needs {program}; install it, or name the other parts")
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="bench-asgi-") as folder:
-        rows = asyncio.run(measure(Path(folder), parts, args))
-    faults = missed(rows, [bar for part in parts for bar in BARS[part]])
-    summary: dict[str, object] = {
-        "ok": not faults,
-        **machine(),
-        "missed": faults,
-        "seconds": round(time.monotonic() - began, 1),
-    }
-    publish(rows, summary, as_json=args.json)
-    return 1 if faults else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return run_benchmark(lambda folder: measure(folder, parts, args), as_json=args.json)

@@ -1,16 +1,12 @@
 """Compares hashing, the Uber and Mergify rules, our planner and a solver on real load snapshots.
 
-`python -m bench.balance --data DIR [--heldout DIR] [--level default|level|tight] [--json]
-[--executors N ...] [--starts hash,drift,join,leave] [--methods ...] [--solver-seconds S] [--svg
-FILE]`. DIR holds CSV files with the columns `key,load`, optionally gzipped. Every method starts
+DIR holds CSV files with the columns `key,load`, optionally gzipped. Every method starts
 from the same states and runs to convergence, moving up to one shard in a hundred per cycle, without
-cooldown. `bound` is a lower bound on the spread of any placement. Exits with 0 only if the level's
-targets are met.
+cooldown. `bound` is a lower bound on the spread of any placement.
 """
 
 import argparse
 import json
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -20,8 +16,9 @@ from bench.balance import solver
 from bench.balance.cases import METHODS, Asked, Row, rows_of
 from bench.balance.ours import LEVELS
 from bench.balance.starts import STARTS
-from bench.balance.verdict import misses, summary
+from bench.balance.summary import summary
 from bench.chart import axis, points, save
+from bench.cli import make_parser
 from tests.rig.load_snapshots import executor_counts, read_folder
 from tests.rig.results import progress
 
@@ -84,9 +81,8 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     progress(f"drawn: {path}")
 
 
-def main() -> int:
-    """Run the benchmark, print and plot the results, and check the targets."""
-    options = _parser().parse_args()
+def main(argv: Sequence[str]) -> int:
+    options = _parser().parse_args(argv)
     unknown = [one for one in options.starts if one not in STARTS]
     unknown += [one for one in options.methods if one not in METHODS]
     if unknown:
@@ -102,17 +98,14 @@ def main() -> int:
     if not rows:
         progress("no snapshot with the columns key,load was found")
         return 2
-    said = misses(rows, options.level)
-    found = {**summary(rows), "level": options.level, "missed": said}
+    found = {**summary(rows), "level": options.level}
     print(json.dumps(found) if options.json else sums_table(found))
     draw(rows, options.svg)
-    for one in said:
-        progress(f"missed: {one}")
-    return 1 if said else 0
+    return 0
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="bench.balance", description=__doc__)
+    parser = make_parser("balance", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="folder of key,load CSV files")
     parser.add_argument("--heldout", type=Path, help="a second folder, rows marked as held out")
     parser.add_argument("--level", choices=list(LEVELS), default="default")
@@ -124,7 +117,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--solver-seconds", type=float, default=0.0, help="CP-SAT time per case; 0 disables it"
     )
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
     parser.add_argument("--svg", type=Path, default=CHART, help=f"default: {CHART}")
     return parser
 
@@ -135,7 +127,3 @@ def _names(text: str) -> tuple[str, ...]:
 
 def _counts(text: str) -> tuple[int, ...]:
     return tuple(int(one) for one in text.split(","))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,4 @@
-"""Simulates steady-state executors in one process: `python -m bench.idle.executors FILE`.
+"""Simulates steady-state executors in one process: `python -m bench.fanout.executors FILE`.
 
 Like the client kit, each sends periodic heartbeats and long-polls for its assignments. Uses raw
 asyncio sockets on uvloop. Runs until stdin closes, then prints one JSON line.

@@ -11,7 +11,7 @@ import msgspec
 
 from bench.api import target
 from bench.api.target import Fleet, Held
-from bench.idle.executors import Executor, Live, Lived
+from bench.fanout.executors import Executor, Live, Lived
 from tests.rig.processes import Processes
 from tests.rig.results import progress
 
@@ -29,7 +29,7 @@ class Even(random.Random):
         return 0.5
 
 
-async def begin(
+async def start(
     folder: Path,
     processes: Processes,
     url: str,
@@ -45,7 +45,7 @@ async def begin(
     ]
     file = folder / "live.json"
     file.write_bytes(msgspec.json.encode(Live(url, [*poll_urls] or [url], INTERVAL_S, executors)))
-    argv = [sys.executable, "-m", "bench.idle.executors", str(file)]
+    argv = [sys.executable, "-m", "bench.fanout.executors", str(file)]
     driver = await processes.start(NAME, argv, has_output=True)
     assert driver.stdout is not None
     async with asyncio.timeout(READY_S):
@@ -53,7 +53,7 @@ async def begin(
     progress(f"{len(executors):,} executors running")
 
 
-async def end(processes: Processes) -> Lived:
+async def stop(processes: Processes) -> Lived:
     """Stop the process and return its results."""
     driver = processes.running[NAME]
     if driver.stdout is None or driver.stdin is None:

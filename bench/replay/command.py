@@ -1,18 +1,14 @@
 """Replays a load series under hashing, the Uber rule, the Mergify rule and our planner.
 
-`python -m bench.replay --series FILE --executors N --horizon-s S [--level ...] [--weigh] [--json]
-[--svg FILE]`. Executors are compared by their load in a trailing window: a day for hourly steps, an
+Executors are compared by their load in a trailing window: a day for hourly steps, an
 hour for minute steps. `excess_over_best` is the hottest executor's excess over the best placement
 in hindsight, averaged over the scored steps. Give several horizons as S,S,S. Each method uses its
 own move cooldown: a minute for Cadence, an hour for Mergify and a quarter of the horizon for ours.
-Exits with 0 only if our excess is at most the Uber rule's, with no more moves unless the excess is
-a tenth lower.
 """
 
 import argparse
 import json
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -20,6 +16,7 @@ from typing import Final
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Rule, Uber
 from bench.chart import axis, lines, save
+from bench.cli import make_parser
 from bench.replay.play import Played, Setting, mean, play
 from bench.replay.series import Series, read_series
 from tests.rig.results import progress
@@ -83,21 +80,6 @@ def row_of(
     )
 
 
-def misses(rows: list[Row]) -> list[str]:
-    """Describe the horizons at which the Uber rule does better."""
-    uber = {row.horizon_s: row for row in rows if row.method == "uber"}
-    said = []
-    for row in rows:
-        theirs = uber[row.horizon_s]
-        if row.method != "ours":
-            continue
-        if row.excess_over_best > theirs.excess_over_best:
-            said.append(f"horizon {row.horizon_s:g} s: higher peak load than the Uber rule")
-        elif row.moves > theirs.moves and row.excess_over_best > 0.9 * theirs.excess_over_best:
-            said.append(f"horizon {row.horizon_s:g} s: {row.moves} moves, Uber's {theirs.moves}")
-    return said
-
-
 def draw(series: Series, found: Played, options: argparse.Namespace) -> None:
     """Plot the hottest, mean and coldest executor over time."""
     hours = series.step_s / 3600.0
@@ -114,24 +96,18 @@ def draw(series: Series, found: Played, options: argparse.Namespace) -> None:
     progress(f"drawn: {options.svg}")
 
 
-def main() -> int:
-    """Run the benchmark, print and plot the results, and check the targets."""
-    options = _parser().parse_args()
+def main(argv: Sequence[str]) -> int:
+    options = _parser().parse_args(argv)
     series = read_series(options.series, is_weighed=options.weigh)
-    rows = []
     for at, horizon_s in enumerate(options.horizon_s):
         for method, found in played(series, options, horizon_s):
             row = row_of(series, options, horizon_s, method, found)
-            rows.append(row)
             print(json.dumps(asdict(row)) if options.json else _line(row), flush=True)
             if method == "ours" and at == 0:
                 draw(series, found, options)
-    said = misses(rows)
     if options.json:
-        print(json.dumps({"series": series.name, "level": options.level, "missed": said}))
-    for one in said:
-        progress(f"missed: {one}")
-    return 1 if said else 0
+        print(json.dumps({"series": series.name, "level": options.level}))
+    return 0
 
 
 def _line(row: Row) -> str:
@@ -143,20 +119,15 @@ def _line(row: Row) -> str:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="bench.replay", description=__doc__)
+    parser = make_parser("replay", __doc__)
     parser.add_argument("--series", type=Path, required=True, help="CSV load series per shard")
     parser.add_argument("--executors", type=int, required=True)
     parser.add_argument("--horizon-s", type=_seconds, required=True, help="S or S,S,S")
     parser.add_argument("--level", choices=list(LEVELS), default="default")
     parser.add_argument("--weigh", action="store_true", help="weight calls by mean duration")
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
     parser.add_argument("--svg", type=Path, default=CHART, help=f"default: {CHART}")
     return parser
 
 
 def _seconds(text: str) -> tuple[float, ...]:
     return tuple(float(one) for one in text.split(","))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,1 +1,0 @@
-"""Benchmark of writes through our consensus layer against stock PySyncObj."""

@@ -1,1 +1,0 @@
-"""How long writes stop when the leader is killed."""

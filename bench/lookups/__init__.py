@@ -1,1 +1,0 @@
-"""Benchmark of the first lookups of new keys in an open namespace."""

@@ -1,1 +1,0 @@
-"""Benchmark of shard unavailability during a move."""

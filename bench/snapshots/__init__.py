@@ -1,1 +1,0 @@
-"""Benchmark of event loop stalls while a large snapshot is written, sent and loaded."""
