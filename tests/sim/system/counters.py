@@ -23,6 +23,7 @@ from tests.sim.system.witness import Life
 from tests.sim.world import World
 
 REPORTS: Final = ("stop_failed", "handoff_overdue")
+EXITED: Final = "its process exited"
 WALL_ERROR_S: Final = 0.5
 """How far a node's wall clock may be behind."""
 CLOCK_MARGIN: Final = 0.98
@@ -125,7 +126,7 @@ class Counters:
         if run.has_raised:
             return "its stop raised"
         if not process.is_alive:
-            return "its process exited"
+            return EXITED
         since_s = run.stop_began_s if run.stop_began_s < inf else now
         earlier = (
             other
@@ -142,15 +143,15 @@ class Counters:
             if run.life.is_over:
                 self._check_saved(run)
         unreported = (
-            f"{run} because {cause} at {run.stop_ended_s:.3f} s, and the operator was not told"
+            f"{run} because {cause}, and the operator was not told"
             for run, cause in self._to_report
-            if not self._is_reported(run, events)
+            if not self._is_reported(run, cause, events)
         )
         return self._broken or next(unreported, None)
 
-    def _is_reported(self, run: _Run, events: Sequence[Event] | None) -> bool:
+    def _is_reported(self, run: _Run, cause: str, events: Sequence[Event] | None) -> bool:
         process, key = run.life.process, run.life.shard.key
-        if events is None or process in self._killed:
+        if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
         if not process.is_alive:  # no node may have been reachable until the exit
             named = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
@@ -159,7 +160,7 @@ class Counters:
         since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
         return any(
             key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
-            for event in events
+            for event in events or ()
             if event.kind in REPORTS
             and event.executor == run.life.executor
             and event.at_ms >= since_ms

@@ -97,6 +97,8 @@ AIMS: Final = {
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
 USUAL_WEIGHT: Final = 6
+STOP_ALL: Final = ("drain", "leave_executor", "deploy_executor")
+SLOW_SAVE_LEASES: Final = 0.2
 
 
 def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dict[str, float]:
@@ -159,4 +161,8 @@ def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[E
             )
         )
         at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else mix.fault_every_s))
-    return tuple(events)
+    if mix.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
+        at_s = BOOT_S + mix.faults_s * rng.uniform(0.5, 0.9)
+        kind, names = rng.choice(STOP_ALL), tuple(rng.sample(executors, 2))
+        events.append(Event(len(events), at_s, kind, names, 2 * mix.lease_s, 0.0))
+    return tuple(sorted(events, key=lambda event: event.at_s))
