@@ -4,6 +4,7 @@ These moves do not use the balancer's budget. `drain_in_flight` limits them inst
 """
 
 from collections.abc import Iterator
+from heapq import nsmallest
 from itertools import islice
 from math import inf
 from typing import Final
@@ -197,9 +198,19 @@ def _start_handoffs(
     at_ms: int,
 ) -> list[Command]:
     """Choose targets for the shards, and start at most `count` handoffs."""
+    turns = _stop_turns(soft, pending)
+
+    def order(move: tuple[Shard, Cause]) -> tuple[float, bool, float, str]:
+        shard = move[0]
+        load = 0.0 if fleet.is_by_count else soft.load_of(shard, fleet.mean)
+        return turns.get(shard.key, inf), shard.pin not in fleet.open_executors, -load, shard.key
+
+    # Plan only the moves that start now. Under limits, the first shards may fit nowhere.
+    if fleet.room is None and len(pending) > count:
+        pending = nsmallest(count, pending, key=order)
     causes = {shard.key: cause for shard, cause in pending}
     placements = choose_executors(soft, fleet, [shard for shard, _ in pending])
-    if turns := _stop_turns(soft, pending):
+    if turns:
         placements.sort(key=lambda placement: turns.get(placement.key, inf))
     moves = [
         _start(
