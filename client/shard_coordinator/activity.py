@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Final
 
+_CONNECTION_S: Final = 1.0
+
 
 class Activity:
     """A shard's requests in progress. Thread-safe, because each step is one atomic operation.
@@ -15,7 +17,7 @@ class Activity:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock: Final = clock
-        self._requests: Final[dict[object, None]] = {}
+        self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
         self._closed_until: float | None = None
         self.finished_at: float | None = None
@@ -23,7 +25,7 @@ class Activity:
 
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
-        self._requests[request] = None
+        self._requests[request] = self._clock()
 
     def end(self, request: object) -> None:
         """Record that a request has ended."""
@@ -37,6 +39,12 @@ class Activity:
     def requests(self) -> list[object]:
         """Return the requests in progress."""
         return list(self._requests)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a request has been open for so long that it may be a WebSocket or a stream."""
+        began = list(self._requests.values())
+        return bool(began) and self._clock() - began[0] >= _CONNECTION_S
 
     @property
     def idle_s(self) -> float:

@@ -81,6 +81,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     max_memory: int | None = None
     memory: dict[str, int] = {}  # by key, for the shards that report it
     stopping: list[str] = []  # keys whose stop is waiting for its turn, or still within its time
+    connected: list[str] = []  # keys in `shards` that have open connections
 
 
 class EpochRef(Struct, frozen=True):
@@ -138,7 +139,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_starting: bool = False  # older nodes reject `Heartbeat.starting`
     idle_shard_ttl_s: float | None = None
     report_interval_s: float = 0.0  # how long heartbeats may omit unchanged `shards`
-    # Older nodes omit this, and reject `Heartbeat.stopping` and `Acks.failed_stops`.
+    # Older nodes omit this, and reject `Heartbeat.stopping`, `.connected` and `Acks.failed_stops`.
     release_timeout_s: float | None = None
     can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
 

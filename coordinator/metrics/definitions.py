@@ -145,7 +145,10 @@ LEADER_GAUGES: Final[Definitions] = {
         "Lower bound on the spread, from the last load-based plan",
         _BY_NAMESPACE,
     ),
-    "fleet_spread_gap_ratio": ("Spread minus its lower bound", _BY_NAMESPACE),
+    "fleet_spread_gap_ratio": (
+        "Spread minus its lower bound; 0 if the quiet mark explains it",
+        _BY_NAMESPACE,
+    ),
     "fleet_static_hash_spread_ratio": (
         "Latest estimate of the spread under static hashing",
         ("namespace", "rule"),

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from coordinator.core.controller.balancing.quiet import is_quiet
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.controller.poison import count_parked, count_suspected
 from coordinator.core.controller.strays import find_strays
@@ -165,8 +166,8 @@ def _add_balance(
         heaviest = max((shard.load for shard in plan.bound.dominant), default=0.0)
         families.add("fleet_load_floor", plan.bound.max, name)
         families.add("fleet_best_possible_spread_ratio", plan.bound.spread, name)
-        gap = max(0.0, figures.spread - plan.bound.spread)
-        families.add("fleet_spread_gap_ratio", gap, name)
+        gap = 0.0 if is_quiet(namespace, soft, fleet) else figures.spread - plan.bound.spread
+        families.add("fleet_spread_gap_ratio", max(0.0, gap), name)
     if plan is not None:
         blocked = None if plan.blocked is None else plan.blocked.reason
         families.add_by_label(

@@ -66,6 +66,8 @@ class Member:
     """Shards that it cannot start."""
     starts_slowly: set[str] = field(default_factory=set)
     """Shards that it reports as still starting."""
+    connected: set[str] = field(default_factory=set)
+    """Shards that have open connections while it runs them."""
     dies_of: set[str] = field(default_factory=set)
     """Shards whose start kills the process."""
     keeps: set[str] = field(default_factory=set)
@@ -388,6 +390,7 @@ class World:
             profile=member.profile,
             shards={key: Held(epoch, self.load(key)) for key, epoch in member.running.items()},
             starting=member.starts_slowly & member.running.keys(),
+            connected=member.connected & member.running.keys(),
             memory=self.memory,
             declares_capacity=member.capacity != 1.0,
             predecessor_dead=member.predecessor_dead,

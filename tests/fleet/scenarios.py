@@ -46,6 +46,22 @@ async def idle_shards(fleet: Fleet) -> None:
     await fleet.level_within(120)
 
 
+async def mostly_idle(fleet: Fleet) -> None:
+    """90 % of the shards never get work; 4 executors become 8, and shard counts even out too."""
+    size = fleet.case.size or 8
+    fleet.workload.reporting = "add_load"
+    count = SHARDS_PER_EXECUTOR * size
+    await fleet.declare(count // 10, 0.45 * (size // 2))
+    await fleet.declare(count - count // 10, 0.0)
+    fleet.join(size // 2)
+    await asyncio.sleep(WARM_UP_S)
+    fleet.event("scale-out")
+    fleet.join(size - size // 2)
+    await fleet.level_within(120, stays_s=0)
+    counts = [len(one.running) for one in fleet.serving]
+    fleet.at_most(0.2 * SHARDS_PER_EXECUTOR, max(counts) - min(counts), "difference in shards")
+
+
 async def early_start(fleet: Fleet) -> None:
     """One executor starts 20 s before the others."""
     await _one_starts_early(fleet, SHARDS_PER_EXECUTOR)
@@ -294,6 +310,7 @@ async def undeclared_capacity_low(fleet: Fleet) -> None:
 RECOVERY: Final[tuple[Scenario, ...]] = (
     no_loads,
     idle_shards,
+    mostly_idle,
     early_start,
     early_start_large,
     scale_out,

@@ -29,6 +29,19 @@ async def at_rest_no_loads(fleet: Fleet) -> None:
     await at_rest(fleet)
 
 
+async def nearly_idle(fleet: Fleet) -> None:
+    """2 executors at 1 % of their capacity become 3; none of the 12 shards moves."""
+    fleet.workload.reporting = "add_load"
+    size = fleet.case.size or 2
+    await fleet.warm_up(size, used=0.01, shards=6 * size, seconds=20)
+    fleet.event("scale-out")
+    fleet.join(1)
+    await fleet.wait(240)
+    fleet.at_most(0, fleet.ledger.stops, "shards stopped")
+    holds = await fleet.operator.holds()
+    fleet.require([(h.reason, h.needs_attention) for h in holds] == [("quiet", False)], f"{holds}")
+
+
 async def versioned_deploy(fleet: Fleet) -> None:
     """Executors of a new version replace the old ones in turn; each shard moves once."""
     await fleet.warm_up(fleet.case.size or 8, version="1", seconds=600)
@@ -108,6 +121,7 @@ async def brief_spikes(fleet: Fleet) -> None:
 STABILITY: Final[tuple[Scenario, ...]] = (
     at_rest,
     at_rest_no_loads,
+    nearly_idle,
     versioned_deploy,
     poison_start,
     poison_crash,

@@ -148,7 +148,7 @@ class HeartbeatSender:
         report = Report.of(heartbeat)
         has_report = self._reports.is_due(report, sent_at, self.interval_s)
         if not has_report:
-            heartbeat = replace(heartbeat, shards=UNSET, memory={})
+            heartbeat = replace(heartbeat, shards=UNSET, memory={}, connected=[])
         self._reports.set_interval(0.0)  # after any failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
         was_leaving = self._is_leaving
@@ -162,7 +162,9 @@ class HeartbeatSender:
             await self._send()  # a cluster that lost state accepts only an executor that reports
             return
         except errors.Invalid:
-            if not (heartbeat.starting or heartbeat.memory or heartbeat.stopping):
+            if not any(
+                (heartbeat.starting, heartbeat.memory, heartbeat.stopping, heartbeat.connected)
+            ):
                 raise
             # An older node leads now, or the `starting` field made the body too large. Loads stay
             # unacknowledged, so the repeated heartbeat includes them.
@@ -207,12 +209,14 @@ class HeartbeatSender:
             self._runner.add_loads(self._recorded_loads())
         loads = self._sampler.take()
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
+        connected = [shard.key for shard in self._runner.started() if shard.activity.is_connected]
         return Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
             shards=self._runner.report(now, loads, window_min_s=self.interval_s / 2),
             starting=self._runner.reconciler.starting() if self._sends_starting else [],
             stopping=stopping if self.reports_stops else [],
+            connected=connected if self.reports_stops else [],  # the same nodes accept both
             last_held=self._runner.reconciler.last_held(),
             status="leaving" if self._is_leaving else "active",
             back_within_s=self._back_within_s,

@@ -1,7 +1,7 @@
 """Decides which heartbeats list the shards and their loads. The others only renew the lease."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -21,6 +21,7 @@ class Report:
 
     epochs: Mapping[str, int]
     memory: Mapping[str, int]
+    connected: Sequence[str]
     measured: int
     load: float
     needs_attention: bool
@@ -35,6 +36,7 @@ class Report:
         return cls(
             epochs={key: held.epoch for key, held in shards.items()},
             memory=heartbeat.memory,
+            connected=heartbeat.connected,
             measured=len(loads),
             load=sum(loads),
             needs_attention=bool(heartbeat.starting or heartbeat.last_held)
@@ -46,8 +48,8 @@ class Report:
         """Whether the leader would learn nothing urgent from this report after `last`."""
         return (
             not (self.needs_attention or last.needs_attention)
-            and (self.epochs, self.memory, self.measured)
-            == (last.epochs, last.memory, last.measured)
+            and (self.epochs, self.memory, self.connected, self.measured)
+            == (last.epochs, last.memory, last.connected, last.measured)
             and abs(self.load - last.load) <= LOAD_CHANGE_RATIO * last.load
         )
 

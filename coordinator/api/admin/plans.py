@@ -35,13 +35,14 @@ from coordinator.api.schemas.plans import (
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
 from coordinator.core.controller.balancing.planner_input import PlannerInput
+from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
     urgent_inputs,
 )
 from coordinator.core.controller.fleet import build_fleet, is_by_count
-from coordinator.core.model.policy import Policy
+from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
@@ -148,11 +149,21 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     by_count = is_by_count(policy, has_load=has_load)
     inputs = replace(inputs, is_by_count=by_count).weighted()
     current, waiting = Scenario(inputs.executors, inputs.holdings), _waiting_keys(namespace)
-    tuning = without_limits(_simulation_options(policy, inputs), current.shards)
-    balancer = policy.balancer
+    balancer, now = policy.balancer, ctx.app.clock.monotonic()
+    tuning = replace(
+        without_limits(_simulation_options(policy, inputs), current.shards),
+        quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
+    )
     stop_gap = 0.0 if by_count else balancer.stop_gap
-    urgent = replace(tuning, is_urgent=True, start_gap=balancer.start_gap, stop_gap=stop_gap)
-    is_due = urgent_inputs(namespace, soft, inputs, tuning, ctx.app.clock.monotonic()) is not None
+    urgent = replace(
+        tuning,
+        is_urgent=True,
+        start_gap=balancer.start_gap,
+        stop_gap=stop_gap,
+        busy=find_busy(namespace, soft, balancer, inputs, now),
+        evens_counts=balancer.by is not BalanceBy.LOAD,
+    )
+    is_due = urgent_inputs(namespace, soft, inputs, tuning, now) is not None
 
     def simulate() -> WhatIfResponse:
         settled = _at_rest(current, waiting)

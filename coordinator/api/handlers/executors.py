@@ -116,6 +116,7 @@ def _to_heartbeat(
         shards=body.shards,
         starting=body.shards.keys() & body.starting if body.starting and body.shards else (),
         stopping=body.stopping,
+        connected=body.shards.keys() & body.connected if body.connected and body.shards else (),
         memory=body.memory,
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),

@@ -70,6 +70,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Keys whose stop is waiting for its turn, or began less than `release_timeout_s` ago. Their
     release is not overdue. With `leaving`, list all held keys in the order in which to move them.
     Send it only after a response with `release_timeout_s`: older nodes reject the field."""
+    connected: tuple[str, ...] = ()
+    """Keys in `shards` that have open connections; other keys are ignored. Balancing prefers to
+    move other shards. Like `stopping`, send it only after a response with `release_timeout_s`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -94,7 +97,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """While the shards are unchanged, heartbeats may omit `shards` for this many seconds after the
     last one that had it. With 0, the leader needs the list now. Older nodes omit this."""
     release_timeout_s: float | UnsetType = UNSET
-    """The time for one stop. Older nodes omit this, and reject `stopping` and `failed_stops`."""
+    """The time for one stop. Older nodes omit this, and reject `stopping`, `connected` and
+    `failed_stops`."""
     can_hand_off: bool | UnsetType = UNSET
     """False if the executor is leaving and no other executor takes shards. Otherwise omitted."""
 

@@ -70,6 +70,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     " {source} has weight {source_before} and {target} {target_before}",
     RejectionRule.LIMIT: "{source} or {target} is at its handoff limit, or {target} is new"
     " and still ramping up",
+    RejectionRule.CONNECTED: "it has open connections, so shards without any move first",
     RejectionRule.OUTSCORED: "the move would help, but better moves come first",
 }
 

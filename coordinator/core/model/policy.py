@@ -109,7 +109,8 @@ class BalancerPolicy:
     quiet_mark: float | None = _setting(
         None,
         "The balancer takes no load off an executor at or below this utilization (load / "
-        "capacity). Useful only if executors declare their capacity.",
+        "capacity). If unset, and executors declare their capacity, it is 0.25 (of `high_mark`, if "
+        "that is below 1), and `shardctl balance now` ignores it.",
         gt=0,
         le=1_000_000_000,
     )

@@ -7,7 +7,7 @@ retries those sources, because the coldest targets may have changed.
 from collections.abc import Callable, Generator
 
 from coordinator.core.planner.model import BlockedExecutor, BlockedReason, ShardHold, StopReason
-from coordinator.core.planner.steps import CostModel, Step, best_step
+from coordinator.core.planner.steps import CostModel, Step, best_step, preferred_step
 from coordinator.core.planner.working_state import WorkingState
 
 Search = Generator[None, None, Step | StopReason]
@@ -66,10 +66,11 @@ class GreedySearch:
                 return StopReason.NOTHING_WORTH_IT if self._exhausted else StopReason.QUIET
             if max(0.0, utilisation - coldest) ** 2 * self._gain_factor <= threshold:
                 break
-            movable = state.movable(source)
-            step = best_step(state, source, movable, self.costs, allow_swaps=allow_swaps)
+            step = preferred_step(
+                state, source, self.costs, lambda s: s.score > threshold, allow_swaps=allow_swaps
+            )
             yield
-            if step is not None and step.score > threshold:
+            if step is not None:
                 return step
             self._exhausted.add(source)
             self._candidates.pop()

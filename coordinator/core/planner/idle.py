@@ -1,11 +1,11 @@
-"""Evens out the number of idle shards per executor.
+"""Evens out the number of shards per executor, by moving idle shards.
 
-Idle shards are too light to be moved for their load, so thousands could collect on a few executors.
-No move raises an executor above the hottest one.
+Idle shards are not moved for their load, so thousands could collect on a few executors. A shard
+with an open connection is never idle. No move raises an executor above the hottest one.
 """
 
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental
 from coordinator.core.planner.limits import RampUse
@@ -16,23 +16,26 @@ from coordinator.core.planner.model import (
     PlanExecutor,
     PlanOptions,
     PlanShard,
+    UnusedShards,
 )
 from coordinator.core.planner.placement import IDLE_RATIO
 from coordinator.core.planner.steps import score_threshold, typical_shard
+from coordinator.core.planner.urgent import unmoved_load
 from coordinator.core.planner.working_state import WorkingState
 
-# An executor sheds idle shards above 1.25 times the mean count plus one. The slack absorbs rounding
-# and shards that are only sometimes idle.
+# At rest, an executor sheds idle shards above 1.25 times the mean count plus one. The slack absorbs
+# rounding, and shards that come and go.
 _SLACK_RATIO, _SLACK_COUNT = 1.25, 1.0
 
 
 def plan_idle_moves(
-    executors: Iterable[PlanExecutor], holdings: Holdings, options: PlanOptions
+    executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
 ) -> Incremental[tuple[Move, ...]]:
-    """Plan moves that even out the open executors' idle shards per unit of capacity.
+    """Plan moves that even out the open executors' shards per unit of capacity.
 
-    Held shards are counted but not moved. A shard is idle only if fine tuning would never move it;
-    otherwise the two could move it back and forth forever.
+    A shard is idle only if no plan would move it for its load; otherwise the two could move it back
+    and forth forever. An urgent plan leaves no slack, once an executor is `start_gap` below its
+    share. It also moves the currently unused shards of quiet executors, whatever their mean load.
     """
     state = WorkingState(executors, holdings)
     yield len(state.executors) * EXECUTOR_WORK
@@ -41,13 +44,11 @@ def plan_idle_moves(
     typical = (yield from typical_shard(state)) if state.total > 0.0 else 0.0
     threshold = score_threshold(options.stop_gap, typical) * state.unit
     idle_load = min(state.load_mean * IDLE_RATIO, state.negligible_load(threshold))
-    counts: list[int] = []
-    for owned in state.shard_loads:
-        counts.append(len([1 for load in owned.loads if load <= idle_load]))
-        yield len(owned.loads)
-    leveller = _IdleLeveller(state, counts, idle_load, options)
+    if options.is_urgent:
+        idle_load = min(idle_load, unmoved_load(executors, holdings))
+    leveller = _IdleLeveller(state, idle_load, options)
     moves: list[Move] = []
-    while len(moves) < options.budget and (move := leveller.next_move()) is not None:
+    while len(moves) < options.budget and (move := (yield from leveller.next_move())):
         moves.append(move)
         yield len(state.executors)
     return tuple(moves)
@@ -56,57 +57,58 @@ def plan_idle_moves(
 class _IdleLeveller:
     """Chooses the next move of an idle shard among the executors that can receive shards."""
 
-    def __init__(
-        self, state: WorkingState, counts: list[int], idle_load: float, options: PlanOptions
-    ) -> None:
+    def __init__(self, state: WorkingState, idle_load: float, options: PlanOptions) -> None:
         self._state = state
+        self._options = options
         self._limit = options.per_executor
         self._ramps = RampUse(options.ramps)
-        self._counts = counts
+        self._counts = [len(owned.keys) for owned in state.shard_loads]
         self._idle_load = idle_load
         self._in_flight = [executor.in_flight for executor in state.executors]
         self._movable: dict[int, list[PlanShard]] = {}
         open_indexes = [index for index, executor in enumerate(state.executors) if executor.is_open]
         capacity = sum(state.capacities[index] for index in open_indexes)
-        mean = sum(counts[index] for index in open_indexes) / capacity
-        self._count_limits = [
-            mean * executor.capacity * _SLACK_RATIO + _SLACK_COUNT for executor in state.executors
-        ]
+        mean = sum(self._counts[index] for index in open_indexes) / capacity
+        self._by_share = sorted((self._share(index), index) for index in open_indexes)
+        is_filling = options.is_urgent and self._by_share[0][0] < mean * (1.0 - options.start_gap)
+        ratio, slack = (1.0, 0.0) if is_filling else (_SLACK_RATIO, _SLACK_COUNT)
+        self._count_limits = [mean * capacity * ratio + slack for capacity in state.capacities]
         self._hottest = max(state.utilisation(index) for index in open_indexes)
         """The highest utilisation. It is computed once: idle moves never raise it and barely lower
         it."""
-        self._by_share = sorted((self._share(index), index) for index in open_indexes)
 
-    def next_move(self) -> Move | None:
+    def next_move(self) -> Incremental[Move | None]:
         """Move the lightest idle shard from the fullest eligible executor to the emptiest."""
-        sources = (
-            (share, index)
-            for share, index in sorted(self._by_share, key=lambda entry: (-entry[0], entry[1]))
-            if self._may_give(index)
-        )
-        for share, source in sources:
-            shard = self._idle(source)[-1]
+        for share, source in sorted(self._by_share, key=lambda entry: (-entry[0], entry[1])):
+            if not self._may_give(source):
+                continue
+            if source not in self._movable:
+                self._movable[source] = self._list_idle(source)
+                yield len(self._state.shard_loads[source].keys)
+            if not self._movable[source]:
+                continue
+            shard = self._movable[source][-1]
             for _, target in self._by_share:
                 if self._may_take(target, share, shard):
                     return self._move(source, target)
             return None
         return None
 
-    def _idle(self, index: int) -> list[PlanShard]:
-        """Return the executor's movable idle shards, lightest last. Cached."""
-        shards = self._movable.get(index)
-        if shards is None:
-            state = self._state
-            owned, holds = state.shard_loads[index], state.holdings.holds
-            candidates = [
-                (-load, key)
-                for load, key in zip(owned.loads, owned.keys, strict=True)
-                if load <= self._idle_load and key not in holds
-            ]
-            shards = self._movable[index] = [
-                state.holdings.shard(key, -load) for load, key in sorted(candidates)
-            ]
-        return shards
+    def _list_idle(self, index: int) -> list[PlanShard]:
+        """Return the executor's movable idle shards, lightest last."""
+        state, options = self._state, self._options
+        owned, holdings = state.shard_loads[index], state.holdings
+        name, unused = state.executors[index].name, set()
+        if options.is_urgent and options.is_quiet(name, state.utilisation(index)):
+            unused = holdings.unused.get(name, UnusedShards()).as_set()
+        candidates = [
+            (-load, key)
+            for load, key in zip(owned.loads, owned.keys, strict=True)
+            if (load <= self._idle_load or key in unused)
+            and key not in holdings.holds
+            and key not in holdings.connected
+        ]
+        return [holdings.shard(key, -load) for load, key in sorted(candidates)]
 
     def _share(self, index: int) -> float:
         return self._counts[index] / self._state.capacities[index]
@@ -116,7 +118,7 @@ class _IdleLeveller:
             self._state.executors[index].is_source
             and self._counts[index] > self._count_limits[index]
         )
-        return has_excess and self._is_below_limit(index) and bool(self._idle(index))
+        return has_excess and self._is_below_limit(index)
 
     def _may_take(self, index: int, share: float, shard: PlanShard) -> bool:
         state = self._state
@@ -126,10 +128,9 @@ class _IdleLeveller:
         if not self._ramps.has_room(name, shard.load):
             return False
         is_smaller = (self._counts[index] + 1) / state.capacities[index] < share
-        return (
-            is_smaller
-            and (state.loads[index] + shard.load) / state.capacities[index] <= self._hottest
-        )
+        after = (state.loads[index] + shard.load) / state.capacities[index]
+        stays = shard.load <= self._idle_load or self._options.is_quiet(name, after)
+        return is_smaller and stays and after <= self._hottest
 
     def _is_below_limit(self, index: int) -> bool:
         return self._limit is None or self._in_flight[index] < self._limit

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import compress
 from math import fsum, sqrt
 from operator import attrgetter
 
@@ -122,6 +123,18 @@ class ShardLoads:
 
 
 @dataclass(frozen=True, slots=True)
+class UnusedShards:
+    """The shards without load in an executor's last report. Stored as one byte per shard."""
+
+    reported: Sequence[str] = ()
+    is_unused: bytes = b""
+
+    def as_set(self) -> set[str]:
+        """Return their keys."""
+        return set(compress(self.reported, self.is_unused))
+
+
+@dataclass(frozen=True, slots=True)
 class Holdings:
     """The shards of every executor. Restrictions on moves are rare, so they are stored apart."""
 
@@ -132,6 +145,10 @@ class Holdings:
     """The executors that a shard may not move to, by shard key."""
     limits: Limits | None = None
     """The pools and ceilings, if there are any."""
+    connected: frozenset[str] = frozenset()
+    """The shards with open connections, which a move would close."""
+    unused: Mapping[str, UnusedShards] = field(default_factory=dict)
+    """By executor."""
 
     @classmethod
     def of(cls, shards_by_executor: Mapping[str, Sequence[PlanShard]]) -> "Holdings":
@@ -282,8 +299,17 @@ class PlanOptions:
     """How many of the coldest executors are tried as targets for each source."""
     quiet_mark: float | None = None
     """Executors at or below this utilisation keep their shards."""
+    busy: frozenset[str] = frozenset()
+    """Executors for which an urgent plan ignores the quiet mark."""
     is_urgent: bool = False
     """Plan urgent moves instead of fine tuning."""
+    evens_counts: bool = False
+    """An urgent plan also evens out shard counts, by moving idle shards."""
+
+    def is_quiet(self, executor: str, utilisation: float) -> bool:
+        """Whether the executor keeps its load at this utilisation."""
+        mark = self.quiet_mark
+        return mark is not None and utilisation <= mark and executor not in self.busy
 
 
 def fleet_stats(loads: Mapping[str, float], capacities: Mapping[str, float]) -> FleetStats:

@@ -1,4 +1,4 @@
-"""Plans a balancing pass: urgent moves, or routine fine tuning and then spreading idle shards.
+"""Plans a balancing pass: urgent moves or routine fine tuning, and then spreading idle shards.
 
 In fine tuning, every step lowers the potential (a measure of imbalance; see steps.py), never raises
 the highest utilisation and never lowers the lowest. A plan can therefore be cut off after any step.
@@ -59,10 +59,11 @@ def _plan_pool(
     executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
 ) -> Incremental[Plan]:
     """Plan one pool. Idle shards move only if no load-based move is about to change the fleet."""
-    if options.is_urgent:
-        return (yield from plan_urgent(executors, holdings, options))
-    plan = yield from plan_tuning(executors, holdings, options)
+    planner = plan_urgent if options.is_urgent else plan_tuning
+    plan = yield from planner(executors, holdings, options)
     if plan.moves or plan.stop in (StopReason.BUDGET, StopReason.NO_EXECUTORS):
+        return plan
+    if options.is_urgent and not options.evens_counts:
         return plan
     idle = yield from plan_idle_moves(executors, holdings, options)
     return replace(plan, moves=idle) if idle else plan

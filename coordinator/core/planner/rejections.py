@@ -48,6 +48,8 @@ class RejectionRule(StrEnum):
     """The gain is below the cost of the move."""
     LIMIT = "limit"
     """The source or target has reached its handoff or ramp limit."""
+    CONNECTED = "connected"
+    """The move would help, but shards without open connections move first."""
     OUTSCORED = "outscored"
     """Other moves score higher. A later plan may include this one."""
 
@@ -107,10 +109,14 @@ class MoveEvaluator:
         options: PlanOptions,
         typical: float,
         limits: Limits | None = None,
+        *,
+        connected: frozenset[str] = frozenset(),
     ) -> "MoveEvaluator":
         """Build an evaluator from each executor's total load."""
         totals = {name: ShardLoads(("",), (load,), load, load) for name, load in loads.items()}
-        return cls(executors, Holdings(totals, limits=limits), options, typical)
+        return cls(
+            executors, Holdings(totals, limits=limits, connected=connected), options, typical
+        )
 
     def coldest(self) -> list[str]:
         """Open executors, coldest first."""
@@ -146,7 +152,7 @@ class MoveEvaluator:
     def _rule(
         self, shard: PlanShard, source_index: int, target_index: int, score: float
     ) -> RejectionRule:
-        state, quiet_mark = self._state, self._options.quiet_mark
+        state, source = self._state, self._state.executors[source_index].name
         pair = make_pair(state, source_index, target_index)
         rules = (
             (not state.executors[source_index].is_source, RejectionRule.SOURCE_WAITS),
@@ -154,16 +160,14 @@ class MoveEvaluator:
                 shard.hold is not None,
                 _RULE_BY_HOLD.get(shard.hold or ShardHold.PINNED, RejectionRule.PINNED),
             ),
-            (
-                quiet_mark is not None and state.utilisation(source_index) <= quiet_mark,
-                RejectionRule.QUIET,
-            ),
+            (self._options.is_quiet(source, state.utilisation(source_index)), RejectionRule.QUIET),
             (not state.executors[target_index].is_open, RejectionRule.NOT_OPEN),
             (state.executors[target_index].name in shard.banned, RejectionRule.BANNED),
             (not state.allows(shard.key, target_index), RejectionRule.NO_ROOM),
             (pair.difference <= 0.0, RejectionRule.NOT_COLDER),
             (shard.load > 0.0 and not pair.is_legal(shard.load), RejectionRule.TOO_HEAVY),
             (score <= self._threshold, RejectionRule.NOT_WORTH_IT),
+            (shard.key in state.holdings.connected, RejectionRule.CONNECTED),
         )
         return next((rule for applies, rule in rules if applies), RejectionRule.OUTSCORED)
 

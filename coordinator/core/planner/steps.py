@@ -6,7 +6,7 @@ executors end strictly between their previous utilisations, so it creates no new
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -34,6 +34,10 @@ _COMPARABLE_GAIN = 0.9
 
 # Limit on the light shards considered in the `_COMPARABLE_GAIN` test.
 _LIGHT_CANDIDATES = 64
+
+# A shard with open connections stays if a shard without any gives this fraction of its gain. With
+# no such limit, hundreds of very light shards would delay the relief of an executor.
+_UNCONNECTED_GAIN = 0.1
 
 # Work (see incremental.py) of one search and of one swap candidate.
 _STEP_WORK = 200
@@ -115,6 +119,38 @@ def _make_pair(state: WorkingState, source: int, target: int, difference: float)
         difference * min(source_capacity, target_capacity),
         difference / inverse,
     )
+
+
+def sparing_connections(
+    state: WorkingState, step: Step, find: Callable[[MovableShards], Step | None]
+) -> Step:
+    """Return a step that closes no connection instead of `step`, if one gains enough.
+
+    `find` returns the best acceptable single move among some of the source's shards.
+    """
+    connected = state.holdings.connected
+    if step.shard.key not in connected and (step.back is None or step.back.key not in connected):
+        return step
+    other = find(state.movable(step.source).unconnected(connected))
+    return other if other is not None and other.gain >= _UNCONNECTED_GAIN * step.gain else step
+
+
+def preferred_step(
+    state: WorkingState,
+    source: int,
+    costs: CostModel,
+    accepts: Callable[[Step], bool],
+    *,
+    allow_swaps: bool,
+) -> Step | None:
+    """Find the best acceptable step off `source`, preferring shards without open connections."""
+
+    def find(shards: MovableShards, *, allow_swaps: bool = False) -> Step | None:
+        step = best_step(state, source, shards, costs, allow_swaps=allow_swaps)
+        return step if step is not None and accepts(step) else None
+
+    step = find(state.movable(source), allow_swaps=allow_swaps)
+    return step and sparing_connections(state, step, find)
 
 
 def best_step(

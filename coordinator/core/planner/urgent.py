@@ -25,8 +25,14 @@ from coordinator.core.planner.model import (
     ShardLoads,
     StopReason,
 )
-from coordinator.core.planner.steps import CostModel, Step, best_step, make_pair
-from coordinator.core.planner.working_state import WorkingState
+from coordinator.core.planner.steps import (
+    CostModel,
+    Step,
+    make_pair,
+    preferred_step,
+    sparing_connections,
+)
+from coordinator.core.planner.working_state import MovableShards, WorkingState
 
 NEGLIGIBLE_RATIO: Final = 0.01
 """Shards below this fraction of the mean shard load stay: they carry under 1 % of the load."""
@@ -55,6 +61,16 @@ def plan_urgent(
     return Plan(tuple(search.admission.moves), stop, None, before, state.stats(), bound)
 
 
+def unmoved_load(executors: Iterable[PlanExecutor], holdings: Holdings) -> float:
+    """Return the load up to which no urgent plan moves a shard for its load."""
+    return _unmoved_load(WorkingState(_participants(list(executors), holdings), holdings))
+
+
+def _unmoved_load(state: WorkingState) -> float:
+    shards = sum(len(owned.keys) for owned in state.shard_loads)
+    return NEGLIGIBLE_RATIO * state.total / max(1, shards)
+
+
 def _participants(executors: list[PlanExecutor], holdings: Holdings) -> list[PlanExecutor]:
     """Return the open executors, and closed ones above the open executors' mean utilisation.
 
@@ -81,8 +97,7 @@ class _Search:
     """Moves shards from the hottest executors to the coldest ones that can accept a handoff."""
 
     def __init__(self, state: WorkingState, bound: ImbalanceBound, options: PlanOptions) -> None:
-        shards = sum(len(owned.keys) for owned in state.shard_loads)
-        state.min_load = NEGLIGIBLE_RATIO * state.total / shards
+        state.min_load = _unmoved_load(state)
         self.admission = MoveLimiter(state, options.per_executor, options.ramps, state.unit)
         self._state = state
         self._bound = bound
@@ -134,27 +149,31 @@ class _Search:
         if state.utilisation(target) >= level * (1.0 - self._tolerance):
             return False
         limit = min(-self._headroom(source, level), self._headroom(target, level))
-        movable = state.movable(source)
-        index = bisect_right(movable.loads, limit) - 1
-        step = None if index < 0 else self._build_move(source, target, index)
-        return step is not None and self._admit(step)
+
+        def find(shards: MovableShards) -> Step | None:
+            index = bisect_right(shards.loads, limit) - 1
+            return None if index < 0 else self._build_move(source, target, shards, index)
+
+        step = find(state.movable(source))
+        return step is not None and self._admit(sparing_connections(state, step, find))
 
     def _next_step(self, source: int) -> Step | None:
         """The best step from `source`, if it is too hot or another executor is too cold."""
         if not self._has_excess(source):
             return None
-        movable = self._state.movable(source)
         may_swap = self._options.per_executor != 1
         for allow_swaps in (False, True) if may_swap else (False,):
-            step = best_step(self._state, source, movable, self._costs, allow_swaps=allow_swaps)
-            if step is not None and self._is_progress(step):
+            step = preferred_step(
+                self._state, source, self._costs, self._is_progress, allow_swaps=allow_swaps
+            )
+            if step is not None:
                 return step
         return None
 
     def _has_excess(self, source: int) -> bool:
         state, level = self._state, self._bound.level
         utilisation = state.utilisation(source)
-        if utilisation <= (self._options.quiet_mark or 0.0):
+        if self._options.is_quiet(state.executors[source].name, utilisation):
             return False
         # An executor with a dominant shard cannot get below that shard's load.
         floor = min(state.shard_loads[source].top / state.capacities[source], self._bound.max)
@@ -189,7 +208,7 @@ class _Search:
         cold = [other for _, other in state.targets[: self._options.cold] if other != source]
         for target in cold:
             headroom = {other: self._headroom(other, hottest - margin) for other in cold}
-            step = self._build_move(source, target, index)
+            step = self._build_move(source, target, state.movable(source), index)
             if step and (steps := self._shed(step, headroom)):
                 return steps
         return []
@@ -208,7 +227,7 @@ class _Search:
                 break
             other = max(headroom, key=headroom.__getitem__)
             if loads[index] < min(load, headroom[other]) and (
-                step := self._build_move(target, other, index)
+                step := self._build_move(target, other, state.movable(target), index)
             ):
                 steps.append(step)
                 headroom[other] -= loads[index]
@@ -218,9 +237,11 @@ class _Search:
     def _headroom(self, index: int, utilisation: float) -> float:
         return utilisation * self._state.capacities[index] - self._state.loads[index]
 
-    def _build_move(self, source: int, target: int, index: int) -> Step | None:
-        """Build the move of the source's movable shard at `index`, if it is allowed."""
-        state, movable = self._state, self._state.movable(source)
+    def _build_move(
+        self, source: int, target: int, movable: MovableShards, index: int
+    ) -> Step | None:
+        """Build the move of the source's shard at `index` of `movable`, if it is allowed."""
+        state = self._state
         shard = state.holdings.shard(movable.keys[index], movable.loads[index])
         if not state.allows(shard.key, target):
             return None

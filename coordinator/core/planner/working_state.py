@@ -4,10 +4,11 @@ Executors are addressed by index, in `interleave_zones` order, so ties do not de
 An executor's shards are sorted on first use, because a plan examines few executors.
 """
 
-from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Container, Iterable
 from copy import copy
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from math import fsum, inf
 
 from coordinator.core.model.eligibility import Room
@@ -30,13 +31,25 @@ class MovableShards:
     keys: list[str] = field(default_factory=list)
     least_memory: int = 0
     """A lower bound on the memory of each shard."""
+    _unconnected: "MovableShards | None" = None
+
+    def unconnected(self, connected: Container[str]) -> "MovableShards":
+        """Return the shards that are not in `connected`. Cached."""
+        if self._unconnected is None:
+            kept = [key not in connected for key in self.keys]
+            self._unconnected = MovableShards(
+                [*compress(self.loads, kept)], [*compress(self.keys, kept)], self.least_memory
+            )
+        return self._unconnected
 
     def remove(self, key: str, load: float) -> None:
-        """Remove a shard that is in the lists."""
-        index = bisect_left(self.loads, load)
-        while self.keys[index] != key:
-            index += 1
-        del self.loads[index], self.keys[index]
+        """Remove a shard if it is in the lists."""
+        first, end = bisect_left(self.loads, load), bisect_right(self.loads, load)
+        index = bisect_left(self.keys, key, first, end)
+        if index < end and self.keys[index] == key:
+            del self.loads[index], self.keys[index]
+            if self._unconnected is not None:
+                self._unconnected.remove(key, load)
 
 
 def is_free(hold: ShardHold | None) -> bool:

@@ -236,14 +236,16 @@ def _rejected_targets(
 ) -> tuple[RejectedTarget, ...]:
     fleet = build_fleet(namespace, soft, now)
     plan = None if soft.balancer.last_pass is None else soft.balancer.last_pass.plan
-    options = base_plan_options(namespace, soft, now)
-    totals = fleet.weights(by_count=counts_shards(namespace.info.policy, fleet))
+    by_count = counts_shards(namespace.info.policy, fleet)
+    options = base_plan_options(namespace, soft, now, by_count=by_count)
+    totals = fleet.weights(by_count=by_count)
     evaluator = MoveEvaluator.of_totals(
         by_pool(fleet.executors)[namespace.pool_of(namespace.executors[owner])],
         totals,
         options,
         0.0 if plan is None else plan.typical,
         None if fleet.room is None else fleet.room.limits,
+        connected=soft.reports.connected.get(owner, frozenset()),
     )
     candidate = _to_plan_shard(namespace, soft, shard, fleet, now)
     cooldown_s = soft.balancer.cooldown_until.get(shard.key, now) - now

@@ -18,22 +18,20 @@ from coordinator.core.controller.balancing.passes import (
     why_held_up,
     why_stopped,
 )
+from coordinator.core.controller.balancing.quiet import is_quiet
 from coordinator.core.controller.balancing.urgent import find_relievable
 from coordinator.core.controller.failover import hold_limit_s
 from coordinator.core.controller.fleet import Fleet, counts_shards, load_distribution
 from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
-from coordinator.core.planner import BlockedReason
+from coordinator.core.planner import BlockedReason, StopReason
 from coordinator.core.queries.pools import pool_statuses
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
-
-LIGHT_UTILISATION: Final = 0.25
-"""Below this fraction of its declared capacity, an executor's dominant shard is not reported."""
 
 BRIEF_MS: Final = 60_000
 """How long passes must be skipped before that needs attention. Shorter periods are routine after a
@@ -61,6 +59,8 @@ _REMEDIES: Final = {
     "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
     "starts_failing": "Fix the start error in the executors' logs. Starts are retried,"
     " and the first success ends the hold.",
+    "quiet": "No action is needed: moves start when load rises. To level it anyway, run"
+    " `{set} balancer.quiet_mark=0.001`.",
     "floor": "Split the dominant shards in `{ctl} balance status`, or add a larger executor.",
     "pinned": "Run `{ctl} shard unpin KEY`.",
     "cooldown": "Wait, or lower balancer.cooldown_s.",
@@ -253,35 +253,26 @@ def _passes(
     if reason:
         last = next(reversed(soft.balancer.decisions.history), None)
         lasts = last is not None and last.outcome == reason and at_ms - last.first_ms >= BRIEF_MS
-        needs_attention = lasts and _is_harmful(namespace, fleet, reason)
+        needs_attention = lasts and _is_harmful(namespace, soft, fleet, reason)
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."
         yield NamespaceHold(HoldKind.SKIPPED, reason, message, needs_attention)
     elif plan is not None and (blocked := plan.blocked) is not None:
-        is_floor = blocked.reason is BlockedReason.FLOOR
-        if is_floor and _is_lightly_used(namespace, soft, fleet, blocked.executor):
-            return
         message = f"Executor {blocked.executor} is not relieved: {messages.BLOCKS[blocked.reason]}."
         is_lasting = blocked.reason in _LASTING_BLOCKS
         yield NamespaceHold(HoldKind.BLOCKED, blocked.reason.value, message, is_lasting)
+    elif plan is not None and plan.stop is StopReason.QUIET and _is_uneven(namespace, fleet):
+        message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
+        yield NamespaceHold(HoldKind.SKIPPED, plan.stop.value, message, needs_attention=False)
 
 
-def _is_lightly_used(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, executor: str
-) -> bool:
-    """Whether the executor uses so little of a declared capacity that it needs no relief."""
-    record = namespace.executors.get(executor)
-    return (
-        record is not None
-        and soft.has_capacities(namespace)
-        and not soft.is_saturated(namespace, executor)
-        and fleet.loads[executor] < LIGHT_UTILISATION * record.profile.capacity
-    )
+def _is_uneven(namespace: NamespaceState, fleet: Fleet) -> bool:
+    gap = namespace.info.policy.balancer.start_gap
+    return load_distribution(fleet).figures.max_over_mean > 1.0 + gap
 
 
-def _is_harmful(namespace: NamespaceState, fleet: Fleet, skipped: str) -> bool:
+def _is_harmful(namespace: NamespaceState, soft: SoftState, fleet: Fleet, skipped: str) -> bool:
     if skipped in (LISTENING, "mixed_versions"):
-        gap = namespace.info.policy.balancer.start_gap
-        return load_distribution(fleet).figures.max_over_mean > 1.0 + gap
+        return _is_uneven(namespace, fleet) and not is_quiet(namespace, soft, fleet)
     return skipped in (STALE_DATA, "suspect_executor")
 
 

@@ -42,6 +42,8 @@ class Heartbeat:
     """Keys in `shards` whose start has not completed. Older kits report none."""
     stopping: Sequence[str] = ()
     """Keys whose stop is waiting for its turn or within its time, in the order of their stops."""
+    connected: Collection[str] = ()
+    """Keys in `shards` that have open connections. Older kits report none."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     declares_capacity: bool = False

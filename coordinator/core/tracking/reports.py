@@ -1,10 +1,11 @@
 """Records the contents of accepted heartbeats."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.planner.model import UnusedShards
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, ReportedShard
 from coordinator.core.tracking.loads.totals import ExecutorTotals
@@ -40,6 +41,9 @@ class ExecutorReports:
         """By executor, the assignment revision at which it owned every shard that it reported."""
         self.stopping: dict[str, Sequence[str]] = {}
         """`Heartbeat.stopping` of each executor that this leader has heard from."""
+        self.connected: dict[str, frozenset[str]] = {}
+        """By executor, the shards that had open connections in its last report."""
+        self.unused: dict[str, UnusedShards] = {}
         self.totals = ExecutorTotals(loads, self.steady)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -60,6 +64,7 @@ class ExecutorReports:
             self._strays.repeat_report(heartbeat.executor, heartbeat.received_at)
         elif not is_repeated:
             self.listing.add(heartbeat.executor)
+            self.connected[heartbeat.executor] = frozenset(heartbeat.connected)
             self._record_shards(namespace, heartbeat)
 
     def forget_incarnation(self, executor: str, incarnation: str) -> None:
@@ -75,6 +80,8 @@ class ExecutorReports:
         self.keys.pop(executor, None)
         self.steady.pop(executor, None)
         self.stopping.pop(executor, None)
+        self.connected.pop(executor, None)
+        self.unused.pop(executor, None)
         self._strays.forget(executor)
 
     def interval_s(self, namespace: NamespaceState, executor: str) -> float:
@@ -117,6 +124,7 @@ class ExecutorReports:
         if self._try_fast_path(
             namespace, heartbeat.executor, shards, values, heartbeat.received_at
         ):
+            self._record_unused(heartbeat.executor, values)
             if len(shards) < len(owned):
                 self.totals.recount(namespace, heartbeat.executor)
             return
@@ -135,6 +143,7 @@ class ExecutorReports:
         own = dict(zip(owned, owned, strict=True))
         loads = {own[key]: load for key, load in zip(shards, values, strict=True) if key in own}
         keys = self.keys[heartbeat.executor] = tuple(loads)
+        self._record_unused(heartbeat.executor, loads.values())
         self._loads.record_loads(heartbeat.executor, loads, keys + missing, heartbeat.received_at)
         # Ownership is undecided during a claim window, so there are no strays.
         is_known = len(loads) == len(shards) or namespace.info.window is not None
@@ -145,6 +154,11 @@ class ExecutorReports:
         else:
             self.steady.pop(heartbeat.executor, None)
         self.totals.recount(namespace, heartbeat.executor)
+
+    def _record_unused(self, executor: str, loads: Collection[float | None]) -> None:
+        """`loads` are in the order of the executor's `keys`."""
+        flags = bytes([load == 0.0 for load in loads]) if 0.0 in loads else b""
+        self.unused[executor] = UnusedShards(self.keys[executor], flags)
 
     def _try_fast_path(
         self,

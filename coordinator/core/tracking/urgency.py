@@ -55,6 +55,8 @@ class UrgencyTracker:
 
     trigger: UrgencyTrigger | None = None
     """Set while an urgent rebalance is in progress."""
+    busy: frozenset[str] = frozenset()
+    """The executors that have been above the default quiet mark during that rebalance."""
     changed_at: float = -inf
     grown_at: float = -inf
     """When many shards were last added. They have no measured load at first."""

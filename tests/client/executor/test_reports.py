@@ -33,7 +33,7 @@ class Service:
         if not self.is_old_node:
             return response
         body = json.loads(response.body)
-        del body["report_interval_s"]
+        del body["report_interval_s"], body["release_timeout_s"]
         return replace(response, body=json.dumps(body).encode())
 
     async def after_report(self):
@@ -94,6 +94,24 @@ async def test_a_change_is_reported_in_the_next_heartbeats(change):
         change(service.shards["0"])
         await service.cluster.until(lambda: len(service.sent) == 5)
         assert all(service.listed)
+
+
+async def test_the_leader_learns_of_a_lasting_request_and_of_its_end():
+    async with at_rest() as service:
+        with service.shards["2"].in_use():
+            await service.cluster.until(lambda: len(service.sent) == 2)
+        await service.cluster.until(lambda: len(service.sent) == 3)
+        assert all(service.listed)
+        assert [body.get("connected") for _, body in service.sent] == [["2"], ["2"], None]
+
+
+async def test_an_older_node_is_not_sent_connections():
+    async with at_rest() as service:
+        service.is_old_node = True
+        await service.after_report()
+        with service.shards["2"].in_use():
+            await asyncio.sleep(10)
+        assert {"connected" in body for _, body in service.sent} == {False}
 
 
 async def test_a_nearly_full_executor_always_reports():

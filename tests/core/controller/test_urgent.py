@@ -68,7 +68,7 @@ def shifted(capacity, **policy):
     return world, loads
 
 
-@pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (100.0, HOT_S)])
+@pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
 def test_lasting_overload_is_relieved_by_recent_load(capacity, wait_s):
     world, _ = shifted(capacity)
     assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
@@ -85,7 +85,7 @@ def test_spikes_do_not_add_up():
 
 
 def test_a_shift_that_reverses_is_not_followed_again():
-    world, loads = shifted(100.0)
+    world, loads = shifted(25.0)
     counts = []
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
@@ -109,7 +109,7 @@ def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
 
 
 def test_an_operator_can_start_a_rebalance():
-    world, _ = shifted(100.0)
+    world, _ = shifted(25.0)
     world.run(60).soft.balancer.request_rebalance(world.now)
     assert world.run(10).counts == {"e1": 5, "e2": 7}
     assert world.soft.balancer.urgency.trigger is None

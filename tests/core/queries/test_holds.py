@@ -63,7 +63,7 @@ def explained(world, key):
     return explain(world.space, soft_state_of(world), world.space.shards[key], *times(world))
 
 
-@pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS}))
+@pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS, "quiet"}))
 def test_remedies_name_real_commands(reason):
     check_remedy(reason)
 
@@ -83,7 +83,7 @@ def test_an_operators_choice_needs_no_attention(mode):
 
 @pytest.mark.parametrize("heavy", [1.0, 2.0])
 def test_listening_needs_attention_only_on_an_uneven_fleet(heavy):
-    world = fleet().run(CHANGE_WINDOW_S)
+    world = fleet(capacity=20.0).run(CHANGE_WINDOW_S)
     keys = set(world.space.owned("e1"))
     world.load = lambda key: heavy if key in keys else 1.0
     world.elect()
@@ -99,7 +99,7 @@ def test_stale_loads_need_attention_after_a_minute():
 
 
 def test_lasting_overload_keeps_means_that_match_recent_loads():
-    world = fleet()
+    world = fleet(capacity=20.0)
     for key in world.owners:
         world.order(pin(key, "e1"))
     world.run(240)
@@ -108,7 +108,7 @@ def test_lasting_overload_keeps_means_that_match_recent_loads():
 
 
 def test_pins_block_a_pass():
-    world = fleet(policy=quick())
+    world = fleet(policy=quick(), capacity=20.0)
     for key in world.owners:
         world.order(pin(key, "e1"))
     assert wait_for(world, "blocked/pinned").needs_attention
@@ -119,8 +119,7 @@ def test_a_dominant_shard_is_no_hold_on_an_almost_idle_executor(capacity, is_hol
     world = fleet(policy=quick(), capacity=capacity)
     world.load = lambda key: 10.0 if key == "0" else 0.1
     world.run(120)
-    assert soft_state_of(world).balancer.last_pass.plan.blocked.reason == "floor"
-    assert ("blocked/floor" in holds(world)) is is_hold
+    assert list(holds(world)) == ["blocked/floor" if is_hold else "skipped/quiet"]
 
 
 def test_failover_happens_at_the_announced_time():

@@ -15,6 +15,7 @@ from coordinator.core.controller.balancing.baseline import start_baseline
 from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
+from coordinator.core.controller.balancing.quiet import quiet_mark
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
@@ -272,11 +273,13 @@ def plan_options(
     namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float
 ) -> PlanOptions:
     """The planner's options for fine tuning now."""
-    options = base_plan_options(namespace, soft, now)
+    options = base_plan_options(namespace, soft, now, by_count=snapshot.is_by_count)
     return replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
 
 
-def base_plan_options(namespace: NamespaceState, soft: SoftState, now: float) -> PlanOptions:
+def base_plan_options(
+    namespace: NamespaceState, soft: SoftState, now: float, *, by_count: bool
+) -> PlanOptions:
     """`plan_options` without the ramp-up limits of new executors."""
     balancer = namespace.info.policy.balancer
     # `available` refills the budget. Use a copy, because queries call this too.
@@ -288,7 +291,8 @@ def base_plan_options(namespace: NamespaceState, soft: SoftState, now: float) ->
         budget=min(allowed, soft.free_handoffs(namespace)),
         per_executor=min(balancer.max_in_flight_per_executor, balancer.max_in_flight),
         load_cost=balancer.load_cost,
-        quiet_mark=balancer.quiet_mark,
+        quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
+        busy=frozenset() if soft.balancer.urgency.trigger is None else soft.balancer.urgency.busy,
     )
 
 

@@ -178,6 +178,8 @@ class _InputBuilder:
             holds=self._holds([] if by_count else present),
             bans=soft.failures.all_bans({member.name for member in executors if member.is_open}),
             limits=frozen_limits(namespace),
+            connected=frozenset().union(*soft.reports.connected.values()),
+            unused=soft.reports.unused.copy(),
         )
         stale_ratio = 1.0 - fresh / held if held and not by_count else 0.0
         return PlannerInput(executors, holdings, stale_ratio, by_count)

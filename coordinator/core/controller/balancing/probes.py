@@ -95,6 +95,7 @@ def _lightest_move(
         ),
         key=lambda candidate: (
             candidate.marks is not UNMARKED,
+            candidate.key in soft.reports.connected.get(source, ()),
             soft.load_of(candidate, fleet.mean),
             candidate.key,
         ),

@@ -6,7 +6,8 @@ from math import fsum, hypot
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.model.policy import BalancerPolicy
+from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
+from coordinator.core.model.policy import BalanceBy, BalancerPolicy
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason, by_pool
 from coordinator.core.state.namespace import NamespaceState
@@ -56,7 +57,8 @@ def observe(
     joined_ms = max((record.joined_at_ms for record in namespace.executors.values()), default=0)
     urgency.changed_at = max(urgency.changed_at, now - abs(at_ms - joined_ms) / 1000)
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
-    overloaded = _overloaded(namespace, soft, snapshot.executors, recent)
+    urgency.busy = find_busy(namespace, soft, balancer, snapshot, now)
+    overloaded = _overloaded(namespace, soft, snapshot, recent)
     if not urgency.observe_overload(overloaded, now, 2.0 * balancer.interval_s):
         return
     outdated = [
@@ -98,11 +100,11 @@ def _recent(soft: SoftState, snapshot: PlannerInput, executor: str) -> RecentLoa
 def _overloaded(
     namespace: NamespaceState,
     soft: SoftState,
-    executors: tuple[PlanExecutor, ...],
+    snapshot: PlannerInput,
     recent: dict[str, RecentLoad],
 ) -> dict[str, bool]:
     """Map each overloaded executor that moves could relieve to whether it is saturated."""
-    balancer = namespace.info.policy.balancer
+    balancer, executors = namespace.info.policy.balancer, snapshot.executors
     floors = _utilisation_floors(executors, recent)
     if not floors:
         return {}
@@ -114,10 +116,13 @@ def _overloaded(
         for name in find_relievable(balancer, executors, recent)
         if soft.is_saturated(namespace, name)
     }
+    mark = quiet_mark(namespace, soft, balancer, by_count=snapshot.is_by_count) or 0.0
     excess = {
         executor.name: recent[executor.name].total / executor.capacity / best[executor.pool] - 1.0
         for executor in executors
-        if follows_shifts and best.get(executor.pool)
+        if follows_shifts
+        and best.get(executor.pool)
+        and recent[executor.name].total > mark * executor.capacity
     }
     hot = soft.balancer.urgency.find_hot(excess, balancer.start_gap)
     return dict.fromkeys(hot, False) | saturated
@@ -183,13 +188,16 @@ def urgent_inputs(
     """The input of an urgent plan, derived from the fine-tuning options; None if none is due."""
     if not _is_due(namespace, soft, snapshot, now):
         return None
-    balancer = namespace.info.policy.balancer
+    balancer, trigger = namespace.info.policy.balancer, soft.balancer.urgency.trigger
     options = replace(
         tuning,
         is_urgent=True,
-        start_gap=balancer.start_gap if soft.balancer.urgency.trigger is None else 0.0,
+        start_gap=balancer.start_gap if trigger is None else 0.0,
         stop_gap=0.0 if snapshot.is_by_count else balancer.stop_gap,  # counts have no noise
         budget=tuning.budget if balancer.budget_caps_all else soft.free_handoffs(namespace),
+        busy=find_busy(namespace, soft, balancer, snapshot, now),
+        evens_counts=trigger in (None, UrgencyTrigger.FLEET_CHANGE)
+        and balancer.by is not BalanceBy.LOAD,
     )
     draining = {record.id for record in soft.roster.of(namespace).draining}
     executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)

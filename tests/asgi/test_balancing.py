@@ -1,0 +1,42 @@
+"""Balancing of real workers, with the middleware's defaults."""
+
+import asyncio
+import contextlib
+
+import aiohttp
+import pytest
+
+from shard_coordinator import Operator
+from tests.ports import free_port
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+
+
+async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_closed(servers):
+    async def start(name):
+        app = "tests.asgi.counters:create_app"
+        await servers.start_uvicorn(name, free_port(), app, "--factory", NAMESPACE="rooms")
+
+    (servers.folder / "journal").touch()
+    await servers.start_dev()
+    await start("a")
+    async with contextlib.AsyncExitStack() as stack:
+        http = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
+        operator = await stack.enter_async_context(Operator(servers.endpoints, timeout_s=60))
+        url, rooms = servers.urls["a"], []
+        for number in range(12):
+            socket = http.ws_connect(f"{url}/k/room{number}/websocket")
+            rooms.append(await stack.enter_async_context(socket))
+            await (await http.get(f"{url}/k/unused{number}/count")).read()
+        await start("b")
+        async with asyncio.timeout(180):
+            while True:
+                for room in rooms:
+                    await room.send_str("hello")
+                    assert (await room.receive()).type is aiohttp.WSMsgType.TEXT
+                workers = await operator.executors("rooms")
+                holds = {hold.reason for hold in await operator.holds()}
+                if [worker.shards for worker in workers] == [12, 12] and "quiet" in holds:
+                    break
+                await asyncio.sleep(0.5)
+    assert [(one.capacity, one.utilisation < 0.25) for one in workers] == [(1.0, True)] * 2
