@@ -1,0 +1,185 @@
+"""Three nodes from the files of `init`, three executors, and their state as facts."""
+
+import asyncio
+import contextlib
+import ssl
+import time
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+from typing import ClassVar
+
+from coordinator import init_command
+from coordinator.config.settings import load_settings
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.shard import Fate
+from shard_coordinator import Operator
+from shard_coordinator.errors import IncarnationClosed
+from tests.api.nodes import running
+from tests.client.cli_run import run
+from tests.client.fleet import CallbackLog
+from tests.client.sessions.commands import KEYS, NAMESPACES, POLICY_VALUES, SERVED, ZONES
+from tests.ports import free_ports
+from tests.waiting import until
+from tests.windows import close_window
+
+# No lease ends during a session, so only a command can stop a shard.
+POLICY = {
+    "lease_ttl_s": 120,
+    "heartbeat_interval_s": 0.5,
+    "initial_hold_s": 0,
+    "balancer": {"mode": "off"},
+}
+
+
+def hours_left(until_ms):
+    return "never" if until_ms is None else round((until_ms / 1000 - time.time()) / 3600)
+
+
+def facts_of(namespace):
+    """Yield the subject, name and value of everything that operators set in a namespace."""
+    info = namespace.info
+    yield from (("policy", name, getattr(info.policy, name)) for name in POLICY_VALUES)
+    yield from (("pool", pool.name, *pool.zones) for pool in info.policy.pools)
+    yield "pause", "balancer", info.pause and hours_left(info.pause.until_ms)
+    yield "restore", "unfinished", info.is_restoring or None
+    for subject, actions in (("drain", namespace.drains), ("cordon", namespace.cordons)):
+        for (kind, name), action in actions.items():
+            yield subject, f"{kind}/{name}", hours_left(action.until_ms)
+    for key, shard in namespace.shards.items():
+        yield "shard", key, True
+        yield "park", key, shard.fate is Fate.PARKED or None
+        yield "pin", key, shard.pin and (shard.pin, hours_left(shard.pin_until_ms))
+
+
+class SessionCluster:
+    """Runs in the current directory, which also holds the operator's files."""
+
+    DEFAULTS: ClassVar = {name: getattr(Policy(), name) for name in POLICY_VALUES}
+
+    def __init__(self):
+        self.callbacks, self.executors, self.nodes = CallbackLog(), {}, []
+        self.files = {}
+        """By name, the exported namespace (None for a backup) and the facts when it was saved."""
+        self.inverses = defaultdict(dict)
+        """By namespace and event, the effect and the moves of its undo."""
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(8)]
+        self.endpoints = [f"https://{address}" for address in addresses[:3]]
+        self.raft = dict(zip(("n1", "n2", "n3", "n4"), addresses[3:], strict=False))
+        self.free_addresses = addresses[6:]
+        hosts = [f"127.0.0.1:{port}" for port in (7070, 7080, 7090)]
+        assert init_command.main([*hosts, "--config-dir", "/N", "--data-dir", "/N/journal"]) == 0
+        for number in range(3):
+            file = Path(f"cluster/n{number + 1}/node.toml").absolute()
+            text = file.read_text().replace('"/N/', f'"{file.parent}/')
+            for index, host in enumerate(hosts):
+                text = text.replace(f'{host}"', f'{addresses[index]}"')
+                text = text.replace(f'{host[:-1]}1"', f'{addresses[3 + index]}"')
+            file.write_text(text)
+
+    @staticmethod
+    def loader(node):
+        return partial(load_settings, Path(f"cluster/{node}/node.toml"), {})
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
+        async with contextlib.AsyncExitStack() as stack:
+            settings = (self.loader(name)() for name in ("n1", "n2", "n3"))
+            self.nodes += await stack.enter_async_context(running(*settings))
+            await until(lambda: self.leader)
+            token = "cluster/clients/operator.token"
+            async with Operator(self.endpoints, tls=tls, token_file=token) as operator:
+                for name in NAMESPACES:
+                    await operator.create_namespace(name, policy=POLICY)
+                    await close_window(self.nodes, name)
+                for name in ZONES:
+                    task = asyncio.create_task(self._supervise(name, tls))
+                    stack.push_async_callback(asyncio.wait, [task])
+                    stack.callback(task.cancel)
+                await self.settle()
+                for name in NAMESPACES:
+                    await operator.declare_shards(name, KEYS)
+            await self.settle()
+            yield self
+
+    async def _supervise(self, name, tls):
+        """Run an executor, and start it again after an eviction."""
+        options = {"zone": ZONES[name], "leave_timeout_s": 0.05, "lock_dir": ".", "tls": tls}
+        while True:
+            executor = self.executors[name] = self.callbacks.executor(
+                self.endpoints, SERVED, name, token_file="cluster/clients/executor.token", **options
+            )
+            with contextlib.suppress(IncarnationClosed):
+                async with executor:
+                    await asyncio.Future()
+
+    async def shardctl(self, line, role="operator"):
+        access = f"--ca-file cluster/clients/api-ca.pem --token-file cluster/clients/{role}.token"
+        line = f"--endpoints {','.join(self.endpoints)} --request-timeout 30 {access} {line}"
+        return await asyncio.to_thread(run, *line.split())
+
+    @staticmethod
+    def write(file, text):
+        Path(file).write_text(text)
+
+    @property
+    def leader(self):
+        return next((node for node in self.nodes if node.leader.is_leading), None)
+
+    @property
+    def state(self):
+        return self.leader.store.state
+
+    def facts(self):
+        settings = self.leader.settings.node
+        members = {peer.name: peer.address for peer in self.leader.consensus.status().peers}
+        members[settings.name] = settings.peers[settings.name]
+        return {("", "member", name): address for name, address in members.items()} | {
+            (name, subject, item): value
+            for name, namespace in self.state.namespaces.items()
+            for subject, item, value in facts_of(namespace)
+            if value is not None
+        }
+
+    def actions(self):
+        """Return the IDs of the operators' events."""
+        return {
+            e.id for namespace in self.state.namespaces.values() for e in namespace.events if e.by
+        }
+
+    def placement(self):
+        return {name: set(one.running()) for name, one in self.executors.items()}
+
+    def epochs(self):
+        return [epoch for one in self.executors.values() for epoch in one.running().values()]
+
+    def incarnations(self):
+        return {name: e.incarnation for name, e in self.state.namespaces[SERVED].executors.items()}
+
+    async def settle(self):
+        """Wait until the leader has nothing left to do and the executors run what they own."""
+        await until(self._is_settled)
+
+    async def _is_settled(self):
+        if self.leader is None:
+            return False
+        members = {name for _, subject, name in self.facts() if subject == "member"}
+        for node in [node for node in self.nodes if node.settings.node.name not in members]:
+            await until(node.fatal.done)  # a removed node exits
+            self.nodes.remove(node)
+            self.endpoints.remove(node.settings.api_url)
+            await node.stop()
+            return False
+        served = self.state.namespaces[SERVED]
+        if served.info.window is not None and not served.info.is_restoring:
+            await close_window(self.nodes, SERVED)
+            return False
+        records = served.executors.values()
+        return (
+            len({node.consensus.status().applied_index for node in self.nodes}) == 1
+            and self.leader.leader.current().soft_state(served, 0).idle[0] == served.revision
+            and not served.in_flight
+            and sum(not (record.evicted or record.predecessor) for record in records) == len(ZONES)
+            and self.placement() == {name: set(served.owned(name)) for name in ZONES}
+        )

@@ -1,0 +1,313 @@
+"""Draws each changing `shardctl` command with random arguments, and states what it must do.
+
+The cluster is modelled as *facts*: a dict from `(namespace, subject, name)` to a value. An effect
+is the facts that a command sets, with None for those that it removes.
+"""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+SERVED, SPARE = NAMESPACES = ("jobs", "spare")
+"""Only the first has executors."""
+ZONES = {"e1": "eu", "e2": "eu", "e3": "us"}
+KEYS = ("a", "b", "c", "d", "eu/a", "eu/b")
+BACKUPS, EXPORTS = ("monday", "tuesday"), ("shards.csv", "shards.jsonl")
+POLICY_VALUES = {
+    "lease_ttl_s": (120, 180, -1),
+    "max_shards_per_executor": (1, 2, 4, None),
+    "max_shards": (5, 100, 200, 300),
+}
+SLIP_CHANCE = 0.1
+
+
+@dataclass
+class Plan:
+    """A command line, and what holds after it exits with 0."""
+
+    arguments: str
+    effect: dict = field(default_factory=dict)
+    moves: Callable[[str, str], bool] = lambda _executor, _key: False
+    """The running shards that it asks to stop, apart from those that the facts displace."""
+    is_done: Callable[[], bool] = lambda: True
+    """Checks results that are not facts."""
+    writes: str | None = None
+    """The file that it saves."""
+
+
+class Draw:
+    """The random choices of one command. The same seed and `known` facts repeat them."""
+
+    def __init__(self, seed, cluster, known):
+        self.rng, self.cluster, self.known = random.Random(seed), cluster, known
+        self.facts = cluster.facts()
+        self.has_typo = False
+        self.namespace = self.name([SERVED] * 5 + [SPARE])
+
+    def name(self, names, likely=()):
+        """Pick a name, preferably a likely one, and sometimes misspell it."""
+        name = self.rng.choice(sorted(likely if likely and self.chance(0.8) else names))
+        if self.chance(SLIP_CHANCE / 2):
+            self.has_typo = True
+            return name + "x"
+        return name
+
+    def chance(self, probability=0.5):
+        return self.rng.random() < probability
+
+    def having(self, subject):
+        return [name for *scope, name in self.known if scope == [self.namespace, subject]]
+
+    def key(self, likely="shard"):
+        return self.name(KEYS, self.having(likely))
+
+    def file(self, usual, other):
+        return self.rng.choice(other if self.chance(2 * SLIP_CHANCE) else usual)
+
+    def expiry(self, option="--expires-in"):
+        hours = self.rng.choice(("never", 1, 2))
+        return hours, "" if hours == "never" else f"{option} {hours}h"
+
+    def target(self, likely=None):
+        """Return an executor, host or zone as a fact's name and as arguments."""
+        targets = [f"executor/{name}" for name in ZONES] + ["host/host-e1", "zone/eu", "zone/us"]
+        target = self.name(targets, self.having(likely))
+        return target, "--{} {}".format(*target.split("/"))
+
+    def sets(self, subject, name, value):
+        return {(self.namespace, subject, name): value}
+
+
+def close_target(draw, subject):
+    (target, arguments), (hours, expiry) = draw.target(), draw.expiry()
+    return Plan(f"{arguments} {expiry} --reason r", draw.sets(subject, target, hours))
+
+
+def open_target(draw, subject):
+    target, arguments = draw.target(subject)
+    return Plan(arguments, draw.sets(subject, target, None))
+
+
+def evict(draw):
+    name, incarnations = draw.name(ZONES), draw.cluster.incarnations
+    before = incarnations().get(name)
+    return Plan(
+        f"{name} --reason r",
+        moves=lambda executor, _: executor == name,
+        is_done=lambda: incarnations()[name] != before,
+    )
+
+
+def move(draw):
+    key, to = draw.key(), draw.name(ZONES)
+    return Plan(
+        f"{key} --to {to}",
+        moves=lambda _, moved: moved == key,
+        is_done=lambda: (to, "start", key) in draw.cluster.callbacks.lines,
+    )
+
+
+def pin(draw):
+    key, to, (hours, expiry) = draw.key(), draw.name(ZONES), draw.expiry()
+    return Plan(f"{key} --to {to} {expiry}", draw.sets("pin", key, (to, hours)))
+
+
+def park(draw):
+    key = draw.key()
+    return Plan(f"{key} --reason r", draw.sets("park", key, value=True))
+
+
+def unmark(draw, subject):
+    key = draw.key(subject)
+    return Plan(key, draw.sets(subject, key, None))
+
+
+def declare(draw):
+    keys = draw.rng.sample(KEYS, 4)
+    return Plan(" ".join(keys), {(draw.namespace, "shard", key): True for key in keys})
+
+
+def delete_shard(draw):
+    key = draw.key()
+    effect = {(draw.namespace, subject, key): None for subject in ("shard", "pin", "park")}
+    return Plan(f"{key} --yes", effect)
+
+
+def save(draw):
+    file = draw.file(BACKUPS, EXPORTS)
+    return Plan(file, writes=file)
+
+
+def export(draw):
+    file = draw.file(EXPORTS, BACKUPS)
+    return Plan(file, writes=file)
+
+
+def import_(draw):
+    """Import an old export, or a file that pins many shards to one executor."""
+    if draw.chance(0.4):
+        file, keys, to = "pins.csv", draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONES])
+        draw.cluster.write(file, "key,pinned_to\n" + "".join(f"{key},{to}\n" for key in keys))
+        saved = {("shard", key): True for key in keys}
+        saved |= {("pin", key): (to, "never") for key in keys}
+    else:
+        file = draw.file(EXPORTS, BACKUPS)
+        source, facts = draw.cluster.files.get(file, (None, {}))
+        saved = {fact[1:]: value for fact, value in facts.items() if fact[0] == source}
+    effect = {}
+    for key in (name for subject, name in saved if subject == "shard"):
+        effect |= draw.sets("shard", key, value=True)
+        effect |= draw.sets("pin", key, saved.get(("pin", key)))
+        effect |= draw.sets("park", key, value=True) if ("park", key) in saved else {}
+    return Plan(file, effect)
+
+
+def restore(draw, file=None, *, replace=None):
+    file = file or draw.file(BACKUPS, EXPORTS)
+    replace = draw.chance() if replace is None else replace
+    _, facts = draw.cluster.files.get(file, (None, {}))
+    saved = {fact: value for fact, value in facts.items() if fact[0] and fact[1] != "restore"}
+    namespaces, effect = {namespace for namespace, *_ in saved}, {}
+    for fact, value in draw.facts.items():
+        namespace, subject, _ = fact
+        is_kept = (namespace, subject) == (SERVED, "shard") or not replace
+        if namespace in namespaces and (subject in {"policy", "pool", "restore"} or not is_kept):
+            effect[fact] = None
+        elif subject in {"drain", "cordon", "pause"}:
+            saved.pop(fact, value)  # a newer action keeps its expiry
+    return Plan(f"{file} {'--replace' * replace}", effect | saved)
+
+
+def abandon(draw):
+    return Plan("--yes", draw.sets("restore", "unfinished", None))
+
+
+def policy_change(draw):
+    name = draw.rng.choice([*POLICY_VALUES])
+    value = draw.rng.choice(POLICY_VALUES[name])
+    return name, value, f"--set {name}={'null' if value is None else value}"
+
+
+def create_namespace(draw):
+    name, (setting, value, option) = draw.rng.choice(NAMESPACES), policy_change(draw)
+    effect = {(name, "policy", key): default for key, default in draw.cluster.DEFAULTS.items()}
+    effect[name, "policy", setting] = value
+    exists = (name, "policy", "max_shards") in draw.facts
+    return Plan(f"{name} {option}", {} if exists else effect)
+
+
+def update_namespace(draw):
+    setting, value, option = policy_change(draw)
+    return Plan(f"{draw.namespace} {option}", draw.sets("policy", setting, value))
+
+
+def delete_namespace(draw):
+    name = draw.name(NAMESPACES, [SPARE])
+    return Plan(f"{name} --yes", {fact: None for fact in draw.facts if fact[0] == name})
+
+
+def set_pool(draw):
+    zone = draw.name(["eu", "us"])
+    return Plan(f"europe --prefix eu/ --zone {zone}", draw.sets("pool", "europe", zone))
+
+
+def delete_pool(draw):
+    name = draw.name(["europe"])
+    return Plan(name, draw.sets("pool", name, None))
+
+
+def pause(draw):
+    hours, expiry = draw.expiry("--for")
+    return Plan(f"--reason r {expiry}", draw.sets("pause", "balancer", hours))
+
+
+def undo(draw):
+    """Undo one of the latest actions, by the effect that was recorded when it was taken."""
+    inverses = draw.cluster.inverses[draw.namespace]
+    event = draw.rng.choice([*inverses][-3:] or [1])
+    effect, moves = inverses.get(event, ({}, Plan.moves))
+    return Plan(str(event), effect, moves)
+
+
+def raise_floor(draw):
+    floor = draw.cluster.state.next_epoch + draw.rng.choice((-1, 1000, 2**62))
+    return Plan(str(floor), is_done=lambda: all(epoch > floor for epoch in draw.cluster.epochs()))
+
+
+def transfer(draw):
+    to = draw.name(draw.cluster.raft)
+    return Plan(f"--to {to}", is_done=lambda: draw.cluster.leader.settings.node.name == to)
+
+
+def place_member(draw):
+    """Add or move a member: n4 never starts, and the others are running."""
+    cluster, node = draw.cluster, draw.name(draw.cluster.raft, ["n4"])
+    raft = draw.rng.choice([*cluster.free_addresses, *cluster.free_addresses, cluster.raft["n2"]])
+    arguments = f"{node} --api https://{cluster.free_addresses[0]} --raft {raft}"
+    return Plan(arguments, {("", "member", node): raft})
+
+
+def add_member(draw):
+    plan = place_member(draw)
+    draw.has_typo = False  # any new name is valid
+    return plan
+
+
+def remove_member(draw):
+    node = draw.name(draw.cluster.raft, ["n4"])
+    return Plan(node, {("", "member", node): None})
+
+
+COMMANDS = {
+    "backup abandon": abandon,
+    "backup restore": restore,
+    "backup save": save,
+    "balance now": lambda _: Plan(""),
+    "balance pause": pause,
+    "balance resume": lambda draw: Plan("", draw.sets("pause", "balancer", None)),
+    "cluster add-member": add_member,
+    "cluster move-member": place_member,
+    "cluster raise-epoch-floor": raise_floor,
+    "cluster remove-member": remove_member,
+    "cluster transfer-leader": transfer,
+    "events undo": undo,
+    "executor cordon": partial(close_target, subject="cordon"),
+    "executor drain": partial(close_target, subject="drain"),
+    "executor evict": evict,
+    "executor uncordon": partial(open_target, subject="cordon"),
+    "executor undrain": partial(open_target, subject="drain"),
+    "mass-failure proceed": lambda _: Plan("--reason r --yes"),
+    "namespace create": create_namespace,
+    "namespace delete": delete_namespace,
+    "namespace update": update_namespace,
+    "pool delete": delete_pool,
+    "pool set": set_pool,
+    "shard declare": declare,
+    "shard delete": delete_shard,
+    "shard drain": park,
+    "shard export": export,
+    "shard import": import_,
+    "shard move": move,
+    "shard pin": pin,
+    "shard undrain": partial(unmark, subject="park"),
+    "shard unpin": partial(unmark, subject="pin"),
+}
+
+
+def displaces(facts, executor, key, count):
+    """Whether the facts ask an executor that runs `count` shards to stop this one."""
+
+    def fact(subject, name, default=None):
+        return facts.get((SERVED, subject, name), default)
+
+    targets = (f"executor/{executor}", f"host/host-{executor}", f"zone/{ZONES[executor]}")
+    pool_zone = fact("pool", "europe")
+    return bool(
+        not fact("shard", key)
+        or fact("park", key)
+        or fact("pin", key, (executor,))[0] != executor
+        or any(fact("drain", target) for target in targets)
+        or (pool_zone and key.startswith("eu/") != (ZONES[executor] == pool_zone))
+        or count > fact("policy", "max_shards_per_executor", count)
+    )

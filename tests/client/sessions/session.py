@@ -1,0 +1,248 @@
+"""Runs random commands and file changes, and checks each against its plan."""
+
+# ruff: noqa: T201 - pytest shows the transcript of a failed session
+
+import asyncio
+import contextlib
+import itertools
+import random
+import re
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+from unittest.mock import patch
+
+from coordinator.process import Reloader, StartOptions
+from coordinator.runtime.systemd import Notifier
+from shard_coordinator.cli import errors
+from shard_coordinator.transport import AiohttpTransport, TransportFailed
+from tests.client import cli_run
+from tests.client.sessions.commands import (
+    BACKUPS,
+    COMMANDS,
+    EXPORTS,
+    KEYS,
+    NAMESPACES,
+    SERVED,
+    Draw,
+    Plan,
+    displaces,
+    restore,
+)
+from tests.waiting import until
+
+BAD_FILES = {
+    "an empty tokens file": ("tokens.toml", lambda _: ""),
+    "a tokens file without tokens": ("tokens.toml", lambda _: "[tokens]\n"),
+    "a truncated tokens file": ("tokens.toml", lambda text: text[:-20]),
+    "an empty limit": ("tokens.toml", lambda text: text.replace('" }', '", namespaces = [] }')),
+    "an empty certificate": ("api.pem", lambda _: ""),
+    "the wrong CA": ("api-ca.pem", lambda _: Path("cluster/ca/ca.pem").read_text()),
+    "empty settings": ("node.toml", lambda _: ""),
+    "a misspelt setting": ("node.toml", lambda text: text.replace("tokens_file", "token_file")),
+    "a misspelt path": ("node.toml", lambda text: text.replace("tokens.toml", "token.toml")),
+}
+FAULTS = ("Ctrl-C before a write", "Ctrl-C after a write", "a lost response")
+BATCHED = {"backup restore": 12, "shard import": 3}
+"""The commands that can end halfway, with their usual number of writes."""
+
+
+def press_ctrl_c():
+    raise KeyboardInterrupt
+
+
+@contextlib.contextmanager
+def failing(fault, number):
+    """Let the command's write with this number meet a fault. Executors are not affected."""
+    request, writes = AiohttpTransport.request, itertools.count(1)
+
+    async def faulty(transport, method, url, **options):
+        is_cli = threading.current_thread() is not threading.main_thread()
+        is_write = method != "GET" and not re.search("dry_run|/preview", url)
+        if not (fault and is_cli and is_write and next(writes) == number):
+            return await request(transport, method, url, **options)
+        if fault != "Ctrl-C before a write":
+            await request(transport, method, url, **options)
+        if fault == "a lost response":
+            raise TransportFailed("connection reset", was_sent=True)
+        asyncio.get_running_loop().call_soon(press_ctrl_c)
+        return await asyncio.Future()
+
+    with patch.object(AiohttpTransport, "request", faulty):
+        yield
+
+
+def changes(before, after):
+    """Return the effect that turns one set of facts into another."""
+    return {fact: after.get(fact) for fact in before | after if before.get(fact) != after.get(fact)}
+
+
+def contents(files):
+    return {file: Path(file).read_bytes() for file in files}
+
+
+def notes(result):
+    """Return the warnings, and the differences that a restore lists."""
+    return re.findall(r"^(?:warning:|[! ] \S+:) .*", result.err, re.MULTILINE)
+
+
+@dataclass
+class Step:
+    """A command, and what was observed."""
+
+    name: str
+    plan: Plan
+    preview: cli_run.Run | None
+    result: cli_run.Run
+    before: dict
+    after: dict
+    placement: dict
+    """The running shards before the command, by executor."""
+    stops: list
+
+    def check_effect(self):
+        status, output = self.result.status, self.result.err
+        done = changes(self.before, self.after)
+        assert "internal error" not in output
+        if status == errors.DONE:
+            wanted = changes(self.before, self.before | self.plan.effect)
+            assert done == wanted, "exit 0, but the effect is not the one asked for"
+        elif status != errors.INTERRUPTED:
+            assert not done, "a refused command changed something"
+        elif self.name in BATCHED:
+            counts = re.search(r"applied (\d+)(?:.*possibly (\d+))?", output)
+            assert counts, "an interrupted command did not say how much it applied"
+            keys = {(space, key) for space, subject, key in done if subject in {"shard", "pin"}}
+            assert "--replace" in self.plan.arguments or len(keys) <= sum(
+                map(int, counts.groups(0))
+            )
+            assert {fact for fact in done if fact[1] != "restore"} <= self.plan.effect.keys()
+        else:
+            assert "may have been applied" in output
+            assert done in ({}, changes(self.before, self.before | self.plan.effect))
+
+    def check_preview(self, *, had_fault):
+        if self.preview is None or self.result.status == errors.INTERRUPTED:
+            return
+        assert self.preview.status == self.result.status, "the dry run had another exit code"
+        assert had_fault or notes(self.preview) == notes(self.result)
+        if self.name == "backup restore":
+            lost = [f for f in changes(self.before, self.after) if self.before.get(f)]
+            if self.stops or any(subject != "restore" for _, subject, _ in lost):
+                assert "\n! " in f"\n{self.preview.err}", "the dry run showed nothing destructive"
+
+    def check_stops(self):
+        for executor, key in self.stops:
+            count = len(self.placement[executor])
+            assert self.plan.moves(executor, key) or any(
+                displaces(facts, executor, key, count) for facts in (self.before, self.after)
+            ), f"no command asked {executor} to stop {key}"
+
+
+class Session:
+    """One operator's session."""
+
+    def __init__(self, cluster, seed):
+        self.cluster, self.rng = cluster, random.Random(seed)
+        self.bad_files = [*BAD_FILES][seed % 3 :: 3]  # Reloads are costly; three seeds use all.
+
+    async def run(self, rounds):
+        """Use every command `rounds` times. Then restore the first backup, and run every shard."""
+        cluster, rng = self.cluster, self.rng
+        for file in ("first", *BACKUPS, *EXPORTS):
+            name = "shard export" if file in EXPORTS else "backup save"
+            await self.command(name, SERVED, Plan(file, writes=file))
+        names = [*COMMANDS, *BATCHED, "backup save", "cluster add-member", "shard pin"] * rounds
+        rng.shuffle(names)
+        for index, description in enumerate(self.bad_files):
+            part = names[index :: len(self.bad_files)]
+            async with self.bad_file(description):
+                for name in part[:5]:
+                    await self.random_command(name)
+            for name in part[5:]:
+                await self.random_command(name)
+        plan = restore(Draw(0, cluster, {}), "first", replace=True)
+        assert (await self.command("backup restore", SERVED, plan)).status == errors.DONE
+        await until(lambda: set().union(*cluster.placement().values()) == set(KEYS))
+
+    async def random_command(self, name):
+        """Run a command, perhaps with a fault. Repeat it after a fault, and sometimes without."""
+        rng, known = self.rng, self.cluster.facts()
+        seed, faults = rng.random(), [None]
+        if rng.random() < 0.45:
+            faults.insert(0, rng.choice([*FAULTS, None]))
+        write = rng.randint(1, BATCHED.get(name, 1))
+        for fault in faults:
+            draw = Draw(seed, self.cluster, known)
+            result = await self.command(name, draw.namespace, COMMANDS[name](draw), fault, write)
+            if draw.has_typo and draw.namespace in NAMESPACES and not fault:
+                assert result.status or notes(result), "a misspelt name was accepted silently"
+
+    async def command(self, name, namespace, plan, fault=None, write=0):
+        """Run a command after its dry run, and check both."""
+        cluster, log = self.cluster, self.cluster.callbacks.lines
+        line = f"{name} {plan.arguments}" + ("" if name == "backup restore" else f" -n {namespace}")
+        print(f"$ shardctl {line}", f"# with {fault} ({write})" if fault else "")
+        before, placement, events = cluster.facts(), cluster.placement(), cluster.actions()
+        files, logged = contents(cluster.files), len(log)
+        preview = None
+        if any(option.name == "dry_run" for option in cli_run.commands()[name].params):
+            preview = await cluster.shardctl(f"{line} --dry-run")
+            await cluster.settle()
+            assert (cluster.facts(), cluster.actions()) == (before, events), "a dry run had effects"
+        with failing(fault, write):
+            result = await cluster.shardctl(line)
+        print(f"{result.err}exit {result.status}")
+        await cluster.settle()
+        stops = [(executor, key) for executor, what, key in log[logged:] if what == "stop"]
+        step = Step(name, plan, preview, result, before, cluster.facts(), placement, stops)
+        step.check_effect()
+        step.check_preview(had_fault=bool(fault))
+        step.check_stops()
+        if result.status == errors.DONE:
+            await until(plan.is_done)
+            if plan.writes:
+                self.record_file(plan.writes, namespace if name == "shard export" else None)
+                files.pop(plan.writes, None)
+        assert files == contents(files)
+        if name not in BATCHED:
+            for event in sorted(cluster.actions() - events):
+                cluster.inverses[namespace][event] = changes(step.after, before), plan.moves
+        return result
+
+    def record_file(self, file, exported):
+        files = self.cluster.files
+        if file in files:
+            assert bool(exported) == bool(files[file][0]), "a file of the other kind was replaced"
+        files[file] = exported, self.cluster.facts()
+
+    @contextlib.asynccontextmanager
+    async def bad_file(self, description):
+        """Give every node a bad file and reload. They must report it and serve as before."""
+        print(f"# reload with {description}")
+        file, spoil = BAD_FILES[description]
+        paths = [Path("cluster", node.settings.node.name, file) for node in self.cluster.nodes]
+        good = {path: path.read_text() for path in paths}
+        await self.reload({path: spoil(text) for path, text in good.items()}, is_refused=True)
+        yield
+        await self.reload(good, is_refused=False)
+
+    async def reload(self, texts, *, is_refused):
+        cluster, callbacks = self.cluster, len(self.cluster.callbacks.lines)
+        for path, text in texts.items():
+            path.write_text(text)
+        for node in cluster.nodes:
+            options = StartOptions(
+                settings=node.settings, load=cluster.loader(node.settings.node.name)
+            )
+            with patch("coordinator.process.set_up_logs"):
+                await Reloader(node, options, Notifier({})).reload()
+
+        async def is_reported():
+            result = await cluster.shardctl("cluster check")
+            assert result.status < 2, f"a reload locked the operator out: {result.out}"
+            reported = set(re.findall(r"(n\d): reload[\w ]* refused", result.out))
+            return len(reported) == len(cluster.nodes) * is_refused
+
+        await until(is_reported)
+        assert len(cluster.callbacks.lines) == callbacks

@@ -1,0 +1,40 @@
+"""Random operator sessions with typos, stale files, repeated and interrupted commands.
+
+No running shard stops unless a command asked for that, each dry run predicts its real run, exit 0
+means that all of it happened, and a refusal changes nothing.
+"""
+
+import pytest
+
+from coordinator.core.controller import required_moves
+from shard_coordinator.transfer import operations
+from tests.client import cli_run
+from tests.client.sessions.cluster import SessionCluster
+from tests.client.sessions.commands import COMMANDS
+from tests.client.sessions.session import Session
+
+# The last words of the commands that change neither the cluster nor a file that it could read.
+READ_ONLY = {
+    *("capacity", "check", "completion", "decision", "history", "list", "lookup", "plan", "show"),
+    *("dashboard", "status", "use", "verify", "version", "wait", "watch", "what-if"),
+}
+
+
+def test_sessions_use_every_changing_command():
+    everything = cli_run.commands()
+    names = {name: command.name for name, command in everything.items()}
+    changing = {everything[name] for name in names if names[name] not in READ_ONLY}
+    assert changing == {everything[name] for name in COMMANDS}
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(n, marks=pytest.mark.long if n < 4 else pytest.mark.slow) for n in range(24)],
+)
+async def test_a_random_session(seed, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(operations, "BATCH_RECORDS", 2)  # so that a small import can end halfway
+    monkeypatch.setattr(required_moves, "SEARCH_INTERVAL_S", 0.0)  # so that no move starts late
+    async with SessionCluster().running() as cluster:
+        await Session(cluster, seed).run(rounds=2)
