@@ -41,7 +41,8 @@ from shard_coordinator._support.values import (
     normalize_choice,
 )
 
-POLICY: Final = Policy(initial_hold_s=0.0)
+POLICY: Final = Policy(initial_hold_s=0.0, mass_failure_hold_s=0.0)
+"""On one machine, executors that stop responding together are not behind a network fault."""
 LIMITS: Final = LimitSettings(connections=2_000, watch_waiters=1_000)  # fits common file limits
 _HEARTBEAT: Final = "executors.heartbeat"
 _CREATING_OPERATIONS: Final = {

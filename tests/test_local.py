@@ -225,17 +225,20 @@ async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, lo
             shutil.rmtree(folder)
         else:
             os.kill(killed, signal.SIGKILL)
+        new_key = asyncio.ensure_future(http.get(f"{servers.urls['web']}/k/new/count"))
         loop = asyncio.get_running_loop()
         until_s = loop.time() + 15  # longer than a lease, and than the new node's wait
         while loop.time() < until_s:
             await count_all()
             await asyncio.sleep(0.05)
+        async with await new_key as response:
+            assert response.status == 200
         successor = node_pid(folder)
         assert successor != killed
         os.kill(successor, signal.SIGTERM)  # as a service manager does
         await servers.stop("web")
         saves = [row[1:3] for row in read_journal(tmp_path) if row[0] == "save"]
-        assert dict(saves) == counts
+        assert dict(saves) == counts | {"new": 1}
         assert "deregister_failed" not in servers.log("web")
         await until(lambda: not is_running(successor))
         assert not (folder / "pid").exists()  # nothing started another
@@ -256,7 +259,9 @@ async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monke
         Executor(namespace="jobs", name="a", on_start=started.put_nowait, on_stop=id),
     ):
         assert (await operator.cluster()).cluster_id == first
-        assert not (await operator.namespace("jobs")).recovering
+        namespace = await operator.namespace("jobs")
+        assert not namespace.recovering
+        assert namespace.policy.mass_failure_hold_s == 0
         await operator.declare_shards("jobs", ["acme"])
         assert (await started.get()).key == "acme"
 

@@ -156,6 +156,8 @@ class ConsensusNode:
         self._reads = ReadIndex(self._raft, links, self._confirmations)
         await links.start()
         self._links = links
+        if not self.config.listens:  # there is no other leader to wait for
+            self._raft.engine.set_election_deadline(self._monotonic())
         self._timer = asyncio.create_task(self._tick_forever(), name="raft timer")
 
     async def stop(self) -> None:

@@ -117,9 +117,10 @@ class Worker:
 
     @property
     def is_in_outage(self) -> bool:
-        """Whether the coordinator has been unavailable for longer than an election takes."""
+        """Whether the coordinator has been unavailable for longer than an election or restart."""
         # Counting ticks keeps a slow event loop from being mistaken for an outage.
-        return self._ticks_without_lease * _TICK_S >= OUTAGE_S and not self._is_connected
+        limit_s = _LOCAL_START_S if LOCAL in self._urls else OUTAGE_S
+        return self._ticks_without_lease * _TICK_S >= limit_s and not self._is_connected
 
     @property
     def has_no_coordinator(self) -> bool:
@@ -233,12 +234,12 @@ class Worker:
 
     async def _run(self) -> None:
         server = PeerServer(self._credentials, self.router, self._serve_forwarded)
+        self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
         try:
-            if LOCAL in self._urls:  # its start is not an outage
+            if LOCAL in self._urls:  # fails the startup if the node cannot start
                 node = LocalTransport()
                 self._resources.push_async_callback(node.close)
                 await node.start(_LOCAL_START_S)
-            self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
             await self._resources.enter_async_context(self.router)
             self._resources.push_async_callback(self.sessions.close)
             port = self._settings.peer_port and self._settings.peer_port + self._number.value
