@@ -18,7 +18,7 @@ from tests.waiting import until
 
 NAMESPACE = "flights"
 POLICY: dict[str, Any] = {
-    "lease_ttl_s": 20.0,
+    "lease_ttl_s": 30.0,
     "heartbeat_interval_s": 0.5,
     "initial_hold_s": 0.2,
     "join_ramp_ratio": 1.0,
@@ -45,6 +45,17 @@ class Fleet:
         status, body = await until(answer, TIMEOUT_S)
         assert status == 200, body
         return msgspec.json.decode(body)
+
+    async def create(self, name: str, policy: Mapping[str, Any], **options: Any) -> None:
+        """Create a namespace, with a short lease until its claim window has closed."""
+        short = {"lease_ttl_s": 2.0, "heartbeat_interval_s": 0.5}
+        await self.operator.create_namespace(name, policy={**policy, **short}, **options)
+
+        async def is_open() -> bool:
+            return not (await self.get(f"/v1/namespaces/{name}"))["recovering"]
+
+        await until(is_open, TIMEOUT_S)
+        await self.operator.change_policy(name, {key: policy[key] for key in short})
 
     async def follower(self) -> str:
         cluster = await until(self._status_with_leader, TIMEOUT_S)
@@ -91,7 +102,7 @@ async def executors(
     fleet: Fleet, count: int = 6, shards: int = 90, **policy: Any
 ) -> AsyncIterator[None]:
     """Run kit executors, and wait until their shards have loads."""
-    await fleet.operator.create_namespace(NAMESPACE, kind="open", policy=POLICY | policy)
+    await fleet.create(NAMESPACE, POLICY | policy, kind="open")
     names = {f"executor-{number}": f"host-{(number + 1) // 2}" for number in range(1, count + 1)}
     running = [asyncio.create_task(fleet.executor(*item)) for item in names.items()]
     try:
@@ -126,12 +137,8 @@ CONCURRENCY = 16
 @contextlib.asynccontextmanager
 async def large_fleet(fleet: Fleet, count: int, shards: int) -> AsyncIterator[None]:
     """Simulate executors with raw heartbeats, which cost less than the kit."""
-    await fleet.operator.create_namespace(
-        LARGE,
-        kind="fixed",
-        shard_count=shards,
-        policy={**POLICY, "lease_ttl_s": LEASE_S, "heartbeat_interval_s": HEARTBEAT_S},
-    )
+    lease = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": HEARTBEAT_S}
+    await fleet.create(LARGE, POLICY | lease, kind="fixed", shard_count=shards)
     leader = await until(lambda: _leader_api(fleet), TIMEOUT_S)
     base = f"{leader}/v1/namespaces/{LARGE}/executors"
     names = [f"e{number:04}" for number in range(count)]

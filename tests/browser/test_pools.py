@@ -40,7 +40,7 @@ async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet
     """A fleet in which `acme` and `batch` have no executor, and `eu` lacks room for 3 shards."""
     async with cluster(tmp_path_factory.mktemp("pools")) as fleet:
         operator = fleet.operator
-        await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY | LIMITS)
+        await fleet.create(NAMESPACE, POLICY | LIMITS, kind="open")
         running = [
             asyncio.create_task(fleet.executor(name, name, **options))
             for name, options in EXECUTORS.items()
