@@ -35,6 +35,16 @@ def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
         shard.require_owned()
 
 
+def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
+    shard, state, clock = granted()
+    state.ends_at = state.lease.act_until
+    state.lease.renew(8.0, 10.0, 2.0)
+    assert shard.may_act()
+    clock.now = state.ends_at
+    assert state.lease.may_act(clock.now)
+    assert not shard.may_act()
+
+
 def test_a_shard_that_is_being_stopped_may_not_be_acted_on_but_knows_its_time_left():
     shard, tenure, clock = granted()
     tenure.is_granted = False

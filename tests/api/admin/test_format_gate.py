@@ -70,6 +70,14 @@ async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
     assert not cluster.policy.balancer.budget_caps_all
 
 
+async def test_a_connected_old_member_holds_back_a_new_field(cluster):
+    await cluster.start_two()
+    await cluster.start("n3", OLD)
+    await cluster.is_ready("n3")
+    assert (await cluster.change(balancer={"budget_scope": "all"})).status == 409
+    assert cluster.state.format == 1
+
+
 async def test_a_configured_policy_is_completed_after_an_edit_and_an_election(cluster, caplog):
     await cluster.start_two('{ mass_failure_hold_s = "forever", lease_ttl_s = 20 }')
     assert (cluster.policy.mass_failure_hold_s, cluster.policy.lease_ttl_s) == (60, 20)

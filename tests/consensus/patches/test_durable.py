@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.consensus import ConsensusError, NotLeader, OutcomeUnknown
+from coordinator.consensus import ConsensusError, Membership, NotLeader, OutcomeUnknown
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.storage.disk import JournalRefused
 from coordinator.consensus.storage.journal import CHUNK_BYTES, DELETES_PER_STEP_MAX, Journal
@@ -143,6 +143,22 @@ def test_votes_and_new_terms_are_never_sent_before_the_sync():
     harness.step()
     assert harness.sent("n2", "next_node_idx")
     assert [outbox for outbox in early if outbox] == []
+
+
+def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
+    disk = SimDisk("n1")
+    harness = Harness("pre-vote", disk=disk)
+    members = Membership(1, {"n1": "n1:1", "n2": "n2:1"}, learner="n2")
+    harness.raft.set_members(members, members)
+    harness.sent()
+    stored_terms = []
+    harness.raft.send_early = lambda outbox: stored_terms.extend(
+        disk.term_and_vote[0] for _ in outbox
+    )
+    harness.pass_s(1.5)
+    harness.propose()
+    harness.step()
+    assert set(stored_terms) == {harness.engine.term}
 
 
 # Restart.

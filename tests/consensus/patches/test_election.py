@@ -183,6 +183,18 @@ def test_a_leadership_is_confirmed_by_one_follower_of_two():
     assert answers == [term]
 
 
+def test_an_acknowledgement_confirms_only_one_round():
+    harness = Harness()
+    term = harness.lead()
+    probing(harness)
+    harness.step()
+    (probe,) = harness.sent("n2", "probe")
+    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
+    answers = probing(harness)
+    harness.step()
+    assert answers == []
+
+
 def test_requests_during_a_round_share_the_next():
     harness = Harness()
     term = harness.lead()

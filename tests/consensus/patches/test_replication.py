@@ -235,6 +235,14 @@ def test_a_snapshot_of_what_is_held_keeps_the_entries_behind_it(caplog):
     assert harness.machine.values == ["x", "x", "x"]
 
 
+def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
+    harness = uncommitted_tail()
+    send_snapshot(harness, snapshot(4, 2))
+    harness.step()
+    assert harness.machine.values == ["snapshot"]
+    assert harness.log() == [(3, 2), (4, 2)]
+
+
 def test_without_snapshot_cap_a_snapshot_of_what_is_held_drops_acknowledged_entries():
     harness = acknowledged_follower("snapshot-cap")
     send_snapshot(harness, snapshot(4, 1), term=1)

@@ -82,6 +82,24 @@ def test_a_restarted_executor_inherits_and_an_evicted_one_is_removed():
     assert world.run_until(World.is_settled, BOUND_S) > LEASE_S
 
 
+def test_an_evicted_executor_gets_a_full_lease_from_the_next_election():
+    # The previous leader may have applied the eviction late, and renewed the lease until then.
+    world = settled(Flapping(term_s=1_000))
+    world.order(evict("e2"))
+    world.run(LEASE_S / 2).elect()
+    assert world.run_until(lambda w: "e2" not in w.space.executors, BOUND_S) > LEASE_S - 0.2
+
+
+def test_an_overdue_shard_gets_a_full_lease_from_the_next_election():
+    world = settled(Flapping(term_s=1_000))
+    key = min(world.space.owned("e1"))
+    world.members["e1"].hangs_on.add(key)
+    world.order(move(key, "e2"))
+    world.run_until(lambda w: w.space.shards[key].overdue, 120.0)
+    world.run(LEASE_S / 2).elect()
+    assert world.run_until(lambda w: w.space.shards[key].executor == "e2", BOUND_S) > LEASE_S - 0.2
+
+
 def test_a_hung_stop_times_out():
     world = settled(Flapping(policy=Policy(handoff=HandoffPolicy(release_timeout_s=20.0))))
     key = min(world.space.owned("e1"))

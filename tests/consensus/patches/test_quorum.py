@@ -1,0 +1,94 @@
+"""Which votes and acknowledgements form a majority, and when the members may change."""
+
+import pytest
+
+from coordinator.consensus import ChangeRefused, Membership, NotLeader
+from coordinator.consensus.base.adapter import CANDIDATE
+from tests.consensus.harness import Harness
+from tests.sim.disk import SimDisk
+
+
+def with_members(harness, count, learner=None):
+    members = Membership(1, {f"n{n}": f"n{n}:1" for n in range(1, count + 1)}, learner)
+    harness.raft.set_members(members, members)
+    for peer in sorted({*harness.raft.peers} - harness.raft.links):
+        harness.raft.link_opened(peer)
+    return harness
+
+
+def campaign(harness):
+    """Let a node without pre-vote start an election, and return its term."""
+    term = harness.engine.term + 1
+    while harness.engine.term < term:
+        harness.pass_s(0.03)
+    assert harness.engine.role == CANDIDATE
+    return term
+
+
+def test_two_of_four_votes_elect_no_leader():
+    harness = with_members(Harness("pre-vote"), 4)
+    term = campaign(harness)
+    harness.hear("n2", "response_vote", term=term)
+    assert not harness.engine.is_leader
+    harness.hear("n3", "response_vote", term=term)
+    assert harness.engine.is_leader
+
+
+def test_a_learners_vote_elects_no_leader():
+    harness = with_members(Harness("pre-vote"), 4, learner="n4")
+    term = campaign(harness)
+    harness.hear("n4", "response_vote", term=term)
+    assert not harness.engine.is_leader
+    harness.hear("n2", "response_vote", term=term)
+    assert harness.engine.is_leader
+
+
+def test_votes_of_two_elections_do_not_add_up():
+    harness = with_members(Harness("pre-vote"), 5)
+    harness.hear("n2", "response_vote", term=campaign(harness))
+    term = campaign(harness)
+    harness.hear("n3", "response_vote", term=term)
+    assert not harness.engine.is_leader
+    harness.hear("n4", "response_vote", term=term)
+    assert harness.engine.is_leader
+
+
+def test_a_recovery_election_needs_every_vote():
+    quorum = Harness().raft.quorum
+    assert quorum.elects(["n2"], is_recovery=False)
+    assert not quorum.elects(["n2"], is_recovery=True)
+    assert quorum.elects(["n2", "n3"], is_recovery=True)
+
+
+def test_a_learners_acknowledgement_commits_nothing():
+    harness = with_members(Harness(), 4, learner="n4")
+    harness.win_election()
+    harness.acknowledge("n4")
+    harness.step()
+    assert harness.engine.commit_index == 1
+    harness.acknowledge("n2")
+    harness.step()
+    assert harness.engine.commit_index == 2
+
+
+def test_a_new_leader_changes_no_member_before_it_has_committed_an_entry():
+    harness = Harness(disk=SimDisk("n1"))
+    harness.win_election()
+    with pytest.raises(NotLeader):
+        harness.raft.changes.plan_remove("n3")
+    harness.acknowledge("n2")
+    harness.step()
+    assert harness.raft.changes.plan_remove("n3").voters == {"n1", "n2"}
+
+
+def test_a_member_change_waits_until_the_previous_one_is_committed():
+    harness = Harness(disk=SimDisk("n1"))
+    harness.lead()
+    changes = harness.raft.changes
+    changes.append(changes.plan_remove("n3"), b"", lambda _result, _error: None)
+    harness.step()
+    with pytest.raises(ChangeRefused, match="another membership change"):
+        changes.plan_remove("n2")
+    harness.acknowledge("n2")
+    harness.step()
+    assert changes.plan_remove("n2").voters == {"n1"}
