@@ -9,7 +9,7 @@ PYTEST := $(BIN)/python -m pytest
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster certs test test-all test-long test-compat test-wheel lint types contracts format sim system installed browser bench fuzz fuzz-api lock audit bill cover rewrite build clean
+.PHONY: help setup demo cluster certs test test-all test-long test-slow test-compat test-wheel lint types contracts format sim system installed browser bench fuzz fuzz-api lock audit bill cover rewrite build clean
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -37,12 +37,14 @@ test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARG
 
 test-all: test test-long test-compat test-wheel ## run test, test-long, test-compat and test-wheel
 
-# One test at a time: many of these check failover deadlines of real processes.
 test-long: setup ## run the long tests: clusters of real processes, simulations and examples
-	@$(PYTEST) -m "long and not slow" $(ARGS)
+	@$(PYTEST) -m "long and not slow" --numprocesses 2 --dist loadfile $(ARGS)
+
+test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
+	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
 
 test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the API without its fast path
-	@$(PYTEST) -m slow tests/compat tests/client/fencing
+	@$(PYTEST) -m slow tests/compat tests/client/fencing --numprocesses 2 --dist loadfile
 	@$(PYTEST) -m "not slow" tests/api --public-aiohttp --numprocesses auto --dist loadfile
 
 test-wheel: setup ## install and run the wheel with the lowest and highest allowed dependency versions

@@ -19,8 +19,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="run in-process nodes without the fast path, as with an unsupported aiohttp",
     )
+    parser.addoption(
+        "--part",
+        metavar="K/N",
+        help="run every Nth of the selected tests, starting with number K modulo N",
+    )
     parser.addoption("--screenshots", metavar="DIR", help="save dashboard screenshots in DIR")
     parser.addoption("--axe", metavar="FILE", help="path to axe.min.js, for accessibility tests")
+
+
+@pytest.hookimpl(trylast=True)  # after -m and -k have made their selection
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if part := config.getoption("--part"):
+        number, count = map(int, part.split("/"))
+        kept = items[number % count :: count]
+        config.hook.pytest_deselected(items=list(set(items).difference(kept)))
+        items[:] = kept
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
