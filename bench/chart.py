@@ -51,8 +51,8 @@ class LogAxis(Axis):
     def ticks(self) -> list[float]:
         """Return ticks at 1, 2 and 5 times each power of ten in range."""
         powers = range(floor(log10(self.low)), ceil(log10(self.high)) + 1)
-        found = [figure * 10.0**power for power in powers for figure in (1.0, 2.0, 5.0)]
-        return [one for one in found if self.low <= one <= self.high]
+        result = [figure * 10.0**power for power in powers for figure in (1.0, 2.0, 5.0)]
+        return [one for one in result if self.low <= one <= self.high]
 
 
 def axis(title: str, values: Iterable[float], unit: str = "", low: float | None = 0.0) -> Axis:
@@ -67,11 +67,14 @@ def points(
 ) -> str:
     """Draw a small point per case and a large labelled point for each method's mean."""
     drawn = []
-    for colour, found in zip(COLOURS, series.values(), strict=False):
+    for colour, result in zip(COLOURS, series.values(), strict=False):
         faint = f'r="2.5" fill="{colour}" fill-opacity="0.35"'
-        drawn += [_dot(x, y, one, faint) for one in found]
-        if found:
-            mean = (sum(a for a, _ in found) / len(found), sum(b for _, b in found) / len(found))
+        drawn += [_dot(x, y, one, faint) for one in result]
+        if result:
+            mean = (
+                sum(a for a, _ in result) / len(result),
+                sum(b for _, b in result) / len(result),
+            )
             drawn.append(_dot(x, y, mean, f'r="8" fill="{colour}"'))
     return _page(title, x, y, drawn, list(series))
 
@@ -86,8 +89,8 @@ def lines(
 ) -> str:
     """Draw a line per series and an optional labelled vertical marker."""
     drawn = []
-    for colour, found in zip(COLOURS, series.values(), strict=False):
-        path = " ".join(f"{_across(x, a):.1f},{_up(y, b):.1f}" for a, b in found)
+    for colour, result in zip(COLOURS, series.values(), strict=False):
+        path = " ".join(f"{_across(x, a):.1f},{_up(y, b):.1f}" for a, b in result)
         drawn.append(
             f'<polyline fill="none" stroke="{colour}" stroke-width="1.3" points="{path}"/>'
         )
@@ -105,11 +108,11 @@ def shares(title: str, x: Axis, series: Mapping[str, Sequence[float]]) -> str:
     """Draw the cumulative distribution of each sorted series."""
     stairs = {
         name: [
-            (value, at / len(found))
-            for number, value in enumerate(found)
+            (value, at / len(result))
+            for number, value in enumerate(result)
             for at in (number, number + 1)
         ]
-        for name, found in series.items()
+        for name, result in series.items()
     }
     return lines(title, x, Axis("cumulative fraction", 0.0, 1.0), stairs)
 

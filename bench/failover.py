@@ -24,7 +24,7 @@ from coordinator.demo.ownership import Activity, epoch_faults, overlaps
 from coordinator.demo.records import read_records
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator._support.clock import lease_now_s
-from tests.rig.elections import rivals
+from tests.rig.elections import election_conflicts
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.registers import Registers
@@ -75,7 +75,7 @@ class Measurements:
 
 async def run(folder: Path, options: Options, rng: random.Random) -> Result:
     """Run all kills and check the executors' records."""
-    found = Measurements()
+    result = Measurements()
     series = read_series()
     async with Processes(folder) as processes:
         fleet = Fleet(
@@ -93,23 +93,25 @@ async def run(folder: Path, options: Options, rng: random.Random) -> Result:
             await fleet.place()
             async with Registers(fleet.nodes) as registers:
                 for number in range(options.kills):
-                    await one_kill(fleet, registers, rng, options, found)
-                    progress(f"kill {number + 1:2}  writes again after {found.outages_s[-1]:.3f} s")
-            found.writes = sum(tried.is_acknowledged for tried in registers.tries)
-            found.unknown = sum(len(register.unknown) for register in registers.registers)
-            found.moves = fleet.moves
-            found.faults += rivals(folder, fleet.nodes.names) + fleet_faults(fleet)
-            found.lease_left_min_s = lease_left_min_s(folder)
+                    await one_kill(fleet, registers, rng, options, result)
+                    progress(
+                        f"kill {number + 1:2}  writes again after {result.outages_s[-1]:.3f} s"
+                    )
+            result.writes = sum(attempt.is_acknowledged for attempt in registers.attempts)
+            result.unknown = sum(len(register.unknown) for register in registers.registers)
+            result.moves = fleet.moves
+            result.faults += election_conflicts(folder, fleet.nodes.names) + fleet_faults(fleet)
+            result.lease_left_min_s = lease_left_min_s(folder)
         finally:
             await fleet.close()
     victim = "any" if options.is_anyone else "leader"
     loss = "silent" if options.is_silent else "killed"
-    spreads = [spread(f"{victim} {loss}: no writes", "s", found.outages_s)]
-    return Result(rows_of(found), asdict(options), failures_of(found), spreads)
+    spreads = [spread(f"{victim} {loss}: no writes", "s", result.outages_s)]
+    return Result(rows_of(result), asdict(options), failures_of(result), spreads)
 
 
 async def one_kill(
-    fleet: Fleet, registers: Registers, rng: random.Random, options: Options, found: Measurements
+    fleet: Fleet, registers: Registers, rng: random.Random, options: Options, result: Measurements
 ) -> None:
     """Kill a node, wait for a write, verify all registers and restart the node."""
     nodes = fleet.nodes
@@ -121,10 +123,10 @@ async def one_kill(
     else:
         await nodes.kill(victim)
     first = await registers.first_after(since, AGAIN_S)
-    found.outages_s.append(first.ended_at - since)
+    result.outages_s.append(first.ended_at - since)
     if options.is_silent:
         await nodes.kill(victim)
-    found.faults += await registers.faults()
+    result.faults += await registers.faults()
     await nodes.start(victim)
     await nodes.ready([victim])
 
@@ -132,12 +134,12 @@ async def one_kill(
 def fleet_faults(fleet: Fleet) -> list[str]:
     """Report shards that stopped, moved or had two owners, from the executors' records."""
     tenures = fleet.tenures()
-    said = [f"two owners: {one}" for one in overlaps(tenures)]
-    said += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
-    said += [f"stopped: {one}" for one in tenures if one.ended_at is not None]
+    failures = [f"two owners: {one}" for one in overlaps(tenures)]
+    failures += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
+    failures += [f"stopped: {one}" for one in tenures if one.ended_at is not None]
     if len(tenures) != len(fleet.keys):
-        said.append(f"{len(fleet.keys)} shards were started {len(tenures)} times")
-    return said
+        failures.append(f"{len(fleet.keys)} shards were started {len(tenures)} times")
+    return failures
 
 
 def lease_left_min_s(folder: Path) -> float:
@@ -146,28 +148,28 @@ def lease_left_min_s(folder: Path) -> float:
     return min((one.until - one.at for one in notes if one.kind == "lease"), default=0.0)
 
 
-def rows_of(found: Measurements) -> list[Row]:
+def rows_of(result: Measurements) -> list[Row]:
     """Return the outage distribution, and the counts that must be zero."""
-    ordered = sorted(found.outages_s)
+    ordered = sorted(result.outages_s)
     return [
         Row("failover_p50", percentile(ordered, 0.5), "s"),
         Row("failover_p90", percentile(ordered, 0.9), "s"),
         Row("failover_max", percentile(ordered, 1.0), "s"),
-        Row("lease_left_min", found.lease_left_min_s, "s", "lease duration", LEASE_S),
-        Row("shards_moved", found.moves, "shards"),
-        Row("writes_acknowledged", found.writes, "writes"),
-        Row("writes_unknown", found.unknown, "writes"),
+        Row("lease_left_min", result.lease_left_min_s, "s", "lease duration", LEASE_S),
+        Row("shards_moved", result.moves, "shards"),
+        Row("writes_acknowledged", result.writes, "writes"),
+        Row("writes_unknown", result.unknown, "writes"),
     ]
 
 
-def failures_of(found: Measurements) -> list[str]:
+def failures_of(result: Measurements) -> list[str]:
     """Return a message for each failed check."""
-    said = list(found.faults)
-    if found.moves:
-        said.append(f"{found.moves} shards moved")
-    if found.lease_left_min_s <= 0.0:
-        said.append("a lease expired")
-    return said
+    failures = list(result.faults)
+    if result.moves:
+        failures.append(f"{result.moves} shards moved")
+    if result.lease_left_min_s <= 0.0:
+        failures.append("a lease expired")
+    return failures
 
 
 def main(argv: Sequence[str]) -> int:

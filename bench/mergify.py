@@ -52,22 +52,22 @@ def rows_of(snapshot: Snapshot, processes: int, level: str, quiet_mark: float) -
         "ours": lambda: Ours(*LEVELS[level]),
         "ours_quiet": lambda: Ours(*LEVELS[level], quiet_mark=quiet_mark),
     }
-    found = []
+    result = []
     for method, rule in rules.items():
         fleet = hashed(snapshot, processes)
         if rule is not None:
             run(rule(), fleet)
         worst = fleet.figures().hottest_utilisation
-        found.append(
+        result.append(
             Row(
                 processes=processes,
                 method=method,
                 worst=worst,
                 bound=bound,
-                moves=fleet.tally.moves,
+                moves=fleet.move_counts.moves,
             )
         )
-    return found
+    return result
 
 
 def table(rows: list[Row]) -> str:

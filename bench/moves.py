@@ -18,7 +18,7 @@ from typing import Final
 import aiohttp
 
 from bench.cli import Result, make_parser, run_benchmark
-from tests.rig.http_fleet import NAMESPACE, ServedFleet
+from tests.rig.http_fleet import NAMESPACE, HttpFleet
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import (
@@ -44,7 +44,7 @@ MOVED_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class Findings:
+class Measurements:
     """The measurements of one run."""
 
     pauses_s: list[float] = field(default_factory=list)
@@ -56,9 +56,9 @@ class Findings:
 
 async def run(folder: Path, moves: int, *, has_journal: bool) -> Result:
     """Run the moves sequentially."""
-    found = Findings()
+    result = Measurements()
     async with Processes(folder) as processes:
-        fleet = ServedFleet(
+        fleet = HttpFleet(
             folder,
             processes,
             Nodes(folder, processes, has_journal=has_journal),
@@ -68,73 +68,73 @@ async def run(folder: Path, moves: int, *, has_journal: bool) -> Result:
         async with fleet.started(POLICY), aiohttp.ClientSession() as session:
             caller = Caller(fleet.router, session)
             for number in range(moves):
-                await one_move(fleet, caller, number, found)
+                await one_move(fleet, caller, number, result)
                 if (number + 1) % 100 == 0:
-                    p50 = percentile(sorted(found.pauses_s), 0.5)
+                    p50 = percentile(sorted(result.pauses_s), 0.5)
                     progress(f"{number + 1} of {moves} moves  median pause {p50 * 1000:.1f} ms")
-    details = {"moves": len(found.pauses_s), "has_journal": has_journal}
-    return Result(rows_of(found), details, found.faults, spreads_of(found))
+    details = {"moves": len(result.pauses_s), "has_journal": has_journal}
+    return Result(rows_of(result), details, result.faults, spreads_of(result))
 
 
-async def one_move(fleet: ServedFleet, caller: Caller, number: int, found: Findings) -> None:
+async def one_move(fleet: HttpFleet, caller: Caller, number: int, result: Measurements) -> None:
     """Move one shard to the next executor while calling it continuously."""
     key = fleet.keys[number % len(fleet.keys)]
     owner = fleet.router.owner(key)
     if owner is None:
-        found.faults.append(f"{key} has no owner")
+        result.faults.append(f"{key} has no owner")
         return
     names = fleet.names
     target = names[(names.index(owner.executor) + 1 + number % (len(names) - 1)) % len(names)]
     order: asyncio.Task[object] | None = None
     began_at = time.monotonic()
-    ordered_at = last_old_at = began_at
+    requested_at = last_old_at = began_at
     while True:
         now = time.monotonic()
         if now - began_at > MOVED_S:
-            found.faults.append(f"{key} did not move to {target} within {MOVED_S:g} s")
+            result.faults.append(f"{key} did not move to {target} within {MOVED_S:g} s")
             return
         if order is None and now - began_at >= BEFORE_S:
-            ordered_at = now
+            requested_at = now
             order = asyncio.create_task(
                 fleet.operator.move_shard(NAMESPACE, key, target, reason="bench")
             )
         call = await caller.call(key)
-        found.calls += 1
-        answered_at = time.monotonic()
+        result.calls += 1
+        responded_at = time.monotonic()
         if call.error:
-            found.faults.append(f"{key}: {call.error}")
+            result.faults.append(f"{key}: {call.error}")
         elif call.executor == target:
             break
         elif call.executor == owner.executor and call.epoch == owner.epoch:
-            last_old_at = answered_at
+            last_old_at = responded_at
         else:
-            found.faults.append(f"{key} was served by {call.executor} under {call.epoch}")
-    found.pauses_s.append(answered_at - last_old_at)
-    found.orders_s.append(answered_at - ordered_at)
+            result.faults.append(f"{key} was served by {call.executor} under {call.epoch}")
+    result.pauses_s.append(responded_at - last_old_at)
+    result.orders_s.append(responded_at - requested_at)
     if order is not None:
         await order
     if call.epoch <= owner.epoch:
-        found.faults.append(f"{key}: epoch {call.epoch} after {owner.epoch}")
+        result.faults.append(f"{key}: epoch {call.epoch} after {owner.epoch}")
 
 
-def rows_of(found: Findings) -> list[Row]:
+def rows_of(result: Measurements) -> list[Row]:
     """Return the pause distribution."""
-    pauses, orders = sorted(found.pauses_s), sorted(found.orders_s)
+    pauses, orders = sorted(result.pauses_s), sorted(result.orders_s)
     return [
         Row("pause_p50", percentile(pauses, 0.5), "s"),
         Row("pause_p99", percentile(pauses, 0.99), "s"),
         Row("pause_max", percentile(pauses, 1.0), "s"),
         Row("request_to_response_p50", percentile(orders, 0.5), "s"),
         Row("request_to_response_p99", percentile(orders, 0.99), "s"),
-        Row("calls", found.calls, "calls"),
+        Row("calls", result.calls, "calls"),
     ]
 
 
-def spreads_of(found: Findings) -> list[Spread]:
+def spreads_of(result: Measurements) -> list[Spread]:
     """Return the samples of all moves."""
     return [
-        spread("move: unavailable", "s", found.pauses_s),
-        spread("move: total time", "s", found.orders_s),
+        spread("move: unavailable", "s", result.pauses_s),
+        spread("move: total time", "s", result.orders_s),
     ]
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from bench.chart import LogAxis, save, shares
 from bench.report_tables import TABLES
 from coordinator import __version__
-from tests.rig.results import Row, Spread, Table, shown
+from tests.rig.results import Row, Spread, Table, format_value
 
 RESULTS: Final = Path(__file__).with_name("results")
 PAGE: Final = Path(__file__).parents[1] / "docs" / "benchmarks.md"
@@ -90,8 +90,8 @@ def _cell(reference: str, runs: Mapping[str, Run]) -> str:
     if row is None or (value := row.peer_value if peer else row.value) is None:
         return "not measured"
     if row.unit == "s" and 0 < value < 1:
-        return shown(value * 1e3, "ms") if value >= 1e-3 else shown(value * 1e6, "µs")
-    return shown(value, {"us": "µs", "per core s": ""}.get(row.unit, row.unit))
+        return format_value(value * 1e3, "ms") if value >= 1e-3 else format_value(value * 1e6, "µs")
+    return format_value(value, {"us": "µs", "per core s": ""}.get(row.unit, row.unit))
 
 
 def _caption(runs: Iterable[Run]) -> str:

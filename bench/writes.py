@@ -12,8 +12,8 @@ from typing import Final
 from urllib.parse import quote
 
 from bench.api import target
-from bench.api.driven import driven
-from bench.api.driver import Drive, Request
+from bench.api.driver import Load, Request
+from bench.api.load import run_load
 from bench.cli import Result, make_parser, run_benchmark
 from bench.peers import etcd
 from tests.rig.cpu import cpu_s
@@ -48,7 +48,7 @@ class Measured:
     """CPU time per write across all three nodes; NaN if unavailable."""
 
 
-Found = dict[tuple[str, int], Measured]
+Results = dict[tuple[str, int], Measured]
 """The best round of each server at each number of connections."""
 
 
@@ -58,25 +58,25 @@ async def run(folder: Path, rounds: int) -> Result:
         DURABLE: lambda at, processes: _ours(at, processes, has_journal=True),
         "ours": lambda at, processes: _ours(at, processes, has_journal=False),
     }
-    skipped = etcd.lack()
+    skipped = etcd.unavailable_reason()
     if skipped is None:
         servers[PEER] = _etcd
     else:
         progress(f"etcd is skipped: {skipped}")
-    found: Found = {}
+    result: Results = {}
     for number in range(rounds):
         for name, start in servers.items():
             at = folder / f"front-{name}-{number}"
             at.mkdir()
-            await _round(at, name, start, found)
-    return Result(rows_of(found), {"skipped": {PEER: skipped} if skipped else {}})
+            await _round(at, name, start, result)
+    return Result(rows_of(result), {"skipped": {PEER: skipped} if skipped else {}})
 
 
 async def _round(
     folder: Path,
     name: str,
     start: Callable[[Path, Processes], Awaitable[Front]],
-    found: Found,
+    result: Results,
 ) -> None:
     async with Processes(folder) as processes:
         url, requests = await start(folder, processes)
@@ -84,21 +84,21 @@ async def _round(
         for count in CONNECTIONS:
             before_s = cpu_s(nodes)
             # No warm-up, so CPU time and response count cover the same period.
-            task = Drive(url, requests(count), SECONDS, warm_up_s=0.0)
-            driver = await driven(folder, processes, task)
+            task = Load(url, requests(count), SECONDS, warm_up_s=0.0)
+            driver = await run_load(folder, processes, task)
             one = Measured(
-                writes_per_s=driver.answers_per_s,
+                writes_per_s=driver.responses_per_s,
                 latency_p50_ms=driver.latency_p50_ms,
                 latency_p99_ms=driver.latency_p99_ms,
-                cpu_ms=(cpu_s(nodes) - before_s) * 1e3 / max(1.0, driver.answers_per_s * SECONDS),
+                cpu_ms=(cpu_s(nodes) - before_s) * 1e3 / max(1.0, driver.responses_per_s * SECONDS),
             )
             progress(
                 f"HTTP  {name:16} {count:4} connections {one.writes_per_s:8,.0f} writes/s"
                 f"  p50 {one.latency_p50_ms:.2f} ms  p99 {one.latency_p99_ms:.2f} ms"
                 f"  {one.cpu_ms:.3f} ms CPU"
             )
-            best = found.get((name, count))
-            found[name, count] = one if best is None else best_of(one, best)
+            best = result.get((name, count))
+            result[name, count] = one if best is None else best_of(one, best)
 
 
 def best_of(one: Measured, other: Measured) -> Measured:
@@ -111,13 +111,13 @@ def best_of(one: Measured, other: Measured) -> Measured:
     )
 
 
-def rows_of(found: Found) -> list[Row]:
+def rows_of(result: Results) -> list[Row]:
     """Compare journal mode with etcd, and memory with journal mode, per connection count."""
-    peer = peer_name() if (PEER, 1) in found else None
+    peer = peer_name() if (PEER, 1) in result else None
     rows: list[Row] = []
     for server, suffix in ((DURABLE, "journal"), ("ours", "memory")):
         for count in CONNECTIONS:
-            ours, theirs = found[server, count], found.get((PEER, count))
+            ours, theirs = result[server, count], result.get((PEER, count))
             figures = [
                 ("http_write_latency_p50", "ms", "latency_p50_ms"),
                 ("http_write_latency_p99", "ms", "latency_p99_ms"),
@@ -139,7 +139,7 @@ async def _ours(folder: Path, processes: Processes, *, has_journal: bool) -> Fro
     nodes = Nodes(folder, processes, has_journal=has_journal)
     try:
         await nodes.start_all()
-        held = await target.furnish(nodes)
+        held = await target.create_fleet(nodes)
         url = nodes.api[await nodes.leader()]
     finally:
         await nodes.close()
@@ -172,7 +172,7 @@ async def _etcd(folder: Path, processes: Processes) -> Front:
 def puts(connections: int) -> list[list[Request]]:
     """Build each connection's etcd writes for the same number of shards."""
     rng = random.Random(connections)
-    numbers = random.Random(POOL).sample(range(target.USUAL.shards), POOL)
+    numbers = random.Random(POOL).sample(range(target.TYPICAL.shards), POOL)
     return [
         [etcd.put(f"/bench/shards/{number}", VALUE) for number in rng.sample(numbers, KEYS)]
         for _ in range(connections)
@@ -181,8 +181,8 @@ def puts(connections: int) -> list[list[Request]]:
 
 def peer_name() -> str:
     """The peer with its version."""
-    told = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False)  # noqa: S607 - found on PATH, like the server
-    return f"etcd {etcd.version_of(told.stdout)}, three nodes, synced to disk, v3 JSON gateway"
+    process = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False)  # noqa: S607 - found on PATH, like the server
+    return f"etcd {etcd.version_of(process.stdout)}, three nodes, synced to disk, v3 JSON gateway"
 
 
 def main(argv: Sequence[str]) -> int:

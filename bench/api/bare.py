@@ -31,16 +31,16 @@ def make_app() -> web.Application:
         report = (unpack if is_msgpack else decode)(await request.read())
         for key in report.shards or ():
             owners[key] = report.incarnation
-        answer = HeartbeatResponse(
+        response = HeartbeatResponse(
             lease_ttl_s=10.0, heartbeat_interval_s=2.0, status="active", cursor="bare:1", term=1
         )
         if is_msgpack:
-            return web.Response(body=pack(answer), headers={"Content-Type": MSGPACK})
-        return web.Response(body=encode(answer), headers=headers)
+            return web.Response(body=pack(response), headers={"Content-Type": MSGPACK})
+        return web.Response(body=encode(response), headers=headers)
 
     async def owner(request: web.Request) -> web.Response:
         key = request.match_info["key"]
-        answer = OwnerResponse(
+        response = OwnerResponse(
             namespace=request.match_info["ns"],
             key=key,
             executor=owners.get(key, "nobody"),
@@ -51,7 +51,7 @@ def make_app() -> web.Application:
             next=None,
             cursor="bare:1",
         )
-        return web.Response(body=encode(answer), headers=headers)
+        return web.Response(body=encode(response), headers=headers)
 
     app = web.Application(client_max_size=16 << 20)
     app.router.add_post(PATH + "/executors/{executor}/heartbeat", heartbeat)

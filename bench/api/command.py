@@ -16,9 +16,9 @@ from statistics import median
 from typing import Final
 
 from bench.api import kinds, target
-from bench.api.driven import driven
-from bench.api.driver import FIRST_SEQUENCE, Drive, Driven
+from bench.api.driver import FIRST_SEQUENCE, Load, LoadResult
 from bench.api.kinds import Kind
+from bench.api.load import run_load
 from bench.cli import Result, make_parser, run_benchmark
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
@@ -34,7 +34,7 @@ SIZES: Final = (1, 3)
 class Round:
     """The result of one driver run against one server."""
 
-    driven: Driven
+    run_load: LoadResult
     per_core_s: float
     """Responses per CPU second of the server and of the nodes it forwards to."""
 
@@ -58,13 +58,13 @@ class Measurements:
         """The median of the rounds."""
         return median(one.per_core_s for one in self.rounds[kind, server])
 
-    def best(self, kind: str, server: str) -> Driven:
+    def best(self, kind: str, server: str) -> LoadResult:
         """Return the round with the highest throughput, since noise only slows a round."""
-        return max((one.driven for one in self.rounds[kind, server]), key=_rate)
+        return max((one.run_load for one in self.rounds[kind, server]), key=_rate)
 
 
-def _rate(one: Driven) -> float:
-    return one.answers_per_s
+def _rate(one: LoadResult) -> float:
+    return one.responses_per_s
 
 
 class Bench:
@@ -82,12 +82,12 @@ class Bench:
         `names` are the processes whose CPU time is counted.
         """
         pids = [self._processes.running[name].pid for name in names]
-        task = Drive(url, kind.connections, self._seconds, first_sequence=self._sequence)
+        task = Load(url, kind.connections, self._seconds, first_sequence=self._sequence)
         before_s = cpu_s(pids)
-        found = await driven(self._folder, self._processes, task)
+        result = await run_load(self._folder, self._processes, task)
         spent_s = cpu_s(pids) - before_s
-        self._sequence = found.last_sequence
-        return Round(found, found.answers / spent_s)
+        self._sequence = result.last_sequence
+        return Round(result, result.responses / spent_s)
 
 
 async def run(folder: Path, seconds: float, rounds: int) -> Result:
@@ -95,12 +95,12 @@ async def run(folder: Path, seconds: float, rounds: int) -> Result:
     rows: list[Row] = []
     for size in SIZES:
         rows += rows_of(size, await run_size(folder, size, seconds, rounds))
-    return Result(rows, {"connections": target.USUAL.executors})
+    return Result(rows, {"connections": target.TYPICAL.executors})
 
 
 async def run_size(folder: Path, size: int, seconds: float, rounds: int) -> Measurements:
     """Measure a cluster of this size and its baseline alternately."""
-    found = Measurements()
+    result = Measurements()
     rng = random.Random(size)
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes, size)
@@ -108,19 +108,21 @@ async def run_size(folder: Path, size: int, seconds: float, rounds: int) -> Meas
             (port,) = free_ports(1)
             await processes.start("bare", [sys.executable, "-m", "bench.api.bare", str(port)])
             await nodes.start_all()
-            fleets = [target.USUAL] if size > 1 else [target.USUAL, target.LARGE]
-            held = {fleet: await target.furnish(nodes, fleet) for fleet in fleets}
-            asked = (kinds.of_three_nodes if size > 1 else kinds.of_one_node)(held, rng)
+            fleets = [target.TYPICAL] if size > 1 else [target.TYPICAL, target.LARGE]
+            held = {fleet: await target.create_fleet(nodes, fleet) for fleet in fleets}
+            options = (kinds.of_three_nodes if size > 1 else kinds.of_one_node)(held, rng)
             bench = Bench(folder, processes, seconds)
             for number in range(rounds):
-                for kind in asked:
+                for kind in options:
                     for server, (url, names) in (await _servers(nodes, port, kind)).items():
                         one = await bench.measure(url, kind, names)
-                        found.add(kind.name, server, one)
-                        _tell(f"{size} node(s)  round {number + 1}  {kind.name:30} {server:8}", one)
+                        result.add(kind.name, server, one)
+                        _print_round(
+                            f"{size} node(s)  round {number + 1}  {kind.name:30} {server:8}", one
+                        )
         finally:
             await nodes.close()
-    return found
+    return result
 
 
 async def _servers(nodes: Nodes, bare_port: int, kind: Kind) -> dict[str, tuple[str, list[str]]]:
@@ -133,26 +135,26 @@ async def _servers(nodes: Nodes, bare_port: int, kind: Kind) -> dict[str, tuple[
     return {"node": (nodes.api[follower], [follower, leader]), "peer": at_leader}
 
 
-def _tell(label: str, one: Round) -> None:
-    of = one.driven
+def _print_round(label: str, one: Round) -> None:
+    of = one.run_load
     progress(
-        f"{label} {one.per_core_s:8,.0f} per CPU second  {of.answers_per_s:8,.0f}/s"
+        f"{label} {one.per_core_s:8,.0f} per CPU second  {of.responses_per_s:8,.0f}/s"
         f"  p50 {of.latency_p50_ms:.2f} ms  p99 {of.latency_p99_ms:.2f} ms"
     )
 
 
-def rows_of(size: int, found: Measurements) -> list[Row]:
+def rows_of(size: int, result: Measurements) -> list[Row]:
     """Return the comparison rows for one cluster size."""
     label = "1_node" if size == 1 else f"{size}_nodes"
     rows: list[Row] = []
-    for kind in dict.fromkeys(kind for kind, _ in found.rounds):
+    for kind in dict.fromkeys(kind for kind, _ in result.rounds):
         peer = DIRECT if kind.endswith("_forwarded") else PEER
-        ours, best = found.per_core_s(kind, "node"), found.best(kind, "node")
+        ours, best = result.per_core_s(kind, "node"), result.best(kind, "node")
         name = f"{kind}_{label}"
-        ratio = found.ratio(kind, "node", "peer")
+        ratio = result.ratio(kind, "node", "peer")
         rows += [
-            Row(name, ours, "per core s", peer, found.per_core_s(kind, "peer"), ratio),
-            Row(f"{name}_wall", best.answers_per_s, "1/s"),
+            Row(name, ours, "per core s", peer, result.per_core_s(kind, "peer"), ratio),
+            Row(f"{name}_wall", best.responses_per_s, "1/s"),
             Row(f"{name}_p50", best.latency_p50_ms, "ms"),
             Row(f"{name}_p99", best.latency_p99_ms, "ms"),
             Row(f"{name}_p999", best.latency_p999_ms, "ms"),

@@ -1,6 +1,6 @@
 """A load generator process that repeats requests over many keep-alive connections.
 
-`python -m bench.api.driver FILE`, with the fields of `Drive`. Uses raw asyncio sockets on uvloop,
+`python -m bench.api.driver FILE`, with the fields of `Load`. Uses raw asyncio sockets on uvloop,
 because a client library would cost more than the measured server. Prints one JSON line.
 """
 
@@ -37,7 +37,7 @@ class Request(msgspec.Struct, frozen=True):
     """The media type of both request and response."""
 
 
-class Drive(msgspec.Struct, frozen=True):
+class Load(msgspec.Struct, frozen=True):
     """Driver settings. Each connection cycles through its own list of requests."""
 
     url: str
@@ -47,14 +47,14 @@ class Drive(msgspec.Struct, frozen=True):
     first_sequence: int = FIRST_SEQUENCE
 
 
-class Driven(msgspec.Struct, frozen=True):
+class LoadResult(msgspec.Struct, frozen=True):
     """The driver's results."""
 
-    answers_per_s: float
+    responses_per_s: float
     latency_p50_ms: float
     latency_p99_ms: float
     latency_p999_ms: float
-    answers: int
+    responses: int
     """Includes the warm-up, as the server's CPU time does."""
     failed: int
     last_sequence: int
@@ -64,12 +64,12 @@ class Driven(msgspec.Struct, frozen=True):
 class Run:
     """Counters shared by all connections."""
 
-    def __init__(self, drive: Drive, now: float) -> None:
+    def __init__(self, drive: Load, now: float) -> None:
         self.begin = now + drive.warm_up_s
         self.end = self.begin + drive.seconds
         self.sequence = drive.first_sequence
-        self.answers = 0
-        self.answers_in_time = 0
+        self.responses = 0
+        self.responses_in_time = 0
         self.failed = 0
         self.example = ""
         self.latencies: list[float] = []
@@ -106,16 +106,16 @@ class Caller(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer + data if self._buffer else data
         head = buffer.find(b"\r\n\r\n")
-        if head < 0 or not _is_whole(buffer, head):
+        if head < 0 or not _is_complete(buffer, head):
             self._buffer = buffer
             return
         self._buffer = b""
         now = time.perf_counter()
         run = self._run
         if buffer.startswith(b"HTTP/1.1 200 "):
-            run.answers += 1
+            run.responses += 1
             if run.begin <= now < run.end:
-                run.answers_in_time += 1
+                run.responses_in_time += 1
                 if len(run.latencies) < LATENCIES_MAX:
                     run.latencies.append(now - self._sent_at)
         else:
@@ -134,7 +134,7 @@ class Caller(asyncio.Protocol):
             self.over.set_result(None)
 
 
-def _is_whole(buffer: bytes, head: int) -> bool:
+def _is_complete(buffer: bytes, head: int) -> bool:
     if buffer.find(b"\r\nTransfer-Encoding: chunked\r\n", 0, head + 2) >= 0:
         return buffer.endswith(b"\r\n0\r\n\r\n")  # etcd's gateway sends streams chunked
     return len(buffer) >= head + 4 + length_of(buffer, head)
@@ -158,8 +158,8 @@ def parts_of(host: str, request: Request) -> tuple[bytes, bytes, _Number]:
         lines += [f"Content-Type: {request.media}", f"Content-Length: {len(request.body)}"]
     whole = "\r\n".join([*lines, "", ""]).encode() + request.body
     number = _in_msgpack if request.media == MSGPACK else _in_json
-    before, found, after = whole.partition(number(FIRST_SEQUENCE))
-    return (before, after, number) if found else (whole, b"", number)
+    before, result, after = whole.partition(number(FIRST_SEQUENCE))
+    return (before, after, number) if result else (whole, b"", number)
 
 
 def _in_json(number: int) -> bytes:
@@ -170,7 +170,7 @@ def _in_msgpack(number: int) -> bytes:
     return b"\xa8sequence\xce%b" % number.to_bytes(4, "big")
 
 
-async def drive(task: Drive) -> Driven:
+async def drive(task: Load) -> LoadResult:
     parts = urlsplit(task.url)
     host, port = parts.hostname or "", parts.port or 80
     loop = asyncio.get_running_loop()
@@ -184,12 +184,12 @@ async def drive(task: Drive) -> Driven:
     async with asyncio.timeout(task.warm_up_s + task.seconds + 5.0):
         await asyncio.gather(*[caller.over for caller in callers])
     latencies = sorted(run.latencies)
-    return Driven(
-        answers_per_s=run.answers_in_time / task.seconds,
+    return LoadResult(
+        responses_per_s=run.responses_in_time / task.seconds,
         latency_p50_ms=percentile(latencies, 0.5) * 1e3,
         latency_p99_ms=percentile(latencies, 0.99) * 1e3,
         latency_p999_ms=percentile(latencies, 0.999) * 1e3,
-        answers=run.answers,
+        responses=run.responses,
         failed=run.failed,
         last_sequence=run.sequence,
         example=run.example,
@@ -197,5 +197,5 @@ async def drive(task: Drive) -> Driven:
 
 
 if __name__ == "__main__":
-    told = uvloop.run(drive(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Drive)))
-    print(msgspec.json.encode(told).decode(), flush=True)
+    result = uvloop.run(drive(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Load)))
+    print(msgspec.json.encode(result).decode(), flush=True)

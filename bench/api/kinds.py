@@ -6,7 +6,7 @@ from typing import Final
 
 from bench.api import target
 from bench.api.driver import JSON, MSGPACK, Request
-from bench.api.target import LARGE, USUAL, Fleet, Held
+from bench.api.target import LARGE, TYPICAL, Fleet, Held
 
 LINEARIZABLE: Final = "?consistency=linearizable"
 
@@ -23,19 +23,19 @@ class Kind:
 
 def of_one_node(held: dict[Fleet, Held], rng: random.Random) -> list[Kind]:
     """Return heartbeats of every size and media type, and local and linearizable lookups."""
-    found = []
+    result = []
     for name, media in (("json", JSON), ("msgpack", MSGPACK)):
-        found += [
-            Kind(f"heartbeats_0_{name}", _beats(held, USUAL, rng, media, has_loads=False)),
-            Kind(f"heartbeats_100_{name}", _beats(held, USUAL, rng, media)),
+        result += [
+            Kind(f"heartbeats_0_{name}", _beats(held, TYPICAL, rng, media, has_loads=False)),
+            Kind(f"heartbeats_100_{name}", _beats(held, TYPICAL, rng, media)),
             Kind(f"heartbeats_1000_{name}", _beats(held, LARGE, rng, media)),
         ]
-    return found + _lookups(rng)
+    return result + _lookups(rng)
 
 
 def of_three_nodes(held: dict[Fleet, Held], rng: random.Random) -> list[Kind]:
     """Return the typical requests, sent to the leader and through a follower."""
-    beats = _beats(held, USUAL, rng, JSON)
+    beats = _beats(held, TYPICAL, rng, JSON)
     local, proven = _lookups(rng)
     return [
         Kind("heartbeats_100_json", beats),

@@ -23,12 +23,12 @@ POLICY: Final = {
     "initial_hold_s": 0.5,
     "balancer": {"mode": "off"},
 }
-LASTING: Final = {
+LONG_LEASE: Final = {
     "lease_ttl_s": 600.0,  # no lease expires during other measurements
     "heartbeat_interval_s": 60.0,
 }
 KIND: Final = {"kind": "fixed"}
-PASSING: Final = {503, 504}
+RETRYABLE: Final = {503, 504}
 """Retryable: no leader, an unknown outcome, or claims still being collected."""
 PLACE_S: Final = 120.0
 """Enough for 100,000 shards on a busy machine."""
@@ -58,7 +58,7 @@ class Fleet:
         return f"/v1/namespaces/{self.namespace}/executors/{executor}"
 
 
-USUAL: Final = Fleet(NAMESPACE, 64, 100)
+TYPICAL: Final = Fleet(NAMESPACE, 64, 100)
 LARGE: Final = Fleet("bench-large", 16, 1_000)
 """Heartbeats ten times as large. Uses fewer executors, since 64 would double the run time."""
 
@@ -80,14 +80,14 @@ Held = dict[str, dict[str, int]]
 """What each executor owns: key -> epoch."""
 
 
-async def furnish(nodes: Nodes, fleet: Fleet = USUAL) -> Held:
+async def create_fleet(nodes: Nodes, fleet: Fleet = TYPICAL) -> Held:
     """Create the namespace, register the executors and assign their shards."""
     space = f"/v1/namespaces/{fleet.namespace}"
-    await done(nodes, "PUT", space, {**KIND, "shard_count": fleet.shards, "policy": POLICY})
-    await done(nodes, "PATCH", space, {"policy": LASTING})
+    await request_ok(nodes, "PUT", space, {**KIND, "shard_count": fleet.shards, "policy": POLICY})
+    await request_ok(nodes, "PATCH", space, {"policy": LONG_LEASE})
     for name in fleet.names:
         joining = {"incarnation": name, "sequence": 1, "joining": True, "shards": {}}
-        await done(nodes, "POST", f"{fleet.path(name)}/heartbeat", joining)
+        await request_ok(nodes, "POST", f"{fleet.path(name)}/heartbeat", joining)
     async with asyncio.timeout(PLACE_S):
         while True:
             held = {name: await _held(nodes, fleet.path(name), name) for name in fleet.names}
@@ -96,24 +96,24 @@ async def furnish(nodes: Nodes, fleet: Fleet = USUAL) -> Held:
             await asyncio.sleep(0.2)
 
 
-async def done(nodes: Nodes, method: str, path: str, body: object = None) -> bytes:
+async def request_ok(nodes: Nodes, method: str, path: str, body: object = None) -> bytes:
     """Send a request to any node, retrying while there is no leader. Raises on other errors."""
     async with asyncio.timeout(PLACE_S):
         while True:
-            status, answer = await nodes.ask(
+            status, response = await nodes.request(
                 method, f"{nodes.urls[0]}{path}", body=body, timeout_s=PLACE_S
             )
             if status in {200, 201}:
-                return answer
-            if status not in PASSING:
-                raise RuntimeError(f"{method} {path}: {status} {answer!r}")
+                return response
+            if status not in RETRYABLE:
+                raise RuntimeError(f"{method} {path}: {status} {response!r}")
             await asyncio.sleep(0.1)
 
 
 async def _held(nodes: Nodes, path: str, name: str) -> dict[str, int]:
-    answer = await done(nodes, "GET", f"{path}/assignments?incarnation={name}")
-    found = msgspec.json.decode(answer, type=Assignments)
-    return {one.key: one.epoch for one in found.assignments}
+    response = await request_ok(nodes, "GET", f"{path}/assignments?incarnation={name}")
+    result = msgspec.json.decode(response, type=Assignments)
+    return {one.key: one.epoch for one in result.assignments}
 
 
 def heartbeats(
@@ -151,7 +151,7 @@ def _loads(shards: dict[str, int], rng: random.Random) -> dict[str, object]:
     return {key: {"epoch": epoch, "load": round(rng.random(), 4)} for key, epoch in shards.items()}
 
 
-def lookups(rng: random.Random, fleet: Fleet = USUAL, query: str = "") -> list[list[Request]]:
+def lookups(rng: random.Random, fleet: Fleet = TYPICAL, query: str = "") -> list[list[Request]]:
     """Build lookups for the same number of connections, each with its own keys."""
     return [
         [

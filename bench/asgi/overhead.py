@@ -62,7 +62,7 @@ async def _require_owner(servers: Servers, http: aiohttp.ClientSession, via: str
 def _run_wrk(url: str) -> tuple[int, float]:
     argv = ["wrk", "-t1", f"-c{CONNECTIONS}", "-d1s", url]
     report = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
-    found = re.search(r"(\d+) requests in.*Requests/sec:\s*([\d.]+)", report, re.DOTALL)
-    if found is None or "Non-2xx" in report or "Socket errors" in report:
+    match = re.search(r"(\d+) requests in.*Requests/sec:\s*([\d.]+)", report, re.DOTALL)
+    if match is None or "Non-2xx" in report or "Socket errors" in report:
         raise RuntimeError(f"requests failed:\n{report}")
-    return int(found[1]), float(found[2])
+    return int(match[1]), float(match[2])

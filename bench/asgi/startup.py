@@ -51,12 +51,12 @@ async def _run(
     for _ in range(RELOADS):
         await asyncio.sleep(1.0)  # uvicorn misses an edit that follows its start too closely
         source.write_text(f"{source.read_text()}# edited\n")
-        previous, answered_at = worker, time.monotonic()
+        previous, responded_at = worker, time.monotonic()
         async with asyncio.timeout(WAIT_S):
             while worker == previous:
                 await asyncio.sleep(0.01)
                 worker = await serving_worker()
                 now = time.monotonic()
-                stall_s, answered_at = max(stall_s, now - answered_at), now
+                stall_s, responded_at = max(stall_s, now - responded_at), now
     await servers.stop(name)
     return first_s, stall_s

@@ -6,7 +6,7 @@ from time import perf_counter
 from typing import Final
 
 from bench.balance import solver
-from bench.balance.fleet import Fleet, Tally
+from bench.balance.fleet import Fleet, MoveCounts
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Rule, Uber, run
 from bench.balance.starts import STARTS
@@ -53,7 +53,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class Options:
     """The selected cases and their options."""
 
     level: str
@@ -63,13 +63,13 @@ class Asked:
 
 
 def rows_of(
-    snapshot: Snapshot, count: int, asked: Asked, *, is_heldout: bool = False
+    snapshot: Snapshot, count: int, options: Options, *, is_heldout: bool = False
 ) -> Iterator[Row]:
     """Run every selected method from every selected initial state."""
-    for start in asked.starts:
+    for start in options.starts:
         fleet = STARTS[start](snapshot, count)
         case = _Case(
-            Snapshot(snapshot.name, fleet.loads), start, fleet, asked, is_heldout=is_heldout
+            Snapshot(snapshot.name, fleet.loads), start, fleet, options, is_heldout=is_heldout
         )
         yield from case.rows()
 
@@ -78,12 +78,12 @@ class _Case:
     """One initial fleet state."""
 
     def __init__(
-        self, snapshot: Snapshot, start: str, fleet: Fleet, asked: Asked, *, is_heldout: bool
+        self, snapshot: Snapshot, start: str, fleet: Fleet, options: Options, *, is_heldout: bool
     ) -> None:
         self._snapshot = snapshot
         self._start = start
         self._fleet = fleet
-        self._asked = asked
+        self._asked = options
         self._is_heldout = is_heldout
         self._total = snapshot.total
         self._bound = best_possible(snapshot.loads, [1.0] * len(fleet))
@@ -108,9 +108,9 @@ class _Case:
 
     def _marked(self) -> Fleet:
         fleet = self._fleet.copy()
-        fleet.tally.mark = self._bound.max * NEAR
-        if max(fleet.totals) <= fleet.tally.mark:
-            fleet.tally.moves_to_mark = 0
+        fleet.move_counts.mark = self._bound.max * NEAR
+        if max(fleet.totals) <= fleet.move_counts.mark:
+            fleet.move_counts.moves_to_mark = 0
         return fleet
 
     def _solved(self) -> Row:
@@ -123,7 +123,7 @@ class _Case:
         least = solver.fewest_moves(self._fleet, self._bound.max * NEAR, seconds)
         fleet = Fleet(self._fleet.loads, placed, len(self._fleet))
         moved = [key for key, at in placed.items() if at != self._fleet.where[key]]
-        fleet.tally = Tally(
+        fleet.move_counts = MoveCounts(
             moves=len(moved),
             load=sum(self._fleet.loads[key] for key in moved),
             seconds=perf_counter() - began,
@@ -132,7 +132,7 @@ class _Case:
         return replace(self._row("solver", fleet), moves_to_near_proven=least.proven)
 
     def _row(self, method: str, fleet: Fleet) -> Row:
-        figures, tally = fleet.figures(), fleet.tally
+        figures, move_counts = fleet.figures(), fleet.move_counts
         mean = figures.mean or 1.0
         return Row(
             snapshot=self._snapshot.name,
@@ -146,9 +146,9 @@ class _Case:
             bound=self._bound.spread,
             max_over_mean=figures.max_over_mean,
             max_bound=self._bound.max / mean,
-            moves=tally.moves,
-            moved_load=tally.load / (self._total or 1.0),
-            moves_to_near=tally.moves_to_mark,
-            cycles=tally.cycles,
-            seconds=tally.seconds,
+            moves=move_counts.moves,
+            moved_load=move_counts.load / (self._total or 1.0),
+            moves_to_near=move_counts.moves_to_mark,
+            cycles=move_counts.cycles,
+            seconds=move_counts.seconds,
         )

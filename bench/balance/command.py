@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.balance import solver
-from bench.balance.cases import METHODS, Asked, Row, rows_of
+from bench.balance.cases import METHODS, Options, Row, rows_of
 from bench.balance.ours import LEVELS
 from bench.balance.starts import STARTS
 from bench.balance.summary import summary
@@ -27,7 +27,7 @@ CHART: Final = Path("bench/results/balance.svg")
 
 def measured(options: argparse.Namespace) -> Iterator[Row]:
     """Measure every snapshot in each directory."""
-    asked = Asked(
+    case = Options(
         options.level, options.starts, options.methods, solver_seconds=options.solver_seconds
     )
     for folder, is_heldout in ((options.data, False), (options.heldout, True)):
@@ -36,7 +36,7 @@ def measured(options: argparse.Namespace) -> Iterator[Row]:
         for snapshot in read_folder(folder):
             for count in options.executors or executor_counts(snapshot):
                 progress(f"{snapshot.name}: {len(snapshot.loads)} shards on {count} executors")
-                yield from rows_of(snapshot, count, asked, is_heldout=is_heldout)
+                yield from rows_of(snapshot, count, case, is_heldout=is_heldout)
 
 
 def table_line(row: Row) -> str:
@@ -49,13 +49,13 @@ def table_line(row: Row) -> str:
     )
 
 
-def sums_table(found: dict[str, object]) -> str:
+def sums_table(result: dict[str, object]) -> str:
     """Format the means as a table."""
     heads = ("excess: mean", "median", "worst", "moves", "of shards", "of load", "near", "seconds")
     widths = (13, 9, 9, 8, 10, 9, 9, 9)
     cells = (f"{head:>{width}}" for head, width in zip(heads, widths, strict=True))
     lines = [f"{'start.method':22}{''.join(cells)}"]
-    for name, one in found.items():
+    for name, one in result.items():
         if isinstance(one, dict):
             lines.append(
                 f"{name:22} {one['excess_mean']:12.4f} {one['excess_median']:8.4f} "
@@ -74,7 +74,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
         for method in METHODS
         if any(row.method == method for row in chosen)
     }
-    flat = [one for found in series.values() for one in found]
+    flat = [one for result in series.values() for one in result]
     x = axis("share of the load that was moved", [a for a, _ in flat])
     y = axis("spread above the best possible", [b for _, b in flat])
     save(path, points(f"Excess spread vs moved load ({rows[0].start})", x, y, series))
@@ -98,8 +98,8 @@ def main(argv: Sequence[str]) -> int:
     if not rows:
         progress("no snapshot with the columns key,load was found")
         return 2
-    found = {**summary(rows), "level": options.level}
-    print(json.dumps(found) if options.json else sums_table(found))
+    result = {**summary(rows), "level": options.level}
+    print(json.dumps(result) if options.json else sums_table(result))
     draw(rows, options.svg)
     return 0
 

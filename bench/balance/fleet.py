@@ -10,12 +10,12 @@ from math import fsum
 
 from coordinator.core.planner import FleetStats, fleet_stats
 
-Shelf = list[tuple[float, str]]
+ShardLoads = list[tuple[float, str]]
 """Load and key of one executor's shards, lightest first."""
 
 
 @dataclass(slots=True)
-class Tally:
+class MoveCounts:
     """The cost of a method so far."""
 
     moves: int = 0
@@ -35,13 +35,13 @@ class Fleet:
         """`where` maps each shard to its executor."""
         self.loads = loads
         self.where = dict(where)
-        self.shelves: list[Shelf] = [[] for _ in range(count)]
+        self.shard_loads: list[ShardLoads] = [[] for _ in range(count)]
         for key, at in self.where.items():
-            self.shelves[at].append((loads[key], key))
-        for shelf in self.shelves:
-            shelf.sort()
-        self.totals = [fsum(load for load, _ in shelf) for shelf in self.shelves]
-        self.tally = Tally()
+            self.shard_loads[at].append((loads[key], key))
+        for shards_there in self.shard_loads:
+            shards_there.sort()
+        self.totals = [fsum(load for load, _ in shards_there) for shards_there in self.shard_loads]
+        self.move_counts = MoveCounts()
 
     def __len__(self) -> int:
         return len(self.totals)
@@ -54,34 +54,34 @@ class Fleet:
     def move(self, key: str, target: int) -> None:
         """Move a shard to another executor."""
         source, load = self.where[key], self.loads[key]
-        del self.shelves[source][bisect_left(self.shelves[source], (load, key))]
-        insort(self.shelves[target], (load, key))
+        del self.shard_loads[source][bisect_left(self.shard_loads[source], (load, key))]
+        insort(self.shard_loads[target], (load, key))
         self.totals[source] -= load
         self.totals[target] += load
         self.where[key] = target
-        tally = self.tally
-        tally.moves += 1
-        tally.load += load
-        if tally.moves_to_mark is None and max(self.totals) <= tally.mark:
-            tally.moves_to_mark = tally.moves
+        move_counts = self.move_counts
+        move_counts.moves += 1
+        move_counts.load += load
+        if move_counts.moves_to_mark is None and max(self.totals) <= move_counts.mark:
+            move_counts.moves_to_mark = move_counts.moves
 
     def nearest(
         self, source: int, ideal: float, held: Collection[str]
     ) -> Iterator[tuple[float, str]]:
         """Return the heaviest movable shard up to `ideal` and the lightest above it, if any."""
-        shelf = self.shelves[source]
-        middle = bisect_left(shelf, (ideal, "\U0010ffff"))
-        for side in (range(middle - 1, -1, -1), range(middle, len(shelf))):
+        shards_there = self.shard_loads[source]
+        middle = bisect_left(shards_there, (ideal, "\U0010ffff"))
+        for side in (range(middle - 1, -1, -1), range(middle, len(shards_there))):
             for at in side:
-                if shelf[at][1] not in held:
-                    yield shelf[at]
+                if shards_there[at][1] not in held:
+                    yield shards_there[at]
                     break
 
     def figures(self) -> FleetStats:
         """Recompute the balance statistics."""
         exact = {
-            executor_name(at): fsum(load for load, _ in shelf)
-            for at, shelf in enumerate(self.shelves)
+            executor_name(at): fsum(load for load, _ in shards_there)
+            for at, shards_there in enumerate(self.shard_loads)
         }
         return fleet_stats(exact, {})
 

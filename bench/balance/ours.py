@@ -42,23 +42,23 @@ class Ours:
     last: Plan | None = None
 
     def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
-        seats = [PlanExecutor(executor_name(at)) for at in range(len(fleet))]
+        executors = [PlanExecutor(executor_name(at)) for at in range(len(fleet))]
         holdings = Holdings(
             {
                 executor_name(at): ShardLoads.of(
-                    [key for _, key in shelf], [load for load, _ in shelf]
+                    [key for _, key in shards_there], [load for load, _ in shards_there]
                 )
-                for at, shelf in enumerate(fleet.shelves)
+                for at, shards_there in enumerate(fleet.shard_loads)
             },
             holds=dict.fromkeys(held, ShardHold.COOLDOWN),
         )
-        aims = PlanOptions(
+        options = PlanOptions(
             start_gap=self.stop_gap if self.is_descending else self.start_gap,
             stop_gap=self.stop_gap,
             budget=budget_of(len(fleet.where)),
             quiet_mark=self.quiet_mark,
         )
-        plan = plan_pass(seats, holdings, aims)
+        plan = plan_pass(executors, holdings, options)
         self.last = plan
         self.is_descending = plan.stop is StopReason.BUDGET
         for move in plan.moves:

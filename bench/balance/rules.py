@@ -29,10 +29,10 @@ def run(rule: Rule, fleet: Fleet) -> None:
     """Run cycles until one moves nothing, timing only the method itself."""
     began = perf_counter()
     while rule.cycle(fleet, ()):
-        fleet.tally.cycles += 1
-        if fleet.tally.cycles > CYCLES_MAX:
+        fleet.move_counts.cycles += 1
+        if fleet.move_counts.cycles > CYCLES_MAX:
             raise RuntimeError(f"{rule} does not converge")
-    fleet.tally.seconds = perf_counter() - began
+    fleet.move_counts.seconds = perf_counter() - began
 
 
 def budget_of(shards: int) -> int:
@@ -130,12 +130,12 @@ class Mergify:
         coldest = min(range(len(totals)), key=totals.__getitem__)
         for source in sorted(self.relieving, key=lambda at: (-totals[at], at)):
             ideal = (totals[source] - totals[coldest]) / 2.0
-            found = [
+            result = [
                 (max(totals[source] - load, totals[coldest] + load), key)
                 for load, key in fleet.nearest(source, ideal, resting)
             ]
-            if found:
-                worst, key = min(found)
+            if result:
+                worst, key = min(result)
                 if worst <= totals[source] - self.improvement * mean:
                     fleet.move(key, coldest)
                     return key

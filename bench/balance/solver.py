@@ -68,11 +68,11 @@ def most_level(start: Fleet, hint: Mapping[str, int], seconds: float) -> dict[st
     solver = _solver(cp_model, seconds)
     if solver.solve(model) not in (cp_model.OPTIMAL, cp_model.FEASIBLE):
         return dict(hint)
-    found = {
+    result = {
         key: next(one for one, taken in enumerate(row) if solver.value(taken))
         for key, row in at.items()
     }
-    placed = {**hint, **found}
+    placed = {**hint, **result}
     # Rounding or a timeout can leave the result worse than the hint, so return the better one.
     return min(placed, dict(hint), key=lambda one: _unevenness(start, one))
 

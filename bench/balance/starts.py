@@ -26,10 +26,9 @@ def hashed(snapshot: Snapshot, count: int) -> Fleet:
 def drifted(snapshot: Snapshot, count: int) -> Fleet:
     """Balance the fleet, then change every load randomly with a fixed seed."""
     settled = _settled(snapshot, count)
-    chance = Random(f"{snapshot.name}/{count}")
+    rng = Random(f"{snapshot.name}/{count}")
     loads = {
-        key: load * exp(chance.gauss(0.0, DRIFT_SIGMA))
-        for key, load in sorted(settled.loads.items())
+        key: load * exp(rng.gauss(0.0, DRIFT_SIGMA)) for key, load in sorted(settled.loads.items())
     }
     return Fleet(loads, settled.where, count)
 
@@ -45,16 +44,16 @@ def joined(snapshot: Snapshot, count: int) -> Fleet:
 def left(snapshot: Snapshot, count: int) -> Fleet:
     """Balance on one executor more, then remove the last and reassign its shards."""
     settled = _settled(snapshot, count + 1)
-    seats = [PlanExecutor(executor_name(at)) for at in range(count)]
-    orphans = [PlanShard(key, load) for load, key in settled.shelves[count]]
-    found = place(
+    executors = [PlanExecutor(executor_name(at)) for at in range(count)]
+    orphans = [PlanShard(key, load) for load, key in settled.shard_loads[count]]
+    result = place(
         orphans,
-        seats,
-        {seat.name: settled.totals[at] for at, seat in enumerate(seats)},
-        {seat.name: len(settled.shelves[at]) for at, seat in enumerate(seats)},
+        executors,
+        {executor.name: settled.totals[at] for at, executor in enumerate(executors)},
+        {executor.name: len(settled.shard_loads[at]) for at, executor in enumerate(executors)},
     )
     where = dict(settled.where)
-    where.update((one.key, executor_number(one.target)) for one in found.placed)
+    where.update((one.key, executor_number(one.target)) for one in result.placed)
     return Fleet(settled.loads, where, count)
 
 

@@ -14,16 +14,16 @@ because the bound can be zero."""
 
 def summary(rows: Sequence[Row]) -> dict[str, object]:
     """Means for each start and method."""
-    found: dict[str, object] = {"cases": len({(r.snapshot, r.executors, r.start) for r in rows})}
+    result: dict[str, object] = {"cases": len({(r.snapshot, r.executors, r.start) for r in rows})}
     for start in dict.fromkeys(row.start for row in rows):
         for method in METHODS:
             chosen = [row for row in rows if (row.start, row.method) == (start, method)]
             if chosen:
-                found[f"{start}.{method}"] = _means(chosen)
+                result[f"{start}.{method}"] = _means(chosen)
     ratio = near_ratio(rows)
     if ratio is not None:
-        found["moves_to_near_over_proven"] = round(ratio, 3)
-    return found
+        result["moves_to_near_over_proven"] = round(ratio, 3)
+    return result
 
 
 def near_ratio(rows: Sequence[Row]) -> float | None:

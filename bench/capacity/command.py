@@ -8,7 +8,6 @@ with `--admit-all`. Takes under four minutes.
 """
 
 import asyncio
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -18,6 +17,7 @@ import msgspec
 from bench.api import target
 from bench.capacity.executors import Counts, Group
 from bench.cli import Result, make_parser, run_benchmark
+from bench.drivers import Driver
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -30,7 +30,6 @@ STEP_S: Final = 12.0
 """Enough to join, wait out the initial hold and place the shards."""
 HOLD_S: Final = 20.0
 """How long the final size is watched: two leases."""
-REPLY_S: Final = 30.0
 
 
 class Growth:
@@ -40,16 +39,16 @@ class Growth:
         self._folder = folder
         self._processes = processes
         self._nodes = nodes
-        self._drivers: list[asyncio.subprocess.Process] = []
+        self._drivers: list[Driver] = []
 
     async def add(self, executors: int) -> None:
         """Start the executors of the next namespace."""
         number = len(self._drivers)
         group = Group(self._nodes.urls, f"127.0.0.{2 + number}", f"fleet-{number}", executors)
-        file = self._folder / f"{group.namespace}.json"
-        file.write_bytes(msgspec.json.encode(group))
-        argv = [sys.executable, "-m", "bench.capacity.executors", str(file)]
-        self._drivers.append(await self._processes.start(group.namespace, argv, has_output=True))
+        module = "bench.capacity.executors"
+        self._drivers.append(
+            await Driver.start(self._folder, self._processes, group.namespace, module, group)
+        )
 
     async def watch(self, seconds: float) -> tuple[Counts, float]:
         """Wait, then return the fleet's state and the busiest node's percent of a core."""
@@ -57,21 +56,10 @@ class Growth:
         before = [cpu_s([pid]) for pid in pids]
         await asyncio.sleep(seconds)
         used_s = max(cpu_s([pid]) - was for pid, was in zip(pids, before, strict=True))
-        groups = await asyncio.gather(*map(_count, self._drivers))
+        groups = await asyncio.gather(*[driver.query(Counts) for driver in self._drivers])
         total = Counts(*map(sum, zip(*map(msgspec.structs.astuple, groups), strict=True)))
         progress(f"{total}, leader at {used_s / seconds:.0%} of a core")
         return total, 100.0 * used_s / seconds
-
-
-async def _count(driver: asyncio.subprocess.Process) -> Counts:
-    assert driver.stdin is not None
-    assert driver.stdout is not None
-    driver.stdin.write(b"\n")
-    async with asyncio.timeout(REPLY_S):
-        line = await driver.stdout.readline()
-    if not line:
-        raise RuntimeError("a process with executors has ended")
-    return msgspec.json.decode(line, type=Counts)
 
 
 async def grow(growth: Growth, nodes: Nodes, steps: int, step: int) -> dict[str, float]:
@@ -87,11 +75,11 @@ async def grow(growth: Growth, nodes: Nodes, steps: int, step: int) -> dict[str,
         held, leader_cpu = counts.joined, cpu
         if is_last:
             break
-    found = {"held": held, "leader": leader_cpu, "refused": counts.refused, "lost": counts.lost}
+    result = {"held": held, "leader": leader_cpu, "refused": counts.refused, "lost": counts.lost}
     if not counts.lost:
         await nodes.kill(await nodes.leader())
-        found["lost_after_election"] = (await growth.watch(HOLD_S))[0].lost
-    return found
+        result["lost_after_election"] = (await growth.watch(HOLD_S))[0].lost
+    return result
 
 
 async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> Result:
@@ -104,7 +92,7 @@ async def run(folder: Path, steps: int, step: int, *, admits_all: bool) -> Resul
             await nodes.start_all()
             for number in range(steps):
                 space = {"kind": "fixed", "shard_count": step * SHARDS_EACH}
-                await target.done(nodes, "PUT", f"/v1/namespaces/fleet-{number}", space)
+                await target.request_ok(nodes, "PUT", f"/v1/namespaces/fleet-{number}", space)
             figures = await grow(Growth(folder, processes, nodes), nodes, steps, step)
         finally:
             await nodes.close()

@@ -196,13 +196,13 @@ class Executor:
             elif status != 304:
                 await asyncio.sleep(RETRY_S * self._rng.uniform(1.0, 2.0))
 
-    def _apply(self, answer: AssignmentsAnswer) -> str:
-        for key in list(self.shards) if answer.removed is None else answer.removed:
+    def _apply(self, response: AssignmentsAnswer) -> str:
+        for key in list(self.shards) if response.removed is None else response.removed:
             self.shards.pop(key, None)
-        for one in answer.assignments:
+        for one in response.assignments:
             self.shards[one.key] = {"epoch": one.epoch, "load": 0.005123456789012345}
         self._reported_at = -math.inf
-        return answer.cursor
+        return response.cursor
 
 
 def count(executors: list[Executor], now: float) -> Counts:

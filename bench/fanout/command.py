@@ -20,11 +20,11 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from bench.api.target import Fleet, furnish
+from bench.api.target import Fleet, create_fleet
 from bench.cli import Result, make_parser, run_benchmark
-from bench.fanout import background
+from bench.fanout.background import executors_at_rest
 from bench.fanout.routers import Watch
-from bench.fanout.watchers import LOOK_S, REACH_S, Watchers
+from bench.fanout.watchers import POLL_S, REACH_S, Watchers
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -32,11 +32,11 @@ from tests.rig.results import Row, lower_is_better, progress
 
 SMALL: Final = Fleet("fanout-small", 10, 100)
 LARGE: Final = Fleet("fanout-large", 1_000, 100)
-PATIENT: Final = {"handoff": {"release_timeout_s": 600.0}}
+LONG_RELEASE_TIMEOUT: Final = {"handoff": {"release_timeout_s": 600.0}}
 """These executors never acknowledge a release, and a release timeout would cause an extra
 change."""
 ROUTERS: Final = 8_000
-ASK_S: Final = 20.0
+REQUEST_TIMEOUT_S: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,31 +64,31 @@ class Bench:
     async def of_fleet(self, fleet: Fleet, changes: int) -> tuple[Watchers, list[Change]]:
         """Start routers for the fleet's namespace and measure several changes."""
         namespace = fleet.namespace
-        await self._insist("PATCH", namespace, {"policy": PATIENT})
-        self._cursor = (await self._insist("GET", f"{namespace}/routing"))["cursor"]
+        await self._retry("PATCH", namespace, {"policy": LONG_RELEASE_TIMEOUT})
+        self._cursor = (await self._retry("GET", f"{namespace}/routing"))["cursor"]
         path = f"/v1/namespaces/{namespace}/routing"
         watch = Watch(self._nodes.urls, path, self._cursor, self._routers)
         watchers = await Watchers.start(self._folder, self._processes, namespace, watch)
-        found = []
+        result = []
         for number in range(changes):
             await watchers.open()
-            found.append(await self.change(watchers, namespace))
+            result.append(await self.change(watchers, namespace))
             progress(
                 f"{fleet.shards:7,} shards  change {number + 1}"
-                f"  first {found[-1].first_s * 1e3:6.1f} ms"
-                f"  last {found[-1].last_s * 1e3:7.1f} ms"
-                f"  {found[-1].bytes_per_router:,.0f} bytes each"
+                f"  first {result[-1].first_s * 1e3:6.1f} ms"
+                f"  last {result[-1].last_s * 1e3:7.1f} ms"
+                f"  {result[-1].bytes_per_router:,.0f} bytes each"
             )
-        return watchers, found
+        return watchers, result
 
     async def change(self, watchers: Watchers, namespace: str) -> Change:
         """Park one shard and wait until every router is notified."""
-        pids = [self._processes.running[name].pid for name in self._nodes.living]
+        pids = [self._processes.running[name].pid for name in self._nodes.running]
         before_s, began = cpu_s(pids), time.monotonic()
         key = next(self._keys)
-        await self._insist("POST", f"{namespace}/shards/{key}/drain", {"reason": "bench.fanout"})
-        news = await self._insist("GET", f"{namespace}/routing?after={self._cursor}&wait=5s")
-        self._cursor = news["cursor"]
+        await self._retry("POST", f"{namespace}/shards/{key}/drain", {"reason": "bench.fanout"})
+        update = await self._retry("GET", f"{namespace}/routing?after={self._cursor}&wait=5s")
+        self._cursor = update["cursor"]
         seen = await watchers.reached(int(self._cursor.rpartition(":")[2]))
         return Change(
             last_s=seen.last_at - began,
@@ -97,26 +97,26 @@ class Bench:
             cpu_s=cpu_s(pids) - before_s,
         )
 
-    async def herd(self, watchers: Watchers, namespace: str) -> float:
+    async def kill_leader(self, watchers: Watchers, namespace: str) -> float:
         """Kill the leader and return the seconds until all routers see a later change."""
         began = time.monotonic()
         await self._nodes.kill(await self._nodes.leader())
         await self.change(watchers, namespace)
         return time.monotonic() - began
 
-    async def _insist(self, method: str, path: str, body: object = None) -> Any:
+    async def _retry(self, method: str, path: str, body: object = None) -> Any:
         """Retry until success, since a new namespace or an election causes temporary errors."""
         async with asyncio.timeout(REACH_S):
             while True:
                 try:
-                    return await self._ask(method, path, body)
+                    return await self._request(method, path, body)
                 except (RuntimeError, aiohttp.ClientError, OSError, TimeoutError):
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
 
-    async def _ask(self, method: str, path: str, body: object) -> Any:
+    async def _request(self, method: str, path: str, body: object) -> Any:
         url = self._nodes.api[await self._nodes.leader()]
-        status, raw = await self._nodes.ask(
-            method, f"{url}/v1/namespaces/{path}", body=body, timeout_s=ASK_S
+        status, raw = await self._nodes.request(
+            method, f"{url}/v1/namespaces/{path}", body=body, timeout_s=REQUEST_TIMEOUT_S
         )
         if status >= 300:
             raise RuntimeError(f"{method} {path}: {status} {raw[:300]!r}")
@@ -130,24 +130,26 @@ async def run(folder: Path, routers: int, changes: int) -> Result:
         try:
             await nodes.start_all()
             bench = Bench(folder, processes, nodes, routers)
-            await furnish(nodes, SMALL)
-            held = await furnish(nodes, LARGE)
-            await background.start(folder, processes, nodes.api[await nodes.leader()], LARGE, held)
-            few, small = await bench.of_fleet(SMALL, changes)
-            await few.stop()
-            many, large = await bench.of_fleet(LARGE, changes)
-            (await background.stop(processes)).check()
+            await create_fleet(nodes, SMALL)
+            held = await create_fleet(nodes, LARGE)
+            url = nodes.api[await nodes.leader()]
+            async with executors_at_rest(folder, processes, url, LARGE, held):
+                few, small = await bench.of_fleet(SMALL, changes)
+                await few.stop()
+                many, large = await bench.of_fleet(LARGE, changes)
             await many.open()
-            herd_s = await bench.herd(many, LARGE.namespace)
-            told = await many.told()
+            after_kill_s = await bench.kill_leader(many, LARGE.namespace)
+            reports = await many.reports()
         finally:
             await nodes.close()
-    progress(f"after the kill: {sum(one.reconnects for one in told):,} reconnects")
+    progress(f"after the kill: {sum(one.reconnects for one in reports):,} reconnects")
     details = {"routers": routers, "executors": LARGE.executors}
-    return Result(rows_of(routers, small, large, herd_s), details)
+    return Result(rows_of(routers, small, large, after_kill_s), details)
 
 
-def rows_of(routers: int, small: list[Change], large: list[Change], herd_s: float) -> list[Row]:
+def rows_of(
+    routers: int, small: list[Change], large: list[Change], after_kill_s: float
+) -> list[Row]:
     """Return rows for the median change at each size and for the leader kill."""
     both = small + large
     return [
@@ -166,7 +168,7 @@ def rows_of(routers: int, small: list[Change], large: list[Change], herd_s: floa
             median(one.cpu_s for one in both) / routers * 1e6,
             "us",
         ),
-        Row("all_know_after_leader_kill", herd_s, "s"),
+        Row("all_know_after_leader_kill", after_kill_s, "s"),
     ]
 
 

@@ -9,7 +9,6 @@ import random
 import re
 import sys
 from functools import partial
-from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -33,18 +32,16 @@ class Executor(msgspec.Struct, frozen=True):
     """The URL path of its assignments."""
 
 
-class Live(msgspec.Struct, frozen=True):
+class Settings(msgspec.Struct, frozen=True):
     """The driver's settings."""
 
     url: str
     """The leader's address."""
-    poll_urls: list[str]
-    """The nodes to poll, assigned to executors round-robin."""
     interval_s: float
     executors: list[Executor]
 
 
-class Lived(msgspec.Struct):
+class Counts(msgspec.Struct):
     """The driver's results."""
 
     heartbeats: int = 0
@@ -58,102 +55,102 @@ class Lived(msgspec.Struct):
             raise RuntimeError(f"{self.failed} requests failed: {self.example}")
 
 
-class Line(asyncio.Protocol):
+class Connection(asyncio.Protocol):
     """An executor connection that reads each full response and schedules the next request."""
 
-    def __init__(self, lived: Lived, host: str) -> None:
-        self.lived = lived
+    def __init__(self, counts: Counts, host: str) -> None:
+        self.counts = counts
         self.host = host
         self.transport: Any = None
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self.ask()
+        self.send()
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         head = self._buffer.find(b"\r\n\r\n")
         if head < 0 or len(self._buffer) < head + 4 + length_of(self._buffer, head):
             return
-        answer, self._buffer = self._buffer, b""
-        if not answer.startswith((b"HTTP/1.1 200 ", b"HTTP/1.1 304 ")):
-            self.lived.failed += 1
-            self.lived.example = self.lived.example or answer[:400].decode(errors="replace")
-        self.answered(answer)
+        response, self._buffer = self._buffer, b""
+        if not response.startswith((b"HTTP/1.1 200 ", b"HTTP/1.1 304 ")):
+            self.counts.failed += 1
+            self.counts.example = self.counts.example or response[:400].decode(errors="replace")
+        self.on_response(response)
 
-    def ask(self) -> None:
+    def send(self) -> None:
         """Send the next request."""
         raise NotImplementedError
 
-    def answered(self, answer: bytes) -> None:
+    def on_response(self, response: bytes) -> None:
         """Handle a complete response."""
         raise NotImplementedError
 
 
-class Beats(Line):
+class Heartbeats(Connection):
     """Heartbeats, one each interval."""
 
-    def __init__(self, lived: Lived, host: str, request: Request, interval_s: float) -> None:
-        super().__init__(lived, host)
+    def __init__(self, counts: Counts, host: str, request: Request, interval_s: float) -> None:
+        super().__init__(counts, host)
         self._parts = parts_of(host, request)
         self._interval_s = interval_s
         self._sequence = FIRST_SEQUENCE
         self._due = asyncio.get_running_loop().time()
 
-    def ask(self) -> None:
+    def send(self) -> None:
         head, tail, number = self._parts
         self._sequence += 1
         self.transport.write(head + number(self._sequence) + tail)
 
-    def answered(self, answer: bytes) -> None:  # noqa: ARG002 - the content is ignored
-        self.lived.heartbeats += 1
+    def on_response(self, response: bytes) -> None:  # noqa: ARG002 - the content is ignored
+        self.counts.heartbeats += 1
         self._due += self._interval_s
-        asyncio.get_running_loop().call_at(self._due, self.ask)
+        asyncio.get_running_loop().call_at(self._due, self.send)
 
 
-class Polls(Line):
+class Polls(Connection):
     """Keeps a long poll open for the executor's assignments."""
 
-    def __init__(self, lived: Lived, host: str, path: str) -> None:
-        super().__init__(lived, host)
+    def __init__(self, counts: Counts, host: str, path: str) -> None:
+        super().__init__(counts, host)
         self._path = path
         self._cursor = ""
 
-    def ask(self) -> None:
+    def send(self) -> None:
         wait_ms = 1e3 * poll_wait_s(POLL_WAIT_S, _RNG)
         after = f"&after={self._cursor}&wait={wait_ms:.0f}ms" if self._cursor else ""
         self.transport.write(
             f"GET {self._path}{after} HTTP/1.1\r\nHost: {self.host}\r\n\r\n".encode()
         )
 
-    def answered(self, answer: bytes) -> None:
-        self.lived.polls += 1
-        found = _CURSOR.search(answer)
-        if found is not None:
-            self._cursor = found[1].decode()
-        self.ask()
+    def on_response(self, response: bytes) -> None:
+        self.counts.polls += 1
+        match = _CURSOR.search(response)
+        if match is not None:
+            self._cursor = match[1].decode()
+        self.send()
 
 
-async def run(live: Live) -> Lived:
+async def run(settings: Settings) -> Counts:
     """Run until stdin closes."""
     loop = asyncio.get_running_loop()
-    lived = Lived()
-    leader = urlsplit(live.url)
+    counts = Counts()
+    leader = urlsplit(settings.url)
     over = loop.run_in_executor(None, sys.stdin.read)
     # Spread heartbeats over the interval, as with independently started processes.
-    pace_s = live.interval_s / max(1, len(live.executors))
-    for executor, node in zip(live.executors, cycle(map(urlsplit, live.poll_urls))):
-        beats = partial(Beats, lived, leader.netloc, executor.heartbeat, live.interval_s)
-        polls = partial(Polls, lived, node.netloc, executor.assignments)
+    pace_s = settings.interval_s / max(1, len(settings.executors))
+    for executor in settings.executors:
+        beats = partial(Heartbeats, counts, leader.netloc, executor.heartbeat, settings.interval_s)
+        polls = partial(Polls, counts, leader.netloc, executor.assignments)
         await loop.create_connection(beats, leader.hostname or "", leader.port or 80)
-        await loop.create_connection(polls, node.hostname or "", node.port or 80)
+        await loop.create_connection(polls, leader.hostname or "", leader.port or 80)
         await asyncio.sleep(pace_s)
     print("{}", flush=True)  # signals that all are connected
     await over
-    return lived
+    return counts
 
 
 if __name__ == "__main__":
-    told = uvloop.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Live)))
-    print(msgspec.json.encode(told).decode(), flush=True)
+    counts = uvloop.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Settings)))
+    print(msgspec.json.encode(counts).decode(), flush=True)

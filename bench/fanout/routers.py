@@ -45,7 +45,7 @@ class Seen(msgspec.Struct):
     last_at: float = 0.0
 
 
-class Told(msgspec.Struct, frozen=True):
+class Report(msgspec.Struct, frozen=True):
     """This process's report."""
 
     waiting: int
@@ -93,9 +93,9 @@ class Router(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._ask()
+        self._request()
 
-    def _ask(self) -> None:
+    def _request(self) -> None:
         watch = self._fleet.watch
         self._transport.write(
             f"GET {watch.path}?after={self._cursor}&wait={watch.wait_s}s HTTP/1.1\r\n"
@@ -114,17 +114,17 @@ class Router(asyncio.Protocol):
         self._buffer = b""
         self._stop_waiting()
         if buffer.startswith(b"HTTP/1.1 200 "):
-            found = _CURSOR.search(buffer, head)
-            if found is not None:
-                self._cursor = found[1].decode()
-                self._fleet.note(int(found[2]), len(buffer))
+            match = _CURSOR.search(buffer, head)
+            if match is not None:
+                self._cursor = match[1].decode()
+                self._fleet.note(int(match[2]), len(buffer))
         elif not buffer.startswith(b"HTTP/1.1 304 "):
             self._fleet.refused += 1
             self._fleet.example = self._fleet.example or buffer[:300].decode(errors="replace")
             pause_s = AGAIN_S * 2 * self._fleet.rng.random()
             asyncio.get_running_loop().call_later(pause_s, self._transport.close)
             return
-        self._ask()
+        self._request()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
         self._stop_waiting()
@@ -154,7 +154,7 @@ async def connect(fleet: Fleet, number: int, cursor: str, *, is_again: bool = Fa
         async with fleet.room:
             try:
                 await loop.create_connection(
-                    partial(Router, fleet, number, cursor), parts.hostname, parts.port
+                    partial(Router, fleet, number, cursor), parts.hostname or "", parts.port or 80
                 )
             except OSError:
                 number += 1
@@ -167,8 +167,8 @@ async def report_until_stdin_ends(fleet: Fleet) -> None:
     """Print one JSON report per input line."""
     loop = asyncio.get_running_loop()
     while await loop.run_in_executor(None, sys.stdin.readline):
-        told = Told(fleet.waiting, fleet.reconnects, fleet.refused, fleet.example, fleet.seen)
-        print(msgspec.json.encode(told).decode(), flush=True)
+        report = Report(fleet.waiting, fleet.reconnects, fleet.refused, fleet.example, fleet.seen)
+        print(msgspec.json.encode(report).decode(), flush=True)
 
 
 async def run(watch: Watch) -> None:

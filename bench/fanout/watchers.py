@@ -1,13 +1,13 @@
 """Starts the router processes and collects their reports."""
 
 import asyncio
-import sys
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from bench.fanout.routers import Seen, Told, Watch
+from bench.drivers import Driver
+from bench.fanout.routers import Report, Seen, Watch
 from tests.rig.processes import Processes
 
 ROUTERS: Final = "bench.fanout.routers"
@@ -15,7 +15,7 @@ WATCHERS: Final = 2
 """Routers are split across processes so that they are not the bottleneck."""
 REACH_S: Final = 60.0
 """The timeout for notifying all routers, with room for a busy machine."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 READ_S: Final = 1.0
 """Time for the nodes to read thousands of newly sent requests."""
 
@@ -23,9 +23,9 @@ READ_S: Final = 1.0
 class Watchers:
     """The processes of the routers."""
 
-    def __init__(self, processes: Processes, names: list[str], routers: int) -> None:
+    def __init__(self, processes: Processes, drivers: list[Driver], routers: int) -> None:
         self._processes = processes
-        self._names = names
+        self._drivers = drivers
         self.routers = routers
 
     @classmethod
@@ -37,36 +37,26 @@ class Watchers:
         `module` is the program to run. `label` distinguishes groups within a run.
         """
         routers = watch.routers
-        names = [f"watch-{label}-{number}" for number in range(WATCHERS)]
-        for number, name in enumerate(names):
+        drivers = []
+        for number in range(WATCHERS):
             share = routers // WATCHERS + (number < routers % WATCHERS)
-            file = folder / f"{name}.json"
-            file.write_bytes(msgspec.json.encode(msgspec.structs.replace(watch, routers=share)))
-            argv = [sys.executable, "-m", module, str(file)]
-            await processes.start(name, argv, has_output=True)
-        watchers = cls(processes, names, routers)
+            name, part = f"watch-{label}-{number}", msgspec.structs.replace(watch, routers=share)
+            drivers.append(await Driver.start(folder, processes, name, module, part))
+        watchers = cls(processes, drivers, routers)
         await watchers.open()
         return watchers
 
-    async def told(self) -> list[Told]:
+    async def reports(self) -> list[Report]:
         """Fetch each process's current report."""
-        return list(await asyncio.gather(*[self._told(name) for name in self._names]))
-
-    async def _told(self, name: str) -> Told:
-        process = self._processes.running[name]
-        if process.stdin is None or process.stdout is None:
-            raise RuntimeError(f"{name} has no stdin or stdout pipe")
-        process.stdin.write(b"\n")
-        async with asyncio.timeout(REACH_S):
-            return msgspec.json.decode(await process.stdout.readline(), type=Told)
+        return await asyncio.gather(*[driver.query(Report) for driver in self._drivers])
 
     async def open(self) -> None:
         """Wait until every router has an open poll."""
         async with asyncio.timeout(REACH_S):
             while True:
-                if sum(one.waiting for one in await self.told()) == self.routers:
+                if sum(one.waiting for one in await self.reports()) == self.routers:
                     break
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
         await asyncio.sleep(READ_S)
 
     async def reached(self, revision: int) -> Seen:
@@ -74,9 +64,9 @@ class Watchers:
         async with asyncio.timeout(REACH_S):
             while True:
                 seen = [
-                    found
-                    for told in await self.told()
-                    for at, found in told.seen.items()
+                    delivery
+                    for report in await self.reports()
+                    for at, delivery in report.seen.items()
                     if at >= revision
                 ]
                 if sum(one.routers for one in seen) >= self.routers:
@@ -86,9 +76,9 @@ class Watchers:
                         first_at=min(one.first_at for one in seen),
                         last_at=max(one.last_at for one in seen),
                     )
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
 
     async def stop(self) -> None:
         """Stop the router processes."""
-        for name in self._names:
-            await self._processes.kill(name)
+        for driver in self._drivers:
+            await self._processes.kill(driver.name)

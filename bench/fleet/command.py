@@ -29,8 +29,8 @@ SCENARIOS: Final = {one.__name__: one for one in (*RECOVERY, *STABILITY, mixed)}
 
 
 def _seeds(text: str) -> range:
-    found = re.fullmatch(r"(\d+)(?:-(\d+))?", text)
-    if not found or not (seeds := range(int(found[1]), int(found[2] or found[1]) + 1)):
+    match = re.fullmatch(r"(\d+)(?:-(\d+))?", text)
+    if not match or not (seeds := range(int(match[1]), int(match[2] or match[1]) + 1)):
         raise argparse.ArgumentTypeError(f"expected a seed or a range such as 0-9, got {text!r}")
     return seeds
 

@@ -6,17 +6,15 @@ leader writes loads to the log, which it does from its second minute on.
 """
 
 import asyncio
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from bench.api import target
 from bench.api.target import Fleet
 from bench.cli import Result, make_parser, run_benchmark
+from bench.drivers import Driver
 from bench.idle.kit import Counts, Part
 from coordinator.core.model.policy import Policy
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
@@ -45,11 +43,13 @@ async def measure(folder: Path, fleet: Fleet, seconds: float, *, polls_leader: b
         try:
             await nodes.start_all()
             path = f"/v1/namespaces/{fleet.namespace}"
-            await target.done(nodes, "PUT", path, {"kind": "fixed", "shard_count": fleet.shards})
-            await target.done(nodes, "PATCH", path, {"policy": STARTING})
+            await target.request_ok(
+                nodes, "PUT", path, {"kind": "fixed", "shard_count": fleet.shards}
+            )
+            await target.request_ok(nodes, "PATCH", path, {"policy": STARTING})
             urls = [nodes.api[await nodes.leader()]] if polls_leader else nodes.urls
             drivers = await _start_executors(folder, processes, fleet, urls)
-            await target.done(nodes, "PATCH", path, {"policy": RESTING})
+            await target.request_ok(nodes, "PATCH", path, {"policy": RESTING})
             await asyncio.sleep(PERIOD_S if seconds >= PERIOD_S else SETTLE_S)
             before = await nodes.leader(), await _count(drivers)
             percent = await _cpu_percent(processes, nodes, seconds)
@@ -73,14 +73,14 @@ async def measure(folder: Path, fleet: Fleet, seconds: float, *, polls_leader: b
 
 async def _start_executors(
     folder: Path, processes: Processes, fleet: Fleet, urls: list[str]
-) -> list[asyncio.subprocess.Process]:
+) -> list[Driver]:
     """Start the driver processes and wait until every shard runs."""
     drivers = []
     for first in range(0, fleet.executors, PER_PROCESS):
-        names, file = fleet.names[first : first + PER_PROCESS], folder / f"kit-{first}.json"
-        file.write_bytes(msgspec.json.encode(Part(urls, fleet.namespace, names, fleet.loads)))
-        argv = [sys.executable, "-m", "bench.idle.kit", str(file)]
-        drivers.append(await processes.start(file.stem, argv, has_output=True))
+        part = Part(urls, fleet.namespace, fleet.names[first : first + PER_PROCESS], fleet.loads)
+        drivers.append(
+            await Driver.start(folder, processes, f"kit-{first}", "bench.idle.kit", part)
+        )
     async with asyncio.timeout(READY_S):
         while (await _count(drivers)).running < fleet.shards:  # noqa: ASYNC110 - other processes
             await asyncio.sleep(1.0)
@@ -88,17 +88,10 @@ async def _start_executors(
     return drivers
 
 
-async def _count(drivers: list[asyncio.subprocess.Process]) -> Counts:
+async def _count(drivers: list[Driver]) -> Counts:
     total = Counts()
     for driver in drivers:
-        assert driver.stdin is not None
-        assert driver.stdout is not None
-        driver.stdin.write(b"\n")
-        async with asyncio.timeout(READY_S):
-            line = await driver.stdout.readline()
-        if not line:
-            raise RuntimeError("a process with executors has ended")
-        counts = msgspec.json.decode(line, type=Counts)
+        counts = await driver.query(Counts)
         total.running += counts.running
         total.stops += counts.stops
     return total

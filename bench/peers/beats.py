@@ -9,9 +9,7 @@ The comparison with Redis is repeated at the cadence of a fleet at rest, in whic
 in five has loads.
 """
 
-import asyncio
 import random
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -20,14 +18,14 @@ from statistics import median
 from typing import Final, Literal
 
 import aiohttp
-import msgspec
 
 from bench.api import target
-from bench.api.driven import driven
-from bench.api.driver import FIRST_SEQUENCE, Drive
+from bench.api.driver import FIRST_SEQUENCE, Load
+from bench.api.load import run_load
+from bench.drivers import Driver
 from bench.peers import etcd
-from bench.peers.driver import TTL_S, Keep, Kept, report
-from bench.peers.installed import lacks, start_redis
+from bench.peers.driver import TTL_S, Counts, Settings, report
+from bench.peers.installed import start_redis, unavailable_peers
 from coordinator.core.tracking.reports import REPORT_INTERVALS
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
@@ -49,9 +47,9 @@ async def ours(folder: Path, loads_every: int = 1) -> AsyncIterator[Measure]:
         nodes = Nodes(folder, processes)
         try:
             await nodes.start_all()
-            held = await target.furnish(nodes)
-            reports = target.heartbeats(target.USUAL, held, random.Random(1))
-            renewals = target.heartbeats(target.USUAL, held, random.Random(1), has_loads=False)
+            held = await target.create_fleet(nodes)
+            reports = target.heartbeats(target.TYPICAL, held, random.Random(1))
+            renewals = target.heartbeats(target.TYPICAL, held, random.Random(1), has_loads=False)
             beats = [
                 [
                     (renewals if (number + turn) % loads_every else reports)[number][0]
@@ -68,10 +66,10 @@ async def ours(folder: Path, loads_every: int = 1) -> AsyncIterator[Measure]:
         async def measure(seconds: float) -> tuple[int, float]:
             nonlocal sequence
             before_s = cpu_s(pids)
-            task = Drive(leader, beats, seconds, warm_up_s=0.0, first_sequence=sequence)
-            found = await driven(folder, processes, task)
-            sequence = found.last_sequence
-            return found.answers, cpu_s(pids) - before_s
+            task = Load(leader, beats, seconds, warm_up_s=0.0, first_sequence=sequence)
+            result = await run_load(folder, processes, task)
+            sequence = result.last_sequence
+            return result.responses, cpu_s(pids) - before_s
 
         yield measure
 
@@ -81,7 +79,7 @@ async def of_etcd(folder: Path) -> AsyncIterator[Measure]:
     """Start three etcd nodes. Requests go to the leader."""
     async with Processes(folder) as processes:
         url, *_ = await etcd.start(folder, processes)
-        yield _kept(folder, processes, "etcd", url)
+        yield _measure_with_driver(folder, processes, "etcd", url)
 
 
 @asynccontextmanager
@@ -90,12 +88,12 @@ async def of_etcd_by_http(folder: Path) -> AsyncIterator[Measure]:
     async with Processes(folder) as processes:
         url, *_ = await etcd.start(folder, processes)
         pids = processes.pids
-        fleet = target.USUAL
+        fleet = target.TYPICAL
         async with aiohttp.ClientSession() as session:
             for number in range(1, fleet.executors + 1):
                 lease = {"TTL": str(TTL_S), "ID": str(number)}
-                async with session.post(f"{url}/v3/lease/grant", json=lease) as answer:
-                    answer.raise_for_status()
+                async with session.post(f"{url}/v3/lease/grant", json=lease) as response:
+                    response.raise_for_status()
         beats = [
             [etcd.keep_alive(number), etcd.put(f"/executors/{number}", report(fleet.loads, number))]
             for number in range(1, fleet.executors + 1)
@@ -103,8 +101,8 @@ async def of_etcd_by_http(folder: Path) -> AsyncIterator[Measure]:
 
         async def measure(seconds: float) -> tuple[int, float]:
             before_s = cpu_s(pids)
-            found = await driven(folder, processes, Drive(url, beats, seconds, warm_up_s=0.0))
-            return found.answers // 2, cpu_s(pids) - before_s
+            result = await run_load(folder, processes, Load(url, beats, seconds, warm_up_s=0.0))
+            return result.responses // 2, cpu_s(pids) - before_s
 
         yield measure
 
@@ -114,10 +112,12 @@ async def of_redis(folder: Path, loads_every: int = 1) -> AsyncIterator[Measure]
     """Start one Redis without persistence."""
     async with Processes(folder) as processes:
         port = await start_redis(folder, processes)
-        yield _kept(folder, processes, "redis", f"redis://127.0.0.1:{port}", loads_every)
+        yield _measure_with_driver(
+            folder, processes, "redis", f"redis://127.0.0.1:{port}", loads_every
+        )
 
 
-def _kept(
+def _measure_with_driver(
     folder: Path,
     processes: Processes,
     system: Literal["etcd", "redis"],
@@ -127,21 +127,13 @@ def _kept(
     pids = processes.pids
 
     async def measure(seconds: float) -> tuple[int, float]:
-        fleet = target.USUAL
-        path = folder / "keep.json"
-        keep = Keep(system, url, fleet.executors, fleet.loads, seconds, loads_every)
-        path.write_bytes(msgspec.json.encode(keep))
+        fleet = target.TYPICAL
+        settings = Settings(system, url, fleet.executors, fleet.loads, seconds, loads_every)
         before_s = cpu_s(pids)
-        argv = [sys.executable, "-m", "bench.peers.driver", str(path)]
-        process = await processes.start("keeper", argv, has_output=True)
-        if process.stdout is None:
-            raise RuntimeError("the driver has no output")
-        async with asyncio.timeout(seconds + SLACK_S):
-            line = await process.stdout.readline()
-        await processes.kill("keeper")
-        if not line:
-            raise RuntimeError(f"the driver failed; see {folder / 'keeper.log'}")
-        return msgspec.json.decode(line, type=Kept).beats, cpu_s(pids) - before_s
+        driver = await Driver.start(folder, processes, "driver", "bench.peers.driver", settings)
+        counts = await driver.read(Counts, seconds + SLACK_S)
+        await processes.kill("driver")
+        return counts.beats, cpu_s(pids) - before_s
 
     return measure
 
@@ -163,32 +155,32 @@ async def run(
     folder: Path, seconds: float, rounds: int, systems: dict[str, System]
 ) -> dict[str, list[float]]:
     """Measure heartbeats per CPU second, alternating between the systems."""
-    found: dict[str, list[float]] = {}
+    result: dict[str, list[float]] = {}
     for number in range(rounds):
         for name, system in systems.items():
-            if name in lacks():
+            if name in unavailable_peers():
                 continue
             at = folder / f"{name}-{number}"
             at.mkdir(parents=True)
             async with system(at) as measure:
                 beats, spent_s = await measure(seconds)
-            found.setdefault(name, []).append(beats / spent_s)
+            result.setdefault(name, []).append(beats / spent_s)
             progress(
                 f"round {number + 1}  {name:9} {beats / seconds:8,.0f} beats/s"
                 f"  {beats / spent_s:8,.0f} per CPU second of all its processes"
             )
-    return found
+    return result
 
 
-def rows_of(found: dict[str, list[float]], names: dict[str, str], name: str = OURS) -> list[Row]:
+def rows_of(result: dict[str, list[float]], names: dict[str, str], name: str = OURS) -> list[Row]:
     """Compare with each peer, using median rates and the median per-round ratio."""
-    mine = found["ours"]
+    our_value = result["ours"]
     rows = []
-    for peer, theirs in found.items():
+    for peer, theirs in result.items():
         if peer == "ours":
             continue
-        label, value = f"{name}_{peer}", median(mine)
+        label, value = f"{name}_{peer}", median(our_value)
         row = higher_is_better(label, value, "per core s", names[peer], median(theirs))
-        ratio = median(a / b for a, b in zip(mine, theirs, strict=True))
+        ratio = median(a / b for a, b in zip(our_value, theirs, strict=True))
         rows.append(Row(row.name, row.value, row.unit, row.peer, row.peer_value, ratio))
-    return rows or [Row(name, median(mine), "per core s")]
+    return rows or [Row(name, median(our_value), "per core s")]

@@ -21,7 +21,7 @@ from typing import Final
 from bench.api import target
 from bench.cli import Result, make_parser, run_benchmark
 from bench.peers import beats, handoffs, watching
-from bench.peers.installed import lacks, names
+from bench.peers.installed import names, unavailable_peers
 from tests.rig.results import Row, progress
 
 PARTS: Final = ("beats", "rest", "routers", "moves")
@@ -29,24 +29,24 @@ PARTS: Final = ("beats", "rest", "routers", "moves")
 
 async def run(folder: Path, parts: tuple[str, ...], seconds: float, rounds: int) -> Result:
     """Run the selected parts."""
-    told, skipped = names(), lacks()
+    labels, skipped = names(), unavailable_peers()
     for peer, reason in skipped.items():
         progress(f"{peer} is skipped: {reason}")
     rows: list[Row] = []
     if "beats" in parts:
-        rows += beats.rows_of(await beats.run(folder, seconds, rounds, beats.SYSTEMS), told)
+        rows += beats.rows_of(await beats.run(folder, seconds, rounds, beats.SYSTEMS), labels)
     if "rest" in parts:
-        found = await beats.run(folder / "rest", seconds, rounds, beats.SYSTEMS_AT_REST)
-        rows += beats.rows_of(found, told, beats.AT_REST)
+        result = await beats.run(folder / "rest", seconds, rounds, beats.SYSTEMS_AT_REST)
+        rows += beats.rows_of(result, labels, beats.AT_REST)
     if "routers" in parts:
-        rows += watching.rows_of(await watching.run(folder, rounds), told)
+        rows += watching.rows_of(await watching.run(folder, rounds), labels)
     if "moves" in parts:
-        rows += handoffs.rows_of(await handoffs.run(folder, rounds), told)
+        rows += handoffs.rows_of(await handoffs.run(folder, rounds), labels)
     details = {
-        "executors": target.USUAL.executors,
-        "loads_per_heartbeat": target.USUAL.loads,
+        "executors": target.TYPICAL.executors,
+        "loads_per_heartbeat": target.TYPICAL.loads,
         "routers": watching.ROUTERS,
-        "peers": told,
+        "peers": labels,
         "skipped": skipped,
     }
     return Result(rows, details)

@@ -19,7 +19,7 @@ TTL_S: Final = 60
 """Long enough not to expire on a busy machine."""
 
 
-class Keep(msgspec.Struct, frozen=True):
+class Settings(msgspec.Struct, frozen=True):
     """The driver's settings."""
 
     system: Literal["etcd", "redis"]
@@ -31,7 +31,7 @@ class Keep(msgspec.Struct, frozen=True):
     """For Redis: one in this many heartbeats has loads. The others only renew the lease."""
 
 
-class Kept(msgspec.Struct, frozen=True):
+class Counts(msgspec.Struct, frozen=True):
     """The driver's results."""
 
     beats: int
@@ -58,27 +58,27 @@ def field(number: int, value: int | bytes) -> bytes:
 
 def varint(value: int) -> bytes:
     """Encode a protobuf varint."""
-    found = bytearray()
+    result = bytearray()
     while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
+        result.append(value & 0x7F | 0x80)
         value >>= 7
-    found.append(value)
-    return bytes(found)
+    result.append(value)
+    return bytes(result)
 
 
-async def etcd(keep: Keep) -> list[Beat]:
+async def etcd(settings: Settings) -> list[Beat]:
     """Renew a lease and put the loads under it. etcd has no single call for both."""
     import grpc.aio
 
-    channel = grpc.aio.insecure_channel(urlsplit(keep.url).netloc)
+    channel = grpc.aio.insecure_channel(urlsplit(settings.url).netloc)
     grant = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
     put = channel.unary_unary("/etcdserverpb.KV/Put")
     alive = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")
-    found = []
-    for number in range(1, keep.executors + 1):
+    result = []
+    for number in range(1, settings.executors + 1):
         await grant(field(1, TTL_S) + field(2, number))
-        found.append(_etcd_beat(put, alive(), number, keep.loads))
-    return found
+        result.append(_etcd_beat(put, alive(), number, settings.loads))
+    return result
 
 
 def _etcd_beat(put: Any, stream: Any, number: int, loads: int) -> Beat:
@@ -89,8 +89,8 @@ def _etcd_beat(put: Any, stream: Any, number: int, loads: int) -> Beat:
         nonlocal beats
         beats += 1
         await stream.write(field(1, number))
-        answer = await stream.read()
-        if field(3, TTL_S) not in answer:
+        response = await stream.read()
+        if field(3, TTL_S) not in response:
             raise RuntimeError(f"the lease of executor {number} expired")
         value = json.dumps(report(loads, beats)).encode()
         await put(field(1, name) + field(2, value) + field(3, number))
@@ -101,24 +101,24 @@ def _etcd_beat(put: Any, stream: Any, number: int, loads: int) -> Beat:
 # ------------------------------------------------------------------------- Redis, its own protocol
 
 
-async def redis(keep: Keep) -> list[Beat]:
+async def redis(settings: Settings) -> list[Beat]:
     """Set an expiring key and, when loads are due, their hash in the same round trip."""
-    parts = urlsplit(keep.url)
-    found = []
-    for number in range(keep.executors):
+    parts = urlsplit(settings.url)
+    result = []
+    for number in range(settings.executors):
         reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
-        found.append(_redis_beat(reader, writer, number, keep))
-    return found
+        result.append(_redis_beat(reader, writer, number, settings))
+    return result
 
 
 def command(*words: str) -> bytes:
     """Encode a Redis command."""
-    coded = [word.encode() for word in words]
-    return b"*%d\r\n" % len(coded) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in coded)
+    encode = [word.encode() for word in words]
+    return b"*%d\r\n" % len(encode) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in encode)
 
 
 def _redis_beat(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, keep: Keep
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, settings: Settings
 ) -> Beat:
     beats = number  # executors do not all report at once
 
@@ -126,14 +126,16 @@ def _redis_beat(
         nonlocal beats
         beats += 1
         commands = [command("SET", f"alive:{number}", str(beats), "EX", str(TTL_S))]
-        if beats % keep.loads_every == 0:
-            flat = [word for pair in report(keep.loads, beats).items() for word in map(str, pair)]
+        if beats % settings.loads_every == 0:
+            flat = [
+                word for pair in report(settings.loads, beats).items() for word in map(str, pair)
+            ]
             commands.append(command("HSET", f"loads:{number}", *flat))
         writer.write(b"".join(commands))
         for _ in commands:
-            answer = await reader.readline()
-            if not answer.startswith((b"+", b":")):
-                raise RuntimeError(f"redis: {answer!r}")
+            response = await reader.readline()
+            if not response.startswith((b"+", b":")):
+                raise RuntimeError(f"redis: {response!r}")
 
     return beat
 
@@ -141,22 +143,22 @@ def _redis_beat(
 # ------------------------------------------------------------------------- both
 
 
-async def run(keep: Keep) -> Kept:
+async def run(settings: Settings) -> Counts:
     """Send every executor's heartbeats in a closed loop for the configured time."""
-    beats = await (etcd(keep) if keep.system == "etcd" else redis(keep))
+    beats = await (etcd(settings) if settings.system == "etcd" else redis(settings))
     done = 0
-    end = time.monotonic() + keep.seconds
+    end = time.monotonic() + settings.seconds
 
-    async def go(beat: Beat) -> None:
+    async def run(beat: Beat) -> None:
         nonlocal done
         while time.monotonic() < end:
             await beat()
             done += 1
 
-    await asyncio.gather(*map(go, beats))
-    return Kept(done, done / keep.seconds)
+    await asyncio.gather(*map(run, beats))
+    return Counts(done, done / settings.seconds)
 
 
 if __name__ == "__main__":
-    told = asyncio.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Keep)))
-    print(msgspec.json.encode(told).decode(), flush=True)
+    counts = asyncio.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Settings)))
+    print(msgspec.json.encode(counts).decode(), flush=True)

@@ -17,11 +17,11 @@ from bench.api.driver import Request
 from tests.rig.processes import Processes, free_ports
 
 READY_S: Final = 30.0
-ASK_S: Final = 2.0
-LOOK_S: Final = 0.1
+REQUEST_TIMEOUT_S: Final = 2.0
+POLL_S: Final = 0.1
 
 
-def lack() -> str | None:
+def unavailable_reason() -> str | None:
     """Return the reason etcd is unavailable, or None."""
     if shutil.which("etcd") is None:
         return "etcd is not installed (Debian: etcd-server)"
@@ -50,17 +50,19 @@ async def start(folder: Path, processes: Processes) -> list[str]:
 
 async def _leader(clients: list[str]) -> str:
     end = time.monotonic() + READY_S
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_S)) as session:
+    async with aiohttp.ClientSession(
+        timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
+    ) as session:
         while time.monotonic() < end:
             for url in clients:
                 try:
-                    async with session.post(f"{url}/v3/maintenance/status", data="{}") as answer:
-                        told = await answer.json()
+                    async with session.post(f"{url}/v3/maintenance/status", data="{}") as response:
+                        body = await response.json()
                 except (aiohttp.ClientError, TimeoutError):
                     continue
-                if told.get("leader") and told["leader"] == told["header"]["member_id"]:
+                if body.get("leader") and body["leader"] == body["header"]["member_id"]:
                     return url
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
     raise TimeoutError(f"etcd has no leader within {READY_S:g} s")
 
 
@@ -71,19 +73,19 @@ def version_of(text: str) -> str:
 
 def put(key: str, value: object) -> Request:
     """Build a write request for the v3 JSON gateway."""
-    body = {"key": coded(key), "value": coded(json.dumps(value))}
+    body = {"key": encode(key), "value": encode(json.dumps(value))}
     return Request("POST", "/v3/kv/put", json.dumps(body).encode())
 
 
 def get(key: str) -> Request:
     """Build a read request."""
-    return Request("POST", "/v3/kv/range", json.dumps({"key": coded(key)}).encode())
+    return Request("POST", "/v3/kv/range", json.dumps({"key": encode(key)}).encode())
 
 
 def swap(key: str, revision: int, value: object) -> Request:
     """Build a write conditional on the key's last revision; 0 means the key is absent."""
-    unchanged = {"target": "MOD", "key": coded(key), "mod_revision": str(revision)}
-    put = {"request_put": {"key": coded(key), "value": coded(json.dumps(value))}}
+    unchanged = {"target": "MOD", "key": encode(key), "mod_revision": str(revision)}
+    put = {"request_put": {"key": encode(key), "value": encode(json.dumps(value))}}
     return Request(
         "POST", "/v3/kv/txn", json.dumps({"compare": [unchanged], "success": [put]}).encode()
     )
@@ -91,7 +93,7 @@ def swap(key: str, revision: int, value: object) -> Request:
 
 def watch(prefix: str) -> Request:
     """Build a request that streams the changes under a prefix, one per line."""
-    wanted = {"key": coded(prefix), "range_end": beyond(prefix)}
+    wanted = {"key": encode(prefix), "range_end": range_end(prefix)}
     return Request("POST", "/v3/watch", json.dumps({"create_request": wanted}).encode())
 
 
@@ -100,22 +102,22 @@ def keep_alive(lease: int) -> Request:
     return Request("POST", "/v3/lease/keepalive", json.dumps({"ID": str(lease)}).encode())
 
 
-def coded(text: str) -> str:
+def encode(text: str) -> str:
     """Encode a key or value for the gateway."""
     return base64.b64encode(text.encode()).decode()
 
 
-def text_of(told: str) -> str:
+def decode(body: str) -> str:
     """Decode a key or value from the gateway."""
-    return base64.b64decode(told).decode()
+    return base64.b64decode(body).decode()
 
 
-def decoded(value: str) -> dict[str, str]:
+def decode_json(value: str) -> dict[str, str]:
     """Decode a JSON value from the gateway."""
-    found: dict[str, str] = json.loads(text_of(value))
-    return found
+    result: dict[str, str] = json.loads(decode(value))
+    return result
 
 
-def beyond(prefix: str) -> str:
+def range_end(prefix: str) -> str:
     """Return the encoded range end for a prefix."""
-    return coded(prefix[:-1] + chr(ord(prefix[-1]) + 1))
+    return encode(prefix[:-1] + chr(ord(prefix[-1]) + 1))

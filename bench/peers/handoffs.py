@@ -21,7 +21,7 @@ import aiohttp
 
 from bench.api import target
 from bench.peers import etcd
-from bench.peers.installed import lacks
+from bench.peers.installed import unavailable_peers
 from shard_coordinator import Executor, Operator, Shard
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
@@ -37,7 +37,7 @@ updates, so back-to-back moves would measure that limit."""
 MOVED_S: Final = 10.0
 NAMESPACE: Final = "moved"
 
-Order = Callable[[str, str], Awaitable[None]]
+Move = Callable[[str, str], Awaitable[None]]
 """Move this shard to this executor."""
 
 
@@ -74,7 +74,7 @@ class Served:
 
     starts: Starts
     pids: list[int]
-    order: Order
+    move: Move
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +95,14 @@ async def ours(folder: Path) -> AsyncIterator[Served]:
         stack.push_async_callback(nodes.close)
         await nodes.start_all()
         space = {"kind": "fixed", "shard_count": SHARDS, "policy": target.POLICY}
-        await target.done(nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", space)
+        await target.request_ok(nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", space)
         starts = Starts()
         for name in EXECUTORS:
             executor = Executor(
                 nodes.urls,
                 namespace=NAMESPACE,
                 name=name,
-                on_start=_noting(starts, name),
+                on_start=_recording(starts, name),
                 on_stop=_nothing,
             )
             await stack.enter_async_context(executor)
@@ -110,14 +110,14 @@ async def ours(folder: Path) -> AsyncIterator[Served]:
         stack.push_async_callback(operator.close)
         await starts.until_all()
 
-        async def order(key: str, executor: str) -> None:
+        async def move(key: str, executor: str) -> None:
             await operator.move_shard(NAMESPACE, key, executor, reason="bench.peers")
 
         pids = processes.pids
-        yield Served(starts, pids, order)
+        yield Served(starts, pids, move)
 
 
-def _noting(starts: Starts, name: str) -> Callable[[Shard], Awaitable[None]]:
+def _recording(starts: Starts, name: str) -> Callable[[Shard], Awaitable[None]]:
     async def on_start(shard: Shard) -> None:
         starts.note(shard.key, name)
 
@@ -143,18 +143,18 @@ class EtcdExecutor:
         waiting = aiohttp.ClientTimeout(total=None)
         async with self._session.post(
             f"{self._url}{request.path}", data=request.body, timeout=waiting
-        ) as answer:
-            answer.raise_for_status()
-            async for line in answer.content:
+        ) as response:
+            response.raise_for_status()
+            async for line in response.content:
                 result = json.loads(line)["result"]
                 if result.get("created"):
                     is_watching.set()
                 for event in result.get("events", ()):
-                    await self._see(event["kv"])
+                    await self._on_event(event["kv"])
 
-    async def _see(self, pair: dict[str, str]) -> None:
-        record = etcd.decoded(pair["value"])
-        key = etcd.text_of(pair["key"])
+    async def _on_event(self, pair: dict[str, str]) -> None:
+        record = etcd.decode_json(pair["value"])
+        key = etcd.decode(pair["key"])
         if "to" in record and record["owner"] == self._name:
             handed = {"owner": record["to"]}
             await swap(self._session, self._url, key, int(pair["mod_revision"]), handed)
@@ -167,9 +167,9 @@ async def swap(
 ) -> None:
     """Write the key if it is unchanged since that revision. Raises on a conflict."""
     request = etcd.swap(key, revision, record)
-    async with session.post(f"{url}{request.path}", data=request.body) as answer:
-        answer.raise_for_status()
-        if not (await answer.json()).get("succeeded"):
+    async with session.post(f"{url}{request.path}", data=request.body) as response:
+        response.raise_for_status()
+        if not (await response.json()).get("succeeded"):
             raise RuntimeError(f"conflicting write to {key}")
 
 
@@ -190,24 +190,24 @@ async def of_etcd(folder: Path) -> AsyncIterator[Served]:
                 await swap(session, url, f"/shards/{number}", 0, {"owner": EXECUTORS[0]})
                 await starts.until(str(number), EXECUTORS[0])
 
-            async def order(key: str, executor: str) -> None:
+            async def move(key: str, executor: str) -> None:
                 record, revision = await _read(session, url, f"/shards/{key}")
                 ordered = {"owner": record["owner"], "to": executor}
                 await swap(session, url, f"/shards/{key}", revision, ordered)
 
             pids = processes.pids
-            yield Served(starts, pids, order)
+            yield Served(starts, pids, move)
             for task in tasks:
                 task.cancel()
 
 
 async def _read(session: aiohttp.ClientSession, url: str, key: str) -> tuple[dict[str, str], int]:
     request = etcd.get(key)
-    async with session.post(f"{url}{request.path}", data=request.body) as answer:
-        answer.raise_for_status()
-        told: dict[str, Any] = await answer.json()
-    (pair,) = told["kvs"]
-    return etcd.decoded(pair["value"]), int(pair["mod_revision"])
+    async with session.post(f"{url}{request.path}", data=request.body) as response:
+        response.raise_for_status()
+        body: dict[str, Any] = await response.json()
+    (pair,) = body["kvs"]
+    return etcd.decode_json(pair["value"]), int(pair["mod_revision"])
 
 
 async def moved(served: Served) -> Moved:
@@ -219,10 +219,10 @@ async def moved(served: Served) -> Moved:
         key = str(number % SHARDS)
         first, second = EXECUTORS
         to = second if served.starts.owners[key] == first else first
-        ordered_at = time.monotonic()
-        await served.order(key, to)
+        requested_at = time.monotonic()
+        await served.move(key, to)
         await served.starts.until(key, to)
-        took_s.append(time.monotonic() - ordered_at)
+        took_s.append(time.monotonic() - requested_at)
     return Moved(median(took_s), (cpu_s(served.pids) - before_s) / MOVES)
 
 
@@ -232,31 +232,31 @@ SYSTEMS: Final[dict[str, System]] = {"ours": ours, "etcd_http": of_etcd}
 
 async def run(folder: Path, rounds: int) -> dict[str, list[Moved]]:
     """Run all rounds, alternating between the systems."""
-    found: dict[str, list[Moved]] = {}
+    result: dict[str, list[Moved]] = {}
     for number in range(rounds):
         for name, system in SYSTEMS.items():
-            if name in lacks():
+            if name in unavailable_peers():
                 continue
             at = folder / f"moved-{name}-{number}"
             at.mkdir()
             async with system(at) as served:
-                told = await moved(served)
-            found.setdefault(name, []).append(told)
+                move = await moved(served)
+            result.setdefault(name, []).append(move)
             progress(
-                f"round {number + 1}  {name:9} a move takes {told.move_s * 1e3:6.1f} ms,"
-                f" {told.cpu_s * 1e3:6.2f} ms server CPU"
+                f"round {number + 1}  {name:9} a move takes {move.move_s * 1e3:6.1f} ms,"
+                f" {move.cpu_s * 1e3:6.2f} ms server CPU"
             )
-    return found
+    return result
 
 
-def rows_of(found: dict[str, list[Moved]], names: dict[str, str]) -> list[Row]:
+def rows_of(result: dict[str, list[Moved]], names: dict[str, str]) -> list[Row]:
     """Compare our medians over all rounds with etcd's."""
     rows = []
-    for peer, theirs in found.items():
+    for peer, theirs in result.items():
         if peer == "ours":
             continue
         for field, label in (("move_s", "move"), ("cpu_s", "move_processor_time")):
-            mine = median(getattr(one, field) for one in found["ours"])
-            beside = median(getattr(one, field) for one in theirs)
-            rows.append(lower_is_better(f"{label}_{peer}", mine, "s", names[peer], beside))
+            our_value = median(getattr(one, field) for one in result["ours"])
+            peer_value = median(getattr(one, field) for one in theirs)
+            rows.append(lower_is_better(f"{label}_{peer}", our_value, "s", names[peer], peer_value))
     return rows

@@ -37,9 +37,9 @@ class EtcdRouter(asyncio.Protocol):
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
             if b'"events"' in line:
-                found = _REVISION.search(line)
-                if found is not None:
-                    self._fleet.note(int(found[1]), len(line))
+                match = _REVISION.search(line)
+                if match is not None:
+                    self._fleet.note(int(match[1]), len(line))
             elif b'"created":true' in line:
                 self._fleet.waiting += 1
             elif line.startswith(b"HTTP/1.1 ") and b" 200 " not in line:
@@ -55,7 +55,9 @@ async def run(wanted: Watch) -> None:
     async def connect(number: int) -> None:
         parts = urlsplit(wanted.urls[number % len(wanted.urls)])
         async with fleet.room:
-            await loop.create_connection(lambda: EtcdRouter(fleet), parts.hostname, parts.port)
+            await loop.create_connection(
+                lambda: EtcdRouter(fleet), parts.hostname or "", parts.port or 80
+            )
 
     began = time.monotonic()
     await asyncio.gather(*map(connect, range(wanted.routers)))

@@ -20,7 +20,7 @@ from bench.api import target
 from bench.fanout.routers import Watch
 from bench.fanout.watchers import Watchers
 from bench.peers import etcd
-from bench.peers.installed import lacks
+from bench.peers.installed import unavailable_peers
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -47,7 +47,7 @@ class Watched:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Notification:
     """The results of one round."""
 
     last_s: float
@@ -65,7 +65,7 @@ async def ours(folder: Path) -> AsyncIterator[Watched]:
             await nodes.start_all()
             space = f"/v1/namespaces/{NAMESPACE}"
             kind = {"kind": "fixed", "shard_count": SHARDS, "policy": target.POLICY}
-            await target.done(nodes, "PUT", space, kind)
+            await target.request_ok(nodes, "PUT", space, kind)
             cursor = await _cursor(nodes, space)
             pids = processes.pids
             watch = Watch(nodes.urls, f"{space}/routing", cursor, ROUTERS)
@@ -73,7 +73,7 @@ async def ours(folder: Path) -> AsyncIterator[Watched]:
 
             async def change(number: int) -> int:
                 path = f"{space}/shards/{number}/drain"
-                await target.done(nodes, "POST", path, {"reason": "bench.peers"})
+                await target.request_ok(nodes, "POST", path, {"reason": "bench.peers"})
                 return int((await _cursor(nodes, space)).rpartition(":")[2])
 
             yield Watched(watchers, pids, change)
@@ -82,8 +82,8 @@ async def ours(folder: Path) -> AsyncIterator[Watched]:
 
 
 async def _cursor(nodes: Nodes, space: str) -> str:
-    told: dict[str, Any] = json.loads(await target.done(nodes, "GET", f"{space}/routing"))
-    return str(told["cursor"])
+    body: dict[str, Any] = json.loads(await target.request_ok(nodes, "GET", f"{space}/routing"))
+    return str(body["cursor"])
 
 
 @asynccontextmanager
@@ -94,10 +94,10 @@ async def of_etcd(folder: Path) -> AsyncIterator[Watched]:
 
         async def change(number: int) -> int:
             request = etcd.put(f"/shards/{number}", {"owner": f"executor-{number}"})
-            async with session.post(f"{urls[0]}{request.path}", data=request.body) as answer:
-                answer.raise_for_status()
-                told: dict[str, Any] = await answer.json()
-            return int(told["header"]["revision"])
+            async with session.post(f"{urls[0]}{request.path}", data=request.body) as response:
+                response.raise_for_status()
+                body: dict[str, Any] = await response.json()
+            return int(body["header"]["revision"])
 
         for number in range(SHARDS):
             await change(number)
@@ -107,52 +107,55 @@ async def of_etcd(folder: Path) -> AsyncIterator[Watched]:
         yield Watched(watchers, pids, change)
 
 
-async def told_of(watched: Watched) -> Told:
+async def measure(watched: Watched) -> Notification:
     """Change one shard per second and wait until every router is notified."""
     last_s: list[float] = []
     before_s, began = cpu_s(watched.pids), time.monotonic()
     for number in range(CHANGES):
-        ordered_at = time.monotonic()
+        requested_at = time.monotonic()
         revision = await watched.change(number)
         seen = await watched.watchers.reached(revision)
-        last_s.append(seen.last_at - ordered_at)
+        last_s.append(seen.last_at - requested_at)
         await asyncio.sleep(max(0.0, began + (number + 1) * EVERY_S - time.monotonic()))
     spent_s, passed_s = cpu_s(watched.pids) - before_s, time.monotonic() - began
-    return Told(median(last_s), spent_s / watched.watchers.routers / passed_s * 1e6)
+    return Notification(median(last_s), spent_s / watched.watchers.routers / passed_s * 1e6)
 
 
 System = Callable[[Path], AbstractAsyncContextManager[Watched]]
 SYSTEMS: Final[dict[str, System]] = {"ours": ours, "etcd_http": of_etcd}
 
 
-async def run(folder: Path, rounds: int) -> dict[str, list[Told]]:
+async def run(folder: Path, rounds: int) -> dict[str, list[Notification]]:
     """Run all rounds, alternating between the systems."""
-    found: dict[str, list[Told]] = {}
+    result: dict[str, list[Notification]] = {}
     for number in range(rounds):
         for name, system in SYSTEMS.items():
-            if name in lacks():
+            if name in unavailable_peers():
                 continue
             at = folder / f"watched-{name}-{number}"
             at.mkdir()
             async with system(at) as watched:
-                told = await told_of(watched)
-            found.setdefault(name, []).append(told)
+                notification = await measure(watched)
+            result.setdefault(name, []).append(notification)
             progress(
                 f"round {number + 1}  {name:9} the last of {ROUTERS:,} routers notified in"
-                f" {told.last_s * 1e3:7.1f} ms, {told.cpu_us:6.1f} us per router and second"
+                f" {notification.last_s * 1e3:7.1f} ms,"
+                f" {notification.cpu_us:6.1f} us per router and second"
             )
-    return found
+    return result
 
 
-def rows_of(found: dict[str, list[Told]], names: dict[str, str]) -> list[Row]:
+def rows_of(result: dict[str, list[Notification]], names: dict[str, str]) -> list[Row]:
     """Compare our medians over all rounds with each peer's."""
     rows = []
-    for peer, theirs in found.items():
+    for peer, theirs in result.items():
         if peer == "ours":
             continue
         for name, unit in (("last_s", "s"), ("cpu_us", "us")):
-            mine = median(getattr(one, name) for one in found["ours"])
-            beside = median(getattr(one, name) for one in theirs)
+            our_value = median(getattr(one, name) for one in result["ours"])
+            peer_value = median(getattr(one, name) for one in theirs)
             label = {"last_s": "routers_know", "cpu_us": "cpu_per_router_second"}[name]
-            rows.append(lower_is_better(f"{label}_{peer}", mine, unit, names[peer], beside))
+            rows.append(
+                lower_is_better(f"{label}_{peer}", our_value, unit, names[peer], peer_value)
+            )
     return rows

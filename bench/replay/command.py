@@ -41,7 +41,7 @@ class Row:
     moves: int
     moved_load: float
     moves_again: int
-    steps_judged: int
+    steps_scored: int
     seconds: float
 
 
@@ -62,7 +62,7 @@ def played(
 
 
 def row_of(
-    series: Series, options: argparse.Namespace, horizon_s: float, method: str, found: Played
+    series: Series, options: argparse.Namespace, horizon_s: float, method: str, result: Played
 ) -> Row:
     """Summarize one method's results."""
     return Row(
@@ -71,19 +71,19 @@ def row_of(
         level=options.level,
         executors=options.executors,
         horizon_s=horizon_s,
-        excess_over_best=mean(found.excess),
-        moves=found.moves,
-        moved_load=found.moved_load,
-        moves_again=found.moves_again,
-        steps_judged=len(found.excess),
-        seconds=found.seconds,
+        excess_over_best=mean(result.excess),
+        moves=result.moves,
+        moved_load=result.moved_load,
+        moves_again=result.moves_again,
+        steps_scored=len(result.excess),
+        seconds=result.seconds,
     )
 
 
-def draw(series: Series, found: Played, options: argparse.Namespace) -> None:
+def draw(series: Series, result: Played, options: argparse.Namespace) -> None:
     """Plot the hottest, mean and coldest executor over time."""
     hours = series.step_s / 3600.0
-    track = [(at * hours, *values) for at, values in enumerate(found.track)]
+    track = [(at * hours, *values) for at, values in enumerate(result.track)]
     named = {
         name: [(one[0], one[1 + place]) for one in track]
         for place, name in enumerate(("hottest", "mean", "coldest"))
@@ -100,11 +100,11 @@ def main(argv: Sequence[str]) -> int:
     options = _parser().parse_args(argv)
     series = read_series(options.series, is_weighed=options.weigh)
     for at, horizon_s in enumerate(options.horizon_s):
-        for method, found in played(series, options, horizon_s):
-            row = row_of(series, options, horizon_s, method, found)
+        for method, result in played(series, options, horizon_s):
+            row = row_of(series, options, horizon_s, method, result)
             print(json.dumps(asdict(row)) if options.json else _line(row), flush=True)
             if method == "ours" and at == 0:
-                draw(series, found, options)
+                draw(series, result, options)
     if options.json:
         print(json.dumps({"series": series.name, "level": options.level}))
     return 0

@@ -68,13 +68,13 @@ class _Player:
     def played(self) -> Played:
         series, setting = self._series, self._setting
         for step, loads in enumerate(series.steps):
-            self._hear(step, loads)
-            self._judge(step)
+            self._smooth(step, loads)
+            self._score(step)
             if self._rule is not None and step >= setting.on_after:
                 self._plan(step, self._rule)
         return self._found
 
-    def _hear(self, step: int, loads: Mapping[str, float]) -> None:
+    def _smooth(self, step: int, loads: Mapping[str, float]) -> None:
         """Every executor reports all its shards, as with each heartbeat."""
         owned: list[dict[str, float]] = [{} for _ in range(self._setting.executors)]
         for key, at in self._where.items():
@@ -89,7 +89,7 @@ class _Player:
             for key, load in self._window.popleft().items():
                 self._sums[key] = max(0.0, self._sums[key] - load)
 
-    def _judge(self, step: int) -> None:
+    def _score(self, step: int) -> None:
         on = [0.0] * self._setting.executors
         for key, load in self._sums.items():
             on[self._where[key]] += load
@@ -108,7 +108,7 @@ class _Player:
         self._found.seconds += perf_counter() - began
         self._where = fleet.where
         self._found.moves += len(moved)
-        self._found.moved_load += fleet.tally.load / (fsum(fleet.totals) or 1.0)
+        self._found.moved_load += fleet.move_counts.load / (fsum(fleet.totals) or 1.0)
         self._found.moves_again += sum(key in self._moved_at for key in moved)
         self._moved_at.update(dict.fromkeys(moved, step))
 

@@ -19,7 +19,7 @@ from shard_coordinator.executor.assignments import POLL_WAIT_S, PREFER
 from tests.rig.nodes import Nodes
 
 CONNECTIONS: Final = 16
-ASK_S: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0
 QUIET_S: Final = 1.0
 OK: Final = 200
 CLOSED: Final = 409
@@ -43,24 +43,24 @@ class Member:
     """One executor."""
 
     name: str
-    life: int = 1
+    generation: int = 1
     sequence: int = 0
     shards: bytes = b"{}"
     """Its report, encoded once: this process shares its cores with the nodes."""
     acknowledged_at: float = 0.0
     """When its last acknowledged heartbeat was sent, on the machine's monotonic clock."""
     is_silent: bool = False
-    told_at: float = 0.0
+    notified_at: float = 0.0
     """When it last received assignments."""
 
     @property
     def incarnation(self) -> str:
         """The current incarnation id."""
-        return f"{self.name}-{self.life}"
+        return f"{self.name}-{self.generation}"
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """Start a new incarnation without shards after losing the lease."""
-        self.life += 1
+        self.generation += 1
         self.sequence, self.shards, self.acknowledged_at = 0, b"{}", 0.0
 
 
@@ -82,7 +82,7 @@ class Executors:
         """Register all executors concurrently."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0),
-            timeout=aiohttp.ClientTimeout(total=ASK_S),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
         )
         self._leader = self._nodes.api[await self._nodes.leader()]
         for first in range(0, len(self.members), CONNECTIONS):
@@ -102,27 +102,27 @@ class Executors:
         The heartbeat contents do not change.
         """
         for member, node in zip(self.members, cycle(self._nodes.urls)):
-            cursor = await self._news(member, node, "")
+            cursor = await self._poll_once(member, node, "")
             self._running.append(asyncio.create_task(self._polls(member, node, cursor)))
 
     async def _polls(self, member: Member, node: str, cursor: str) -> None:
         while not member.is_silent:
-            cursor = await self._news(member, node, cursor)
+            cursor = await self._poll_once(member, node, cursor)
 
-    async def _news(self, member: Member, node: str, cursor: str) -> str:
+    async def _poll_once(self, member: Member, node: str, cursor: str) -> str:
         """Poll once and return the cursor. Raises if a live executor is rejected."""
         query = f"incarnation={member.incarnation}&after={cursor}&wait={POLL_WAIT_S:g}s"
         url = f"{self._url(member, node)}/assignments?{query}"
-        async with self._asking().get(url, headers={"Prefer": PREFER}) as answer:
-            if answer.status == NOT_MODIFIED or member.is_silent:
+        async with self._require_session().get(url, headers={"Prefer": PREFER}) as response:
+            if response.status == NOT_MODIFIED or member.is_silent:
                 return cursor
-            answer.raise_for_status()
-            member.told_at = time.monotonic()
-            return msgspec.json.decode(await answer.read(), type=_Cursor).cursor
+            response.raise_for_status()
+            member.notified_at = time.monotonic()
+            return msgspec.json.decode(await response.read(), type=_Cursor).cursor
 
-    async def all_told(self) -> float:
+    async def all_notified(self) -> float:
         """Wait until assignment updates stop, and return the time of the last one."""
-        while time.monotonic() - (last := max(one.told_at for one in self.members)) < QUIET_S:  # noqa: ASYNC110 - no event to wait on
+        while time.monotonic() - (last := max(one.notified_at for one in self.members)) < QUIET_S:  # noqa: ASYNC110 - no event to wait on
             await asyncio.sleep(QUIET_S / 4)
         for task in self._running:
             if task.done() and task.exception() is not None:
@@ -137,18 +137,18 @@ class Executors:
         if self._session is not None:
             await self._session.close()
 
-    async def set_of(self, member: Member) -> list[_Assignment]:
+    async def assignments_of(self, member: Member) -> list[_Assignment]:
         """Fetch an executor's assignments."""
         url = f"{self._url(member)}/assignments?incarnation={member.incarnation}"
-        async with self._asking().get(url) as answer:
-            return msgspec.json.decode(await answer.read(), type=_Assignments).assignments
+        async with self._require_session().get(url) as response:
+            return msgspec.json.decode(await response.read(), type=_Assignments).assignments
 
-    async def read_sets(self) -> None:
+    async def read_assignments(self) -> None:
         """Fetch all assignments. Later heartbeats report a load for each shard."""
         for member in self.members:
             report = {
                 one.key: {"epoch": one.epoch, "load": round(self._rng.paretovariate(1.5), 3)}
-                for one in await self.set_of(member)
+                for one in await self.assignments_of(member)
             }
             member.shards = msgspec.json.encode(report)
 
@@ -177,12 +177,12 @@ class Executors:
         url = f"{self._url(member)}/heartbeat"
         headers = {"Content-Type": "application/json"}
         try:
-            async with self._asking().post(url, data=body, headers=headers) as answer:
-                if answer.status == OK:
+            async with self._require_session().post(url, data=body, headers=headers) as response:
+                if response.status == OK:
                     member.acknowledged_at = sent_at
                     return
-                if answer.status == CLOSED:
-                    member.begin_anew()
+                if response.status == CLOSED:
+                    member.restart()
         except (aiohttp.ClientError, TimeoutError):
             pass
         self.refused += 1
@@ -192,7 +192,7 @@ class Executors:
     def _url(self, member: Member, node: str = "") -> str:
         return f"{node or self._leader}/v1/namespaces/{self._namespace}/executors/{member.name}"
 
-    def _asking(self) -> aiohttp.ClientSession:
+    def _require_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             raise RuntimeError("call join() first")
         return self._session

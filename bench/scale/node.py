@@ -1,8 +1,8 @@
 """A coordinator node that records its event loop lag and resource use.
 
-`python -m bench.scale.node NOTES ENTRIES NODE_OPTIONS...`. This is the full production node, except
-that it compacts its log every ENTRIES entries so that a short run includes snapshots. It appends a
-JSON `Note` to NOTES every 0.5 s. Reading the state blocks the loop for about 50 us.
+`python -m bench.scale.node SAMPLES ENTRIES NODE_OPTIONS...`. This is the full production node,
+except that it compacts its log every ENTRIES entries so that a short run includes snapshots. It
+appends a JSON `Sample` to SAMPLES every 0.5 s. Reading the state blocks the loop for about 50 us.
 """
 
 import asyncio
@@ -16,12 +16,12 @@ from typing import Any, Final
 import msgspec
 
 import coordinator.__main__ as product
-from bench.scale.meter import look
+from bench.scale.meter import probe
 from coordinator import process
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.node import Node
 
-NOTE_EVERY_S: Final = 0.5
+SAMPLE_EVERY_S: Final = 0.5
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -30,10 +30,10 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
     at: float
     executors: int
-    vacant: int
+    unassigned: int
 
 
-class Note(msgspec.Struct, frozen=True):
+class Sample(msgspec.Struct, frozen=True):
     """A node's measurements over half a second."""
 
     at: float
@@ -42,7 +42,7 @@ class Note(msgspec.Struct, frozen=True):
     """Event loop stalls in CPU time, omitting those below 0.1 ms."""
     walls_ms: list[float]
     """The same stalls in wall time, which includes other processes."""
-    looks: int
+    probes: int
     """The number of event loop samples."""
     cpu_s: float
     """CPU time since the process started."""
@@ -58,7 +58,7 @@ class Note(msgspec.Struct, frozen=True):
     changes: list[Change]
 
 
-class Often(ConsensusNode):
+class CompactingConsensus(ConsensusNode):
     """Compacts its log often."""
 
     entries = 0
@@ -67,25 +67,25 @@ class Often(ConsensusNode):
         super().__init__(replace(config, compaction_min_entries=self.entries), *rest, **named)
 
 
-class NotedNode(Node):
+class SampledNode(Node):
     """A node that records measurements of itself."""
 
-    consensus_type = Often
-    notes = Path()
+    consensus_type = CompactingConsensus
+    samples = Path()
 
     async def start(self) -> None:
         await super().start()
-        self._noting = asyncio.create_task(self._note())
+        self._sampling = asyncio.create_task(self._sample())
 
-    async def _note(self) -> None:
+    async def _sample(self) -> None:
         stalls: list[float] = []
         walls: list[float] = []
         changes: list[Change] = []
-        looks, seen = 0, (-1, -1)
-        due = time.monotonic() + NOTE_EVERY_S
+        probes, seen = 0, (-1, -1)
+        due = time.monotonic() + SAMPLE_EVERY_S
         while True:
-            late_ms, stall_ms = await look()
-            looks += 1
+            late_ms, stall_ms = await probe()
+            probes += 1
             if stall_ms > 0.1 or late_ms > 0.1:
                 stalls.append(round(stall_ms, 2))
                 walls.append(round(late_ms, 2))
@@ -95,9 +95,9 @@ class NotedNode(Node):
                 seen = held
                 changes.append(Change(round(now, 4), *held))
             if now >= due:
-                due = now + NOTE_EVERY_S
-                self._write(Note(now, stalls, walls, looks, **self._figures(), changes=changes))
-                stalls, walls, changes, looks = [], [], [], 0
+                due = now + SAMPLE_EVERY_S
+                self._write(Sample(now, stalls, walls, probes, **self._figures(), changes=changes))
+                stalls, walls, changes, probes = [], [], [], 0
 
     def _held(self) -> tuple[int, int]:
         spaces = self.store.state.namespaces.values()
@@ -117,16 +117,16 @@ class NotedNode(Node):
             "shards": sum(len(one.shards) for one in self.store.state.namespaces.values()),
         }
 
-    def _write(self, note: Note) -> None:
-        with self.notes.open("ab") as file:
-            file.write(msgspec.json.encode(note) + b"\n")
+    def _write(self, sample: Sample) -> None:
+        with self.samples.open("ab") as file:
+            file.write(msgspec.json.encode(sample) + b"\n")
 
 
 def main(arguments: list[str]) -> None:
-    """Run the coordinator with `NotedNode` in place of `Node`."""
-    NotedNode.notes = Path(arguments[1])
-    Often.entries = int(arguments[2])
-    process.Node = NotedNode  # type: ignore[attr-defined]
+    """Run the coordinator with `SampledNode` in place of `Node`."""
+    SampledNode.samples = Path(arguments[1])
+    CompactingConsensus.entries = int(arguments[2])
+    process.Node = SampledNode  # type: ignore[attr-defined]
     sys.argv = [arguments[0], *arguments[3:]]
     product.main()
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from bench.api.target import done
+from bench.api.target import request_ok
 from bench.scale.executors import Executors
-from bench.scale.notes import Notebook, lag_of
+from bench.scale.samples import SampleLog, lag_of
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, progress
@@ -26,7 +26,7 @@ NEW: Final = {
 }
 LEASE_S: Final = 15.0
 INTERVAL_S: Final = 5.0
-LASTING: Final = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": INTERVAL_S}
+LONG_LEASE: Final = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": INTERVAL_S}
 """Three heartbeats per lease, as by default, so large reports are sent no more often than
 needed."""
 STRETCH: Final = 1.01
@@ -34,7 +34,7 @@ STRETCH: Final = 1.01
 DECLARED: Final = 2_000
 """Keys per request, and therefore per command."""
 POLL_S: Final = 0.1
-ASK_S: Final = 120.0
+REQUEST_TIMEOUT_S: Final = 120.0
 PHASE_S: Final = 900.0
 """The timeout for any phase, with room for a busy machine."""
 BEATS_S: Final = 20.0
@@ -72,14 +72,14 @@ class Run:
     rows: list[Row] = field(default_factory=list)
     nodes: Nodes = field(init=False)
     executors: Executors = field(init=False)
-    books: dict[str, Notebook] = field(init=False)
-    former: list[Notebook] = field(default_factory=list)
+    logs: dict[str, SampleLog] = field(init=False)
+    former: list[SampleLog] = field(default_factory=list)
     """From node processes that have exited."""
 
     def __post_init__(self) -> None:
         self.nodes = Nodes(self.folder, self.processes)
         self.executors = Executors(self.nodes, NAMESPACE, self.size.executors, INTERVAL_S)
-        self.books = {}
+        self.logs = {}
 
     def row(self, name: str, value: float, unit: str) -> None:
         """Record a result."""
@@ -93,7 +93,7 @@ class Run:
             await self.executors.poll()
             for number in range(LOSSES):
                 await self._lose(1, f"loss_of_one_{number + 1}")
-            self._middle_loss()
+            self._median_loss()
             await self._lose(int(self.size.executors * LOST_RATIO), "loss_of_a_tenth")
             await self._restart()
 
@@ -135,10 +135,10 @@ class Run:
         for kind, value in self._memory().items():
             self.row(f"memory_{kind}", value, "MB")
 
-    async def _start(self, name: str, life: int = 1) -> None:
-        notes = self.folder / f"{name}-{life}.notes"
-        self.books[name] = Notebook(notes)
-        self.nodes.program = ("-m", "bench.scale.node", str(notes), str(self.entries))
+    async def _start(self, name: str, generation: int = 1) -> None:
+        samples = self.folder / f"{name}-{generation}.samples"
+        self.logs[name] = SampleLog(samples)
+        self.nodes.program = ("-m", "bench.scale.node", str(samples), str(self.entries))
         await self.nodes.start(name)
 
     @asynccontextmanager
@@ -150,12 +150,12 @@ class Run:
         until = time.monotonic()
         self.row(f"{name}_took", until - began, "s")
         await asyncio.sleep(1.0)  # wait for the last half-second record
-        notes = [book.between(began, until + 1.0) for book in self.books.values()]
-        lags = [lag_of(some) for some in notes]
+        samples = [log.between(began, until + 1.0) for log in self.logs.values()]
+        lags = [lag_of(some) for some in samples]
         for kind in ("p99", "max", "wall_p99", "wall_max"):
             self.row(f"{name}_lag_{kind}", max(getattr(lag, kind) for lag in lags), "ms")
         worst = max(lag.max for lag in lags)
-        held = max(note.memory_mb for some in notes for note in some)
+        held = max(sample.memory_mb for some in samples for sample in some)
         self.row(f"{name}_memory", held, "MB")
         progress(f"   {until - began:.1f} s, longest stall {worst:.1f} ms CPU, {held:.0f} MB")
 
@@ -169,14 +169,16 @@ class Run:
         await self._until(self._leading)
         empty_mb = self._memory()["max"]
         async with self.phase("declare"):
-            await done(self.nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", body)
+            await request_ok(self.nodes, "PUT", f"/v1/namespaces/{NAMESPACE}", body)
             if size.kind == "open":
                 for first in range(0, size.shards, DECLARED):
                     some = range(first, min(size.shards, first + DECLARED))
-                    await self._ask("POST", "/shards", {"keys": [f"tenant-{n:07}" for n in some]})
+                    await self._request(
+                        "POST", "/shards", {"keys": [f"tenant-{n:07}" for n in some]}
+                    )
             await self._until(lambda: self._leading_shards() == size.shards)
         self.row("memory_per_shard", 1e6 * (self._memory()["max"] - empty_mb) / size.shards, "B")
-        await done(self.nodes, "PATCH", f"/v1/namespaces/{NAMESPACE}", {"policy": LASTING})
+        await request_ok(self.nodes, "PATCH", f"/v1/namespaces/{NAMESPACE}", {"policy": LONG_LEASE})
 
     async def _place(self) -> None:
         async with self.phase("place"):
@@ -186,13 +188,13 @@ class Run:
             await self._until(lambda: self._is_settled(self.size.executors))
         placed_at = self._settled_at(began)
         self.row("place_all", placed_at - began, "s")
-        await self.executors.read_sets()
+        await self.executors.read_assignments()
 
     async def _beats(self) -> None:
         async with self.phase("beats"):
-            before, said = self._cpu_s(), self._said()
+            before, sent = self._cpu_s(), self._heartbeats_sent()
             await asyncio.sleep(BEATS_S)
-            after, beats = self._cpu_s(), self._said() - said
+            after, beats = self._cpu_s(), self._heartbeats_sent() - sent
         leader = await self.nodes.leader()
         used = {name: after[name] - before[name] for name in after}
         self.row("beat_leader_cpu", 1e3 * used[leader] / max(1, beats), "ms/beat")
@@ -203,9 +205,9 @@ class Run:
         """Run passes that only plan, so the results do not depend on move limits."""
         balancer = {"mode": "dry_run", "interval_s": INTERVAL_S}
         async with self.phase("plan"):
-            await self._ask("PATCH", "", {"policy": {"balancer": balancer}})
+            await self._request("PATCH", "", {"policy": {"balancer": balancer}})
             await asyncio.sleep(PASSES_S)
-            await self._ask("PATCH", "", {"policy": {"balancer": {"mode": "off"}}})
+            await self._request("PATCH", "", {"policy": {"balancer": {"mode": "off"}}})
         passes, seconds = await self._passes()
         if not passes:
             raise RuntimeError("no balancing pass ran during the measurement")
@@ -215,11 +217,11 @@ class Run:
     async def _table(self) -> None:
         """Fetch the full routing table from the leader, as a new router does."""
         async with self.phase("whole_table"):
-            await self._ask("GET", "/routing", None)
+            await self._request("GET", "/routing", None)
 
     async def _snapshot(self) -> None:
         """Send small writes until every node has taken another snapshot."""
-        before = {name: book.last.snapshot if book.last else 0 for name, book in self.books.items()}
+        before = {name: log.last.snapshot if log.last else 0 for name, log in self.logs.items()}
         async with self.phase("snapshot"):
             writing = asyncio.create_task(self._write())
             await self._until(lambda: self._is_snapshot_made(before))
@@ -227,8 +229,8 @@ class Run:
 
     def _is_snapshot_made(self, before: dict[str, int]) -> bool:
         return all(
-            book.last is not None and book.last.snapshot > before[name]
-            for name, book in self.books.items()
+            log.last is not None and log.last.snapshot > before[name]
+            for name, log in self.logs.items()
         )
 
     async def _write(self) -> None:
@@ -239,9 +241,9 @@ class Run:
             number += 8
 
     async def _cordon(self, number: int) -> None:
-        for order in ("cordon", "uncordon"):
-            path = f"/executors/executor-{number:04}/{order}"
-            await self._ask("POST", path, {"reason": "bench"})
+        for action in ("cordon", "uncordon"):
+            path = f"/executors/executor-{number:04}/{action}"
+            await self._request("POST", path, {"reason": "bench"})
 
     async def _catch_up(self) -> None:
         """Restart a member empty, once no snapshot is in progress.
@@ -251,57 +253,59 @@ class Run:
         """
         await self._until(self._is_log_short)
         async with self.phase("catch_up"):
-            await self._start_anew(life=2)
+            await self._restart_follower(generation=2)
 
     async def _restart(self) -> None:
         """Give a member a journal, kill it and restart it from that journal."""
         await self._until(self._is_log_short)
         self.nodes.has_journal = True
-        await self._start_anew(life=3)
+        await self._restart_follower(generation=3)
         async with self.phase("restart"):
-            await self._start_anew(life=4)
+            await self._restart_follower(generation=4)
 
-    async def _start_anew(self, life: int) -> None:
+    async def _restart_follower(self, generation: int) -> None:
         """Kill the first follower, start it, and wait until it has caught up."""
         leader = await self.nodes.leader()
         name = next(one for one in self.nodes.names if one != leader)
         await self.nodes.kill(name)
-        self.former.append(self.books[name])
-        await self._start(name, life)
+        self.former.append(self.logs[name])
+        await self._start(name, generation)
         await self._until(lambda: self._has_caught_up(name, leader))
 
     def _is_log_short(self) -> bool:
         """Return whether every node's log is too short to trigger another snapshot."""
-        lasts = [book.last for book in self.books.values()]
+        lasts = [log.last for log in self.logs.values()]
         return all(one is not None and one.applied - one.snapshot < self.entries for one in lasts)
 
     def _has_caught_up(self, name: str, leader: str) -> bool:
-        fresh, there = self.books[name].last, self.books[leader].last
+        fresh, there = self.logs[name].last, self.logs[leader].last
         if fresh is None or there is None:
             return False
         return fresh.shards == there.shards and fresh.applied >= there.applied - BEHIND
 
     async def _lose(self, count: int, name: str) -> None:
-        living = [one for one in self.executors.members if not one.is_silent]
-        lost = living[:count]
-        held = [len(await self.executors.set_of(one)) for one in lost]
+        alive = [one for one in self.executors.members if not one.is_silent]
+        lost = alive[:count]
+        held = [len(await self.executors.assignments_of(one)) for one in lost]
         self.row(f"{name}_shards", sum(held), "shards")
         async with self.phase(name):
             began = time.monotonic()
             for one in lost:
                 one.is_silent = True
-            await self._until(lambda: self._is_settled(len(living) - count))
-            told_at = await self.executors.all_told()
+            await self._until(lambda: self._is_settled(len(alive) - count))
+            notified_at = await self.executors.all_notified()
         over_at = max(one.acknowledged_at for one in lost) + LEASE_S * STRETCH
         self.row(f"{name}_reassigned_after_expiry", self._settled_at(began) - over_at, "s")
-        self.row(f"{name}_notified_after_expiry", told_at - over_at, "s")
+        self.row(f"{name}_notified_after_expiry", notified_at - over_at, "s")
         held_now = (
-            [len(await self.executors.set_of(one)) for one in living[count:]] if count > 1 else []
+            [len(await self.executors.assignments_of(one)) for one in alive[count:]]
+            if count > 1
+            else []
         )
         if held_now and sum(held_now) != self.size.shards:
             raise RuntimeError(f"after {name}, the executors own {sum(held_now)} shards")
 
-    def _middle_loss(self) -> None:
+    def _median_loss(self) -> None:
         name = "reassigned_after_expiry"
         took = [
             row.value
@@ -312,54 +316,56 @@ class Run:
 
     # -- observing -----------------------------------------------------------------------
 
-    async def _ask(self, method: str, path: str, body: object) -> None:
+    async def _request(self, method: str, path: str, body: object) -> None:
         leader = self.nodes.api[await self.nodes.leader(PHASE_S)]
         url = f"{leader}/v1/namespaces/{NAMESPACE}{path}"
-        status, said = await self.nodes.ask(method, url, body=body, timeout_s=ASK_S)
+        status, content = await self.nodes.request(
+            method, url, body=body, timeout_s=REQUEST_TIMEOUT_S
+        )
         if status >= 300:
-            raise RuntimeError(f"{method} {path}: {status} {said[:300]!r}")
+            raise RuntimeError(f"{method} {path}: {status} {content[:300]!r}")
 
-    async def _until(self, holds: Any) -> None:
+    async def _until(self, condition: Any) -> None:
         async with asyncio.timeout(PHASE_S):
-            while not holds():  # noqa: ASYNC110 - no event to wait on
+            while not condition():  # noqa: ASYNC110 - no event to wait on
                 await asyncio.sleep(POLL_S)
 
-    def _leading(self) -> Notebook | None:
+    def _leading(self) -> SampleLog | None:
         """Return the current leader's records."""
         leading = [
-            (book.last.at, name)
-            for name, book in self.books.items()
-            if book.last is not None and book.last.is_leading and name in self.nodes.living
+            (log.last.at, name)
+            for name, log in self.logs.items()
+            if log.last is not None and log.last.is_leading and name in self.nodes.running
         ]
-        return self.books[max(leading)[1]] if leading else None
+        return self.logs[max(leading)[1]] if leading else None
 
     def _leading_shards(self) -> int:
-        book = self._leading()
-        return 0 if book is None or book.last is None else book.last.shards
+        log = self._leading()
+        return 0 if log is None or log.last is None else log.last.shards
 
     def _is_settled(self, executors: int) -> bool:
         """Return whether this many executors own all shards."""
-        book = self._leading()
-        if book is None:
+        log = self._leading()
+        if log is None:
             return False
-        changes = book.changes(0.0)
-        return bool(changes) and (changes[-1].executors, changes[-1].vacant) == (executors, 0)
+        changes = log.changes(0.0)
+        return bool(changes) and (changes[-1].executors, changes[-1].unassigned) == (executors, 0)
 
     def _settled_at(self, since: float) -> float:
         """Return the time of the last of these changes."""
-        book = self._leading()
-        return max((one.at for one in book.changes(since)), default=since) if book else since
+        log = self._leading()
+        return max((one.at for one in log.changes(since)), default=since) if log else since
 
     def _cpu_s(self) -> dict[str, float]:
-        return {name: book.last.cpu_s for name, book in self.books.items() if book.last}
+        return {name: log.last.cpu_s for name, log in self.logs.items() if log.last}
 
-    def _said(self) -> int:
+    def _heartbeats_sent(self) -> int:
         return sum(one.sequence for one in self.executors.members)
 
     def _memory(self) -> dict[str, float]:
         """Record the peak memory of any node and the leader's final memory."""
-        books = [*self.former, *self.books.values()]
-        held = [note.memory_mb for book in books for note in book.read()]
+        logs = [*self.former, *self.logs.values()]
+        held = [sample.memory_mb for log in logs for sample in log.read()]
         leader = self._leading()
         last = 0.0 if leader is None or leader.last is None else leader.last.memory_mb
         return {"max": max(held), "leader": last}
@@ -367,10 +373,10 @@ class Run:
     async def _passes(self) -> tuple[float, float]:
         """Return the count and total duration of this leader's passes."""
         leader = self.nodes.api[await self.nodes.leader()]
-        _, text = await self.nodes.ask("GET", f"{leader}/metrics", timeout_s=ASK_S)
-        found = {"count": 0.0, "sum": 0.0}
+        _, text = await self.nodes.request("GET", f"{leader}/metrics", timeout_s=REQUEST_TIMEOUT_S)
+        result = {"count": 0.0, "sum": 0.0}
         for line in text.decode().splitlines():
-            for kind in found:
+            for kind in result:
                 if line.startswith(f"shard_coordinator_plan_seconds_{kind}{{"):
-                    found[kind] = float(line.rsplit(" ", 1)[1])
-        return found["count"], found["sum"]
+                    result[kind] = float(line.rsplit(" ", 1)[1])
+        return result["count"], result["sum"]

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from bench.api.target import done
+from bench.api.target import request_ok
 from bench.scale.run import NAMESPACE, NEW, PHASE_S, POLL_S, Run
 
 PATH: Final = f"/v1/namespaces/{NAMESPACE}"
@@ -24,8 +24,8 @@ class StallRun(Run):
         async with self.cluster():
             policy = {**NEW, "initial_hold_s": 0.0, "max_shards": 1_000_000}
             body = {"kind": "fixed", "shard_count": self.size.shards, "policy": policy}
-            await done(self.nodes, "PUT", PATH, body)
-            await done(self.nodes, "PATCH", PATH, {"policy": {"lease_ttl_s": LEASE_S}})
+            await request_ok(self.nodes, "PUT", PATH, body)
+            await request_ok(self.nodes, "PATCH", PATH, {"policy": {"lease_ttl_s": LEASE_S}})
             await self._join("first")
             async with self._operation("announced_restart"):
                 await self._leave("first")
@@ -35,10 +35,12 @@ class StallRun(Run):
             await self._leave("third")
             await asyncio.sleep(1.0)  # keep its stalls out of the next phase's first record
             async with self._operation("cancel_reservation"):
-                await done(self.nodes, "POST", f"{PATH}{EXECUTOR}/evict", {"reason": "bench"})
+                await request_ok(self.nodes, "POST", f"{PATH}{EXECUTOR}/evict", {"reason": "bench"})
                 await self._until(lambda: self._counts() == (0, self.size.shards))
             async with self._operation("create"):
-                await done(self.nodes, "PUT", f"{PATH}-2", body | {"shard_count": created_shards})
+                await request_ok(
+                    self.nodes, "PUT", f"{PATH}-2", body | {"shard_count": created_shards}
+                )
                 await self._until(lambda: self._all_have(self.size.shards + created_shards))
 
     @asynccontextmanager
@@ -57,11 +59,11 @@ class StallRun(Run):
     async def _join(self, incarnation: str, **fields: str) -> None:
         """Join, and fetch the assignments until they are complete."""
         body = {"incarnation": incarnation, "sequence": 1, "joining": True, **fields}
-        await done(self.nodes, "POST", f"{PATH}{EXECUTOR}/heartbeat", body)
+        await request_ok(self.nodes, "POST", f"{PATH}{EXECUTOR}/heartbeat", body)
         path = f"{PATH}{EXECUTOR}/assignments?incarnation={incarnation}"
         async with asyncio.timeout(PHASE_S):
             while True:
-                response = msgspec.json.decode(await done(self.nodes, "GET", path))
+                response = msgspec.json.decode(await request_ok(self.nodes, "GET", path))
                 if len(response["assignments"]) == self.size.shards:
                     return
                 await asyncio.sleep(POLL_S)
@@ -69,16 +71,16 @@ class StallRun(Run):
     async def _leave(self, incarnation: str) -> None:
         """Announce a restart, deregister, and wait until all shards are reserved."""
         body = {"incarnation": incarnation, "sequence": 2, "status": "leaving", "back_within_s": 60}
-        await done(self.nodes, "POST", f"{PATH}{EXECUTOR}/heartbeat", body)
+        await request_ok(self.nodes, "POST", f"{PATH}{EXECUTOR}/heartbeat", body)
         with suppress(RuntimeError):  # an election can hide the outcome
-            await self._ask("DELETE", f"{EXECUTOR}?incarnation={incarnation}", None)
+            await self._request("DELETE", f"{EXECUTOR}?incarnation={incarnation}", None)
         await self._until(lambda: self._counts() == (0, 0))
 
     def _counts(self) -> tuple[int, int] | None:
         """Return the leader's numbers of executors and of unassigned, unreserved shards."""
-        book = self._leading()
-        changes = book.changes(0.0) if book else []
-        return (changes[-1].executors, changes[-1].vacant) if changes else None
+        log = self._leading()
+        changes = log.changes(0.0) if log else []
+        return (changes[-1].executors, changes[-1].unassigned) if changes else None
 
     def _all_have(self, shards: int) -> bool:
-        return all(book.last and book.last.shards == shards for book in self.books.values())
+        return all(log.last and log.last.shards == shards for log in self.logs.values())

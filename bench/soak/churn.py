@@ -45,7 +45,7 @@ class Churn:
             (self._kill_node, 1),
         ]
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         """Run actions sequentially."""
         acts, weights = zip(*self._acts, strict=True)
         while True:

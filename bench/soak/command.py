@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cli import Result, make_parser, run_benchmark
-from bench.scale.notes import Notebook
+from bench.scale.samples import SampleLog
 from bench.soak.churn import KILLED, Churn
 from bench.soak.flatness import trend
 from coordinator.demo.fleet import Fleet
@@ -32,7 +32,7 @@ from coordinator.demo.ownership import epoch_faults, moves, overlaps
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
-from tests.rig.elections import leaders_by_term, rivals
+from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, progress
@@ -48,7 +48,7 @@ POLICY: Final = {
 ENTRIES: Final = 200
 """Log entries per snapshot, about one snapshot every two minutes. The log grows by 1 kB per entry
 until compaction, which would otherwise look like a leak of 8 MB per hour."""
-ORDERS: Final = 400
+OPERATIONS: Final = 400
 """Cordon and uncordon pairs sent before measuring, enough to fill every ring buffer."""
 AT_ONCE: Final = 8
 SETTLED: Final = 1 / 3
@@ -61,7 +61,7 @@ FLAT: Final = (
 """Per metric, the hourly growth that is negligible and the growth that counts as a leak. A node's
 memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month. Blocks are Python
 allocations, averaging 100 bytes."""
-CALM_S: Final = 120.0
+SETTLE_S: Final = 120.0
 JOIN_S: Final = 60.0
 
 
@@ -70,23 +70,23 @@ class Measurements:
     """The measurements of one run."""
 
     rows: list[Row] = field(default_factory=list)
-    broken: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
     refused: dict[str, int] = field(default_factory=dict)
 
 
-class NotedNodes(Nodes):
+class SampledNodes(Nodes):
     """Nodes that record their resource use (`bench.soak.node`), in one file per start."""
 
     def __init__(self, folder: Path, processes: Processes) -> None:
         super().__init__(folder, processes)
-        self.books: dict[str, list[Notebook]] = {name: [] for name in self.names}
-        self._notes_in = folder
+        self.logs: dict[str, list[SampleLog]] = {name: [] for name in self.names}
+        self._samples_folder = folder
 
     async def start(self, name: str, *options: str) -> None:
         """Start one node."""
-        path = self._notes_in / f"{name}-{len(self.books[name])}.notes-of-node"
-        self.books[name].append(Notebook(path))
+        path = self._samples_folder / f"{name}-{len(self.logs[name])}.samples"
+        self.logs[name].append(SampleLog(path))
         self.program = ("-m", "bench.soak.node", str(path), str(ENTRIES))
         await super().start(name, *options)
 
@@ -98,7 +98,7 @@ class Soak:
         series = read_series()
         keys = sorted(series)
         self._folder = folder
-        self._nodes = NotedNodes(folder, processes)
+        self._nodes = SampledNodes(folder, processes)
         self._fleet = Fleet(
             folder,
             processes,
@@ -110,7 +110,7 @@ class Soak:
         )
         self._churn = Churn(self._fleet, keys, rng)
 
-    async def go(self, minutes: float) -> Measurements:
+    async def run(self, minutes: float) -> Measurements:
         """Fill the buffers, run the churn, let the cluster settle and check the results."""
         fleet = self._fleet
         try:
@@ -119,7 +119,7 @@ class Soak:
             await fleet.place(JOIN_S)
             await self._fill()
             began = time.monotonic()
-            churning = asyncio.create_task(self._churn.go())
+            churning = asyncio.create_task(self._churn.run())
             for minute in range(int(minutes)):
                 await asyncio.wait([churning], timeout=60.0)
                 if churning.done():
@@ -130,48 +130,50 @@ class Soak:
             with contextlib.suppress(asyncio.CancelledError):
                 await churning
             until = time.monotonic()
-            found = Measurements(counts=dict(self._churn.counts), refused=dict(self._churn.refused))
-            await self._calm(found)
+            result = Measurements(
+                counts=dict(self._churn.counts), refused=dict(self._churn.refused)
+            )
+            await self._settle(result)
         finally:
             await fleet.close()
-        self._judge(found, began, until)
-        return found
+        self._check(result, began, until)
+        return result
 
     async def _fill(self) -> None:
         """Send writes until every bounded buffer is full."""
-        progress(f"{ORDERS} operations to fill the ring buffers")
+        progress(f"{OPERATIONS} operations to fill the ring buffers")
         operator, namespace = self._fleet.operator, self._fleet.namespace
         names = sorted(self._fleet.executors)
 
-        async def order(name: str) -> None:
-            for _ in range(ORDERS // AT_ONCE):
+        async def action(name: str) -> None:
+            for _ in range(OPERATIONS // AT_ONCE):
                 await operator.cordon_executor(namespace, name, reason="fill")
                 await operator.uncordon_executor(namespace, name, reason="fill")
 
-        await asyncio.gather(*[order(names[n % len(names)]) for n in range(AT_ONCE)])
+        await asyncio.gather(*[action(names[n % len(names)]) for n in range(AT_ONCE)])
 
-    async def _calm(self, found: Measurements) -> None:
+    async def _settle(self, result: Measurements) -> None:
         """Restart stopped processes, then wait until every shard runs and the nodes agree."""
         fleet = self._fleet
         for name in self._nodes.names:
             if name not in fleet.processes.running:
                 await self._nodes.start(name)
-        await self._nodes.ready(self._nodes.names, CALM_S)
+        await self._nodes.ready(self._nodes.names, SETTLE_S)
         for name in fleet.executors:
             if name not in fleet.processes.running:
                 await fleet.start_executor(name)
             with contextlib.suppress(ShardCoordinatorError):
                 await fleet.operator.undrain_executor(fleet.namespace, name, reason="calm")
         for key in list(fleet.keys):
-            await self._undone(key)
-        if not await fleet.until(self._all_run, CALM_S):
+            await self._repair(key)
+        if not await fleet.until(self._all_run, SETTLE_S):
             missing = [key for key in fleet.keys if not fleet.owner_of(key)]
-            found.broken.append(f"unassigned after the churn: {missing[:5]}")
+            result.failures.append(f"unassigned after the churn: {missing[:5]}")
         digests = await self._digests()
         if len(digests) != 1:
-            found.broken.append(f"the nodes hold different bytes: {digests}")
+            result.failures.append(f"the nodes hold different bytes: {digests}")
 
-    async def _undone(self, key: str) -> None:
+    async def _repair(self, key: str) -> None:
         """Repair shards that an interrupted operation left parked, pinned or undeclared."""
         operator, namespace = self._fleet.operator, self._fleet.namespace
         await operator.declare_shards(namespace, [key])
@@ -184,11 +186,11 @@ class Soak:
 
     async def _digests(self) -> set[str]:
         """Return the state digests at one log index; several if nodes differ or never align."""
-        deadline = time.monotonic() + CALM_S
+        deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:
             names = self._nodes.names
-            sights = await asyncio.gather(*[self._nodes.sight(n, "?digest=true") for n in names])
-            seen = [one for one in sights if one is not None and one.digest is not None]
+            views = await asyncio.gather(*[self._nodes.view(n, "?digest=true") for n in names])
+            seen = [one for one in views if one is not None and one.digest is not None]
             if len(seen) == len(names) and len({one.applied_index for one in seen}) == 1:
                 return {one.digest or "" for one in seen}
             await asyncio.sleep(0.2)
@@ -196,43 +198,43 @@ class Soak:
 
     # -- checking ------------------------------------------------------------------------
 
-    def _judge(self, found: Measurements, began: float, until: float) -> None:
+    def _check(self, result: Measurements, began: float, until: float) -> None:
         tenures = self._fleet.tenures()
-        found.broken += [f"two owners: {one}" for one in overlaps(tenures)]
-        found.broken += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
-        found.broken += rivals(self._folder, self._nodes.names)
+        result.failures += [f"two owners: {one}" for one in overlaps(tenures)]
+        result.failures += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
+        result.failures += election_conflicts(self._folder, self._nodes.names)
         since = began + (until - began) * SETTLED
         for name in self._nodes.names:
             if name != KILLED:
-                self._judge_node(found, name, since, until)
-        found.rows += [
+                self._check_node(result, name, since, until)
+        result.rows += [
             Row("minutes", (until - began) / 60.0, "min"),
             Row("starts_of_shards", len(tenures), "starts"),
             Row("moves", moves(tenures, 0.0, float("inf")), "moves"),
             Row("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
         ]
 
-    def _judge_node(self, found: Measurements, name: str, since: float, until: float) -> None:
-        (book,) = self._nodes.books[name]  # it was started once
-        notes = book.between(since, until)
+    def _check_node(self, result: Measurements, name: str, since: float, until: float) -> None:
+        (log,) = self._nodes.logs[name]  # it was started once
+        samples = log.between(since, until)
         for what, unit, negligible, leak in FLAT:
-            line = trend([(note.at, float(getattr(note, what))) for note in notes])
-            found.rows += [
+            line = trend([(sample.at, float(getattr(sample, what))) for sample in samples])
+            result.rows += [
                 Row(f"{name}_{what}", line.mean, unit),
                 Row(f"{name}_{what}_slope", line.per_hour, f"{unit}/h"),
                 Row(f"{name}_{what}_slope_error", line.error_per_hour, f"{unit}/h"),
             ]
             if not line.is_flat(negligible, leak):
                 span = f"{line.per_hour:.2f} +- {line.error_per_hour:.2f}"
-                found.broken.append(f"{name}: {what} grows by {span} an hour")
+                result.failures.append(f"{name}: {what} grows by {span} an hour")
 
 
 async def measure(folder: Path, minutes: float, seed: int) -> Result:
     """Run the soak test."""
     async with Processes(folder) as processes:
-        found = await Soak(folder, processes, random.Random(seed)).go(minutes)
-    details = {"done": found.counts, "refused": found.refused, "seed": seed}
-    return Result(found.rows, details, found.broken)
+        result = await Soak(folder, processes, random.Random(seed)).run(minutes)
+    details = {"done": result.counts, "refused": result.refused, "seed": seed}
+    return Result(result.rows, details, result.failures)
 
 
 def main(argv: Sequence[str]) -> int:

@@ -13,7 +13,7 @@ from math import sqrt
 from typing import Final
 
 MINUTE_S: Final = 60.0
-ALIKE_MAX: Final = 0.9
+AUTOCORRELATION_MAX: Final = 0.9
 """The cap on autocorrelation, because an estimate from 20 points is itself uncertain."""
 
 
@@ -49,16 +49,18 @@ def trend(points: Sequence[tuple[float, float]]) -> Trend:
     slope = sum((a - x) * (b - mean) for a, b in zip(xs, ys, strict=True)) / width
     off = [b - mean - slope * (a - x) for a, b in zip(xs, ys, strict=True)]
     squares = sum(one**2 for one in off)
-    alike = _alike(off, squares)
-    error = sqrt(squares / (len(ys) - 2) / width) * sqrt((1.0 + alike) / (1.0 - alike))
+    autocorrelation = _autocorrelation(off, squares)
+    error = sqrt(squares / (len(ys) - 2) / width) * sqrt(
+        (1.0 + autocorrelation) / (1.0 - autocorrelation)
+    )
     return Trend(mean, slope, _student(len(ys) - 2) * error)
 
 
-def _alike(off: Sequence[float], squares: float) -> float:
+def _autocorrelation(off: Sequence[float], squares: float) -> float:
     """Return the lag-1 autocorrelation of the residuals, at least 0."""
     if squares <= 0.0:
         return 0.0
-    return min(ALIKE_MAX, max(0.0, sum(a * b for a, b in pairwise(off)) / squares))
+    return min(AUTOCORRELATION_MAX, max(0.0, sum(a * b for a, b in pairwise(off)) / squares))
 
 
 def _student(freedom: int) -> float:

@@ -1,6 +1,6 @@
 """A `bench.scale.node` with small ring buffers that fill before the soak measurement starts.
 
-`python -m bench.soak.node NOTES ENTRIES NODE_OPTIONS...`. Normally a node keeps tens of thousands
+`python -m bench.soak.node SAMPLES ENTRIES NODE_OPTIONS...`. Normally a node keeps tens of thousands
 each of events, owner changes and idempotency keys, about 15 MB in total. Under this churn they take
 hours to fill, adding an expected 3 to 8 MB per hour. Here they hold a few hundred entries, so any
 remaining growth is unbounded. All nodes must use the same sizes, or their states would diverge.

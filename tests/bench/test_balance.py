@@ -10,7 +10,7 @@ import pytest
 
 from bench.balance import command as balance
 from bench.balance import solver
-from bench.balance.cases import Asked, Row, rows_of
+from bench.balance.cases import Options, Row, rows_of
 from bench.balance.fleet import Fleet
 from bench.balance.ours import LEVELS, Ours
 from bench.balance.rules import Mergify, Uber, run
@@ -22,15 +22,15 @@ from tests.rig.load_snapshots import Snapshot, executor_counts, read_folder, rea
 DATA = Path(__file__).parents[2] / "bench" / "data"
 
 
-def fleet(*shelves: list[float]) -> Fleet:
+def fleet(*shard_loads: list[float]) -> Fleet:
     """Shards `a0`, `a1` on the first executor, `b0` on the second."""
     named = [
         (f"{chr(97 + at)}{number}", at, load)
-        for at, shelf in enumerate(shelves)
-        for number, load in enumerate(shelf)
+        for at, shards_there in enumerate(shard_loads)
+        for number, load in enumerate(shards_there)
     ]
     loads = {key: load for key, _, load in named}
-    return Fleet(loads, {key: at for key, at, _ in named}, len(shelves))
+    return Fleet(loads, {key: at for key, at, _ in named}, len(shard_loads))
 
 
 # -- the rules ---------------------------------------------------------------------------------
@@ -52,13 +52,13 @@ def test_uber_does_not_make_the_cold_host_hot_unless_it_is_unguarded() -> None:
     assert Uber().cycle(fleet([6, 5], [4], [4]), ()) == []
 
 
-def test_uber_rests_what_is_held_and_spends_one_move_in_a_hundred_shards() -> None:
+def test_uber_skips_shards_in_cooldown_and_moves_one_shard_in_a_hundred() -> None:
     one = fleet([1.0] * 200, [1.0] * 20)
     assert len(Uber().cycle(one, ())) == 3
     assert Uber().cycle(fleet([6, 3], [1]), {"a0", "a1"}) == []
 
 
-def test_uber_fills_anybody_once_the_hottest_is_far_above_the_mean() -> None:
+def test_uber_uses_any_target_once_the_hottest_is_far_above_the_mean() -> None:
     # No executor is below 0.9 times the mean, and one is above 1.3 times.
     one = fleet([9, 5], [9.8], [9.8], [9.8])
     assert Uber(is_guarded=False).cycle(one, ()) == []
@@ -76,11 +76,11 @@ def test_mergify_relieves_from_its_high_to_its_low_mark_two_moves_a_run() -> Non
     assert Mergify().cycle(fleet([14], [10], [10]), ()) == []
 
 
-def test_mergify_makes_no_move_that_only_carries_the_heat_elsewhere() -> None:
+def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
     assert Mergify().cycle(fleet([9, 0.1], [5, 4], [4]), ()) == []
 
 
-def test_a_rule_that_never_rests_is_an_error() -> None:
+def test_a_rule_that_never_converges_is_an_error() -> None:
     class Restless:
         def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
             assert not held
@@ -116,7 +116,7 @@ def test_snapshots_may_come_from_a_spreadsheet(tmp_path: Path, text: str) -> Non
 
 
 @pytest.mark.parametrize("load", ["-1", "nan", "inf"])
-def test_a_load_that_is_none_is_an_error(tmp_path: Path, load: str) -> None:
+def test_an_invalid_load_is_an_error(tmp_path: Path, load: str) -> None:
     path = tmp_path / "a.csv"
     path.write_text(f"key,load\nx,{load}\n")
     with pytest.raises(ValueError, match="'x'"):
@@ -147,13 +147,13 @@ CASES = (("npm_packages_2000.csv.gz", 30), ("mergify_like.csv", 9))
 
 
 def rows(level: str = "default", cases: Sequence[tuple[str, int]] = CASES) -> list[Row]:
-    asked = Asked(level, ("hash",), ("hash", "uber", "uber_unguarded", "mergify", "ours"))
+    options = Options(level, ("hash",), ("hash", "uber", "uber_unguarded", "mergify", "ours"))
     return [
-        row for name, count in cases for row in rows_of(read_snapshot(DATA / name), count, asked)
+        row for name, count in cases for row in rows_of(read_snapshot(DATA / name), count, options)
     ]
 
 
-def test_a_row_says_what_each_method_left_and_what_it_cost() -> None:
+def test_a_row_has_the_spread_and_the_moves_of_each_method() -> None:
     by_method = {row.method: row for row in rows(cases=CASES[1:])}
     assert by_method["hash"].moves == 0
     assert by_method["hash"].spread > by_method["uber"].spread > by_method["ours"].spread
@@ -233,14 +233,14 @@ def test_the_command_prints_rows_and_a_summary_and_draws(
 
 
 @pytest.mark.parametrize("options", [["--starts", "nowhere"], ["--methods", "magic"], []])
-def test_what_cannot_be_compared_is_said_in_so_many_words(
+def test_bad_options_and_missing_data_are_reported(
     tmp_path: Path, options: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert balance.main(["--data", str(tmp_path), *options]) == 2
     assert capsys.readouterr().err
 
 
-def test_charts_name_their_series_and_escape_what_is_not_theirs() -> None:
+def test_charts_name_their_series_and_escape_labels() -> None:
     x, y = axis("x < y", [0.0, 2.0]), axis("y", [])
     drawn = points("<title>", x, y, {"a&b": [(1.0, 0.5)], "none": []})
     assert "a&amp;b" in drawn

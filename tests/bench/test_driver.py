@@ -9,10 +9,10 @@ from aiohttp.test_utils import TestServer
 
 from bench.api import target
 from bench.api.bare import make_app
-from bench.api.driver import FIRST_SEQUENCE, JSON, MSGPACK, Drive, Request, drive
+from bench.api.driver import FIRST_SEQUENCE, JSON, MSGPACK, Load, Request, drive
 from coordinator.api.schemas.data_plane import HeartbeatRequest
 
-HELD = {name: {"0": 7, "1": 8} for name in target.USUAL.names[:4]}
+HELD = {name: {"0": 7, "1": 8} for name in target.TYPICAL.names[:4]}
 
 
 @pytest.fixture
@@ -24,48 +24,48 @@ async def bare():
 
 
 def task(url, connections):
-    return Drive(url, connections, seconds=0.2, warm_up_s=0.05)
+    return Load(url, connections, seconds=0.2, warm_up_s=0.05)
 
 
 @pytest.mark.parametrize("media", [JSON, MSGPACK])
 async def test_heartbeats_count_their_sequence_up_and_are_all_answered(bare, media):
-    requests = target.heartbeats(target.USUAL, HELD, random.Random(1), media)
-    driven = await drive(task(bare, requests))
-    assert driven.failed == 0
-    assert driven.answers_per_s > 0
-    assert driven.answers == driven.last_sequence - FIRST_SEQUENCE
-    assert driven.answers >= driven.answers_per_s * 0.2
-    assert 0.0 < driven.latency_p50_ms <= driven.latency_p99_ms <= driven.latency_p999_ms
+    requests = target.heartbeats(target.TYPICAL, HELD, random.Random(1), media)
+    run_load = await drive(task(bare, requests))
+    assert run_load.failed == 0
+    assert run_load.responses_per_s > 0
+    assert run_load.responses == run_load.last_sequence - FIRST_SEQUENCE
+    assert run_load.responses >= run_load.responses_per_s * 0.2
+    assert 0.0 < run_load.latency_p50_ms <= run_load.latency_p99_ms <= run_load.latency_p999_ms
 
 
 @pytest.mark.parametrize("media", [JSON, MSGPACK])
-async def test_a_heartbeat_is_of_the_medium_that_it_names(media):
-    ((request,), *_) = target.heartbeats(target.USUAL, HELD, random.Random(1), media)
+async def test_a_heartbeat_is_encoded_in_its_media_type(media):
+    ((request,), *_) = target.heartbeats(target.TYPICAL, HELD, random.Random(1), media)
     decoder = msgspec.json if media == JSON else msgspec.msgpack
     assert decoder.decode(request.body, type=HeartbeatRequest).shards.keys() == {"0", "1"}
     ((silent,), *_) = target.heartbeats(
-        target.USUAL, HELD, random.Random(1), media, has_loads=False
+        target.TYPICAL, HELD, random.Random(1), media, has_loads=False
     )
     assert decoder.decode(silent.body, type=HeartbeatRequest).shards is None
 
 
-async def test_look_ups_go_round_the_keys_of_each_connection(bare):
-    driven = await drive(task(bare, target.lookups(random.Random(1))[:4]))
-    assert driven.failed == 0
-    assert driven.last_sequence == FIRST_SEQUENCE
+async def test_lookups_cycle_through_the_keys_of_each_connection(bare):
+    run_load = await drive(task(bare, target.lookups(random.Random(1))[:4]))
+    assert run_load.failed == 0
+    assert run_load.last_sequence == FIRST_SEQUENCE
 
 
-async def test_an_answer_other_than_200_is_a_failure_with_an_example(bare):
-    driven = await drive(task(bare, [[Request("GET", "/nothing-here")]]))
-    assert driven.failed >= 1
-    assert driven.answers_per_s == 0.0
-    assert "404" in driven.example
+async def test_a_status_other_than_200_is_a_failure_with_an_example(bare):
+    run_load = await drive(task(bare, [[Request("GET", "/nothing-here")]]))
+    assert run_load.failed >= 1
+    assert run_load.responses_per_s == 0.0
+    assert "404" in run_load.example
 
 
-async def driven_against(answer):
+async def driven_against(response):
     """Run the driver against a server that responds this way."""
     app = web.Application()
-    app.router.add_get("/", answer)
+    app.router.add_get("/", response)
     server = TestServer(app)
     await server.start_server()
     try:
@@ -74,7 +74,7 @@ async def driven_against(answer):
         await server.close()
 
 
-async def test_an_answer_in_pieces_is_one_answer():
+async def test_a_fragmented_response_counts_once():
     async def slowly(request):
         response = web.StreamResponse(headers={"Content-Length": "6"})
         await response.prepare(request)
@@ -82,12 +82,12 @@ async def test_an_answer_in_pieces_is_one_answer():
         await response.write(b"def")
         return response
 
-    driven = await driven_against(slowly)
-    assert driven.failed == 0
-    assert driven.answers > 1
+    run_load = await driven_against(slowly)
+    assert run_load.failed == 0
+    assert run_load.responses > 1
 
 
-async def test_an_answer_in_chunks_is_one_answer():
+async def test_a_chunked_response_counts_once():
     async def streamed(request):
         response = web.StreamResponse()
         response.enable_chunked_encoding()
@@ -96,6 +96,6 @@ async def test_an_answer_in_chunks_is_one_answer():
         await response.write_eof(b"def")
         return response
 
-    driven = await driven_against(streamed)
-    assert driven.failed == 0
-    assert driven.answers > 1
+    run_load = await driven_against(streamed)
+    assert run_load.failed == 0
+    assert run_load.responses > 1

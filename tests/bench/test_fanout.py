@@ -44,8 +44,8 @@ async def node():
     await server.close()
 
 
-def _compact(told):
-    return "{" + ",".join(f'"{key}":"{value}"' for key, value in told.items()) + "}"
+def _compact(fields):
+    return "{" + ",".join(f'"{key}":"{value}"' for key, value in fields.items()) + "}"
 
 
 async def until(condition):
@@ -56,19 +56,19 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-async def all_told(fleet, revision):
+async def all_notified(fleet, revision):
     await until(lambda: revision in fleet.seen and fleet.seen[revision].routers == 5)
     await until(lambda: fleet.waiting == 5)
 
 
-async def test_every_router_is_told_of_each_change_once_and_waits_again(node):
+async def test_every_router_receives_each_change_once_and_polls_again(node):
     url, change = node
     fleet = Fleet(Watch([url], "/routing", "c:1", routers=5))
     await asyncio.gather(*[connect(fleet, number, "c:1") for number in range(5)])
     await until(lambda: fleet.waiting == 5)
     for revision in (2, 3):
         change()
-        await all_told(fleet, revision)
+        await all_notified(fleet, revision)
         assert fleet.seen[revision].last_at >= fleet.seen[revision].first_at
         assert fleet.seen[revision].bytes > 5 * 100
     assert (fleet.refused, fleet.reconnects) == (0, 0)

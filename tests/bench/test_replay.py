@@ -39,16 +39,16 @@ def test_cells_are_loads_by_step_and_weigh_their_duration_if_asked(tmp_path: Pat
         read_series(tmp_path / "other.csv")
 
 
-def test_without_a_rule_nothing_moves_and_the_judging_begins_when_the_window_is_full(
+def test_without_a_rule_nothing_moves_and_scoring_begins_when_the_window_is_full(
     tmp_path: Path,
 ) -> None:
     cells = " ".join(f"{at}:1" for at in range(200))
     series = read_series(minutes(tmp_path, "".join(f"k{n},1,{cells}\n" for n in range(8))))
-    found = play(series, None, Setting(2, 600.0, 0.0, on_after=60))
-    assert (found.moves, len(found.track), len(found.excess)) == (0, 200, 80)
-    hottest, mean, coldest = found.track[-1]
+    result = play(series, None, Setting(2, 600.0, 0.0, on_after=60))
+    assert (result.moves, len(result.track), len(result.excess)) == (0, 200, 80)
+    hottest, mean, coldest = result.track[-1]
     assert hottest + coldest == 2 * mean == 8 * 60
-    assert found.excess[-1] == pytest.approx(hottest / mean - 1.0)
+    assert result.excess[-1] == pytest.approx(hottest / mean - 1.0)
 
 
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves(
@@ -80,7 +80,7 @@ def test_under_a_quiet_mark_no_process_is_worse_off_than_under_mergifys_rule(
     assert all(row["moves"] <= 10 for row in quiet)
 
 
-def test_so_it_is_with_the_policy_that_is_shipped_for_this_case() -> None:
+def test_the_shipped_policy_is_no_worse_than_mergifys_rule() -> None:
     """Use the gaps and threshold from `configs/policies/small-tenants.toml`."""
     settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
     shipped = settings["namespaces"]["tenants"]["policy"]["balancer"]

@@ -14,7 +14,7 @@ def measured(figure):
     return Measured(figure, figure, figure, figure)
 
 
-def found(*servers):
+def results_of(*servers):
     return {(name, count): measured(2.0) for name in servers for count in CONNECTIONS}
 
 
@@ -36,7 +36,7 @@ def test_a_put_carries_an_assignment_through_the_gateway():
 
 
 def test_without_the_peer_there_are_our_figures_and_no_ratio():
-    rows = rows_of(found(DURABLE, "ours"))
+    rows = rows_of(results_of(DURABLE, "ours"))
     assert {row.peer for row in rows} == {None}
     assert {row.ratio for row in rows} == {None}
     assert len({row.name for row in rows}) == len(rows) == 2 * len(CONNECTIONS) * 4
@@ -44,7 +44,7 @@ def test_without_the_peer_there_are_our_figures_and_no_ratio():
 
 def test_beside_the_peer_more_writes_and_less_time_are_better(monkeypatch):
     monkeypatch.setattr(writes, "peer_name", lambda: "peer")
-    figures = found(DURABLE, "ours", PEER)
+    figures = results_of(DURABLE, "ours", PEER)
     figures[PEER, 1] = Measured(4.0, 1.0, 1.0, 1.0)
     ratios = {row.name: row.ratio for row in rows_of(figures)}
     assert ratios["http_writes_per_s_journal_1"] == 0.5
@@ -58,6 +58,6 @@ def test_the_best_of_rounds_is_taken_figure_by_figure():
     assert best_of(one, other) == Measured(4.0, 2.0, 2.0, 1.0)
 
 
-def test_the_peers_version_is_what_it_says():
+def test_the_etcd_version_is_parsed():
     assert etcd.version_of("etcd Version: 3.4.23\nGit SHA: x") == "3.4.23"
     assert etcd.version_of("") == "of unknown version"

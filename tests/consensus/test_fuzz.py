@@ -22,8 +22,8 @@ from coordinator.consensus.base.codec import (
     unpack,
 )
 from coordinator.consensus.transport.handshake import encode_hello
-from tests.fuzz.corpus import framed, spoiled, valid, valid_messages
-from tests.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, strangers
+from tests.fuzz.corpus import framed, mutated, valid, valid_messages
+from tests.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, unidentified_peer
 
 SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 CORPUS = valid()
@@ -40,17 +40,17 @@ def test_any_bytes_are_read_or_refused_in_the_documented_way(target, data):
 @SOME
 @given(data=st.data())
 def test_valid_bytes_with_something_wrong_are_read_or_refused(target, data):
-    said = data.draw(st.sampled_from(CORPUS[target]))
+    payload = data.draw(st.sampled_from(CORPUS[target]))
     rng = random.Random(data.draw(st.integers(0, 2**32)))
     for _ in range(data.draw(st.integers(1, 3))):
-        said = spoiled(said, rng)
-    TARGETS[target](said)
+        payload = mutated(payload, rng)
+    TARGETS[target](payload)
 
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_valid_bytes_are_read(target):
-    for said in CORPUS[target]:
-        TARGETS[target](said)
+    for payload in CORPUS[target]:
+        TARGETS[target](payload)
 
 
 def test_every_message_is_read_with_all_that_it_may_have():
@@ -111,7 +111,7 @@ def test_an_unknown_client_cannot_make_a_node_hold_more_than_a_little():
         link.data_received(b"\xff\x3f\0\0" + b"x" * 1000)  # 16,383 bytes are announced
         if link.transport is None:
             break
-    assert owner.told == ["link_malformed"]
+    assert owner.events == ["link_malformed"]
     assert len(link._buffer) < 20_000
 
 
@@ -119,7 +119,7 @@ def test_fuzz_targets_report_failures():
     """An assertion of a target that is broken is not swallowed."""
     with pytest.raises(AssertionError):
         frames_with_a_broken_check()
-    strangers(b"")
+    unidentified_peer(b"")
     frames(b"")
 
 
@@ -128,7 +128,7 @@ def frames_with_a_broken_check():
     link, _ = linked(owner)
     link.data_received(framed(encode_hello(HELLO)))
     link.data_received(framed(b"\xc1"))
-    assert owner.told == []
+    assert owner.events == []
 
 
 def test_without_atheris_the_command_says_so_and_ends_with_2():

@@ -30,7 +30,7 @@ def running(log):
 
 @pytest.mark.parametrize("seed", [0, 1])
 async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, seed):
-    rng, logs = random.Random(seed), {name: tmp_path / f"{name}.told" for name in NAMES}
+    rng, logs = random.Random(seed), {name: tmp_path / f"{name}.events" for name in NAMES}
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes)
         stack.push_async_callback(nodes.close)

@@ -48,10 +48,10 @@ def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, 
             timeout=seconds + 120,
             check=False,
         )
-    said = ended.stderr
-    runs = re.search(r"stat::number_of_executed_units:\s*(\d+)", said)
-    edges = re.findall(r"cov: (\d+)", said)
-    artifact = re.search(r"Test unit written to (\S+)", said)
+    stderr = ended.stderr
+    runs = re.search(r"stat::number_of_executed_units:\s*(\d+)", stderr)
+    edges = re.findall(r"cov: (\d+)", stderr)
+    artifact = re.search(r"Test unit written to (\S+)", stderr)
     result: dict[str, object] = {
         "target": target,
         "seconds": seconds,
@@ -62,7 +62,7 @@ def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, 
     if artifact:
         result |= {"input": artifact[1], "input_hex": Path(artifact[1]).read_bytes().hex()}
     if ended.returncode:
-        result["said"] = said[-2000:]
+        result["stderr"] = stderr[-2000:]
     return result
 
 
@@ -108,7 +108,7 @@ def main() -> int:
                 flush=True,
             )
             if result["is_broken"]:
-                print(result["said"])
+                print(result["stderr"])
     return 1 if is_broken else 0
 
 

@@ -76,7 +76,7 @@ def valid() -> dict[str, list[bytes]]:
     writer.close()
     encoded = bytes(writer.encoded)
     return {
-        "strangers": [b"\xff" + framed(hellos[0]) + framed(messages[0])],
+        "unidentified_peer": [b"\xff" + framed(hellos[0]) + framed(messages[0])],
         "frames": [b"\x10" + framed(a) + framed(b) for a, b in pairwise(messages)],
         "message": messages,
         "hello": hellos,
@@ -86,7 +86,7 @@ def valid() -> dict[str, list[bytes]]:
     }
 
 
-def spoiled(data: bytes, rng: random.Random) -> bytes:
+def mutated(data: bytes, rng: random.Random) -> bytes:
     """Apply one mutation: truncate, change, duplicate or insert bytes."""
     at = rng.randrange(len(data) + 1)
     to = rng.randrange(at, len(data) + 1)

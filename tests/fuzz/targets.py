@@ -64,7 +64,7 @@ class Owner:
         self.loop: Any = Loop()
         self.policy = LinkPolicy()
         self.delivered: list[Any] = []
-        self.told: list[str] = []
+        self.events: list[str] = []
         self.reads = 0
 
     def create_session(self, *, is_server: bool) -> None:
@@ -85,7 +85,7 @@ class Owner:
         return HELLO
 
     def on_rejected(self, _peer: str, refusal: Rejection) -> None:
-        self.told.append(refusal.reason)
+        self.events.append(refusal.reason)
 
     def add_unidentified(self, _link: Link) -> None:
         pass
@@ -103,7 +103,7 @@ class Owner:
         self.reads += 1
 
     def warn(self, event: str, _peer: str, _why: str) -> None:
-        self.told.append(event)
+        self.events.append(event)
 
 
 def cut(data: bytes) -> Iterator[bytes]:
@@ -118,7 +118,7 @@ def linked(owner: Owner) -> tuple[Link, Wire]:
     return link, wire
 
 
-def strangers(data: bytes) -> None:
+def unidentified_peer(data: bytes) -> None:
     """Fuzz a new connection, which must send nothing before a valid hello."""
     owner = Owner()
     link, wire = linked(owner)
@@ -126,7 +126,7 @@ def strangers(data: bytes) -> None:
         link.data_received(read)
         if link.transport is None:
             break
-    assert link.hello is not None or owner.told or not wire.written
+    assert link.hello is not None or owner.events or not wire.written
     assert link.hello is not None or not owner.delivered
 
 
@@ -140,7 +140,7 @@ def frames(data: bytes) -> None:
     for read in cut(data):
         link.data_received(read)
         if link.transport is None:
-            assert owner.told == ["link_malformed"]
+            assert owner.events == ["link_malformed"]
             break
 
 
@@ -153,11 +153,11 @@ def message(data: bytes) -> None:
 
 def hello(data: bytes) -> None:
     try:
-        said = decode_hello(data)
+        decoded = decode_hello(data)
     except Malformed:
         return
-    if isinstance(said, Hello):
-        assert decode_hello(encode_hello(said)) == said
+    if isinstance(decoded, Hello):
+        assert decode_hello(encode_hello(decoded)) == decoded
 
 
 def entry(data: bytes) -> None:
@@ -190,7 +190,7 @@ def state(*parts: bytes) -> None:
 
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
-    "strangers": strangers,
+    "unidentified_peer": unidentified_peer,
     "frames": frames,
     "message": message,
     "hello": hello,

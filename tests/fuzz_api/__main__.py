@@ -34,7 +34,7 @@ FAULT: Final = re.compile(r"Traceback|request_failed|CRITICAL|node_failed")
 SHOWN_MAX: Final = 40
 
 
-async def hammer(
+async def run_schemathesis(
     processes: Processes, node: str, nodes: Nodes, *, seed: int, examples: int, folder: Path
 ) -> dict[str, Any]:
     """Run schemathesis once against one node and return its counts and findings."""
@@ -57,17 +57,17 @@ async def hammer(
     await processes.finish(name, 5.0)
     if not report.exists():
         raise RuntimeError(f"schemathesis gave no report, see {folder / (name + '.log')}")
-    told: dict[str, Any] = json.loads(report.read_text())
-    return told
+    result: dict[str, Any] = json.loads(report.read_text())
+    return result
 
 
 async def agreed(nodes: Nodes) -> bool:
     """Return whether all nodes converge to byte-identical state."""
     ends_at = time.monotonic() + AGREE_S
     while time.monotonic() < ends_at:
-        sights = await asyncio.gather(*[nodes.sight(name, "?digest=true") for name in nodes.names])
-        told = {(sight.applied_index, sight.digest) for sight in sights if sight is not None}
-        if len(told) == 1 and None not in sights:
+        views = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
+        states = {(view.applied_index, view.digest) for view in views if view is not None}
+        if len(states) == 1 and None not in views:
             return True
         await asyncio.sleep(0.2)
     return False
@@ -93,9 +93,9 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
         await nodes.start_all()
         seed = arguments.seed
         while counts["cases"] < arguments.cases:
-            told = await asyncio.gather(
+            reports = await asyncio.gather(
                 *[
-                    hammer(
+                    run_schemathesis(
                         processes,
                         name,
                         nodes,
@@ -107,7 +107,7 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
                 ]
             )
             seed += len(nodes.names)
-            for each in told:
+            for each in reports:
                 counts.update(each["counts"])
                 unexpected += each["unexpected"]
             progress(f"{counts['cases']} cases, {len(unexpected)} findings")

@@ -80,11 +80,11 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     detail = ""
     if response is not None:
         try:
-            told = json.loads(response.content)
+            problem = json.loads(response.content)
         except ValueError:
-            told = None
-        if isinstance(told, Mapping):
-            detail = str(told.get("detail", ""))
+            problem = None
+        if isinstance(problem, Mapping):
+            detail = str(problem.get("detail", ""))
     if failure.code == LET_IN_WITHOUT_AUTH and "got `429" in failure.message:
         counts["too_many_failures"] += 1  # repeated bad tokens are throttled before authentication
         return False

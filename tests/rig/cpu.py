@@ -25,7 +25,7 @@ def cpu_s(pids: Collection[int]) -> float:
     return sum(int(user) + int(system) for user, system in fields) / TICKS_PER_S
 
 
-def give_way(nice: int) -> None:
+def lower_priority(nice: int) -> None:
     """Lower this process's priority, to approximate running it on another machine.
 
     With Linux autogroups, process niceness has no effect between sessions, so the session's

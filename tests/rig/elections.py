@@ -5,22 +5,22 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-LED: Final = re.compile(r"leader_elected node=(\S+) term=(\d+)")
+ELECTED: Final = re.compile(r"leader_elected node=(\S+) term=(\d+)")
 
 
 def leaders_by_term(folder: Path, names: Iterable[str]) -> dict[int, set[str]]:
     """Return the leaders of each term according to `folder/NAME.log`."""
-    found: dict[int, set[str]] = {}
+    leaders: dict[int, set[str]] = {}
     for name in names:
-        for leader, term in LED.findall((folder / f"{name}.log").read_text(errors="replace")):
-            found.setdefault(int(term), set()).add(leader)
-    return found
+        for leader, term in ELECTED.findall((folder / f"{name}.log").read_text(errors="replace")):
+            leaders.setdefault(int(term), set()).add(leader)
+    return leaders
 
 
-def rivals(folder: Path, names: Iterable[str]) -> list[str]:
+def election_conflicts(folder: Path, names: Iterable[str]) -> list[str]:
     """Return a message for each term with more than one leader."""
     return [
-        f"term {term} had {len(led)} leaders: {', '.join(sorted(led))}"
-        for term, led in sorted(leaders_by_term(folder, names).items())
-        if len(led) > 1
+        f"term {term} had {len(nodes)} leaders: {', '.join(sorted(nodes))}"
+        for term, nodes in sorted(leaders_by_term(folder, names).items())
+        if len(nodes) > 1
     ]

@@ -36,12 +36,12 @@ class Task(msgspec.Struct, frozen=True):
     lock_dir: str | None = None
 
 
-class Desk:
+class Service:
     """This process's shards and the calls waiting for one to start."""
 
     def __init__(self) -> None:
         self._running: dict[str, Shard] = {}
-        self._given_up: dict[str, int] = {}
+        self._released: dict[str, int] = {}
         self._starts: dict[str, asyncio.Event] = {}
         self.is_closing = False
 
@@ -54,12 +54,12 @@ class Desk:
     async def stop(self, shard: Shard) -> None:
         """Start rejecting calls for the shard."""
         del self._running[shard.key]
-        self._given_up[shard.key] = shard.epoch
+        self._released[shard.key] = shard.epoch
 
     async def call(self, request: web.Request) -> web.Response:
         """Respond with the epoch under which the call was served, or with 421."""
         key, needed = request.match_info["key"], int(request.match_info["epoch"])
-        if self._is_to_come(key, needed):
+        if self._is_pending(key, needed):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HOLD_S):
                     await self._starts.setdefault(key, asyncio.Event()).wait()
@@ -68,17 +68,17 @@ class Desk:
             return web.Response(status=MISDIRECTED)
         return web.Response(text=str(shard.epoch))
 
-    def _is_to_come(self, key: str, needed: int) -> bool:
+    def _is_pending(self, key: str, needed: int) -> bool:
         """Return whether the caller's epoch has yet to reach this executor."""
         return (
-            key not in self._running and needed > self._given_up.get(key, 0) and not self.is_closing
+            key not in self._running and needed > self._released.get(key, 0) and not self.is_closing
         )
 
 
 async def run(task: Task) -> None:
-    desk = Desk()
+    service = Service()
     app = web.Application()
-    app.router.add_get("/{key}/{epoch}", desk.call)
+    app.router.add_get("/{key}/{epoch}", service.call)
     runner = web.AppRunner(app, access_log=None)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
@@ -93,11 +93,11 @@ async def run(task: Task) -> None:
             back_within_s=task.back_within_s,
             host=task.host,
             address=f"{host}:{port}",
-            on_start=desk.start,
-            on_stop=desk.stop,
+            on_start=service.start,
+            on_stop=service.stop,
         ) as executor:
             await executor.run_until_signalled()
-        desk.is_closing = True
+        service.is_closing = True
         await asyncio.sleep(task.linger_s)
     finally:
         await runner.cleanup()

@@ -18,10 +18,10 @@ from tests.rig.processes import Processes
 NAMESPACE: Final = "served"
 UP_S: Final = 20.0
 """A dozen interpreters start in about five seconds on two cores."""
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 
 
-class ServedFleet:
+class HttpFleet:
     """Executors that serve calls, with their coordinator nodes and a router."""
 
     def __init__(
@@ -41,7 +41,7 @@ class ServedFleet:
         self.names = [f"executor-{number:02}" for number in range(executors)]
         self.keys = list(keys)
         self.operator = Operator(nodes.urls)
-        self.router = Router(nodes.urls, namespace=NAMESPACE, on_change=self._look)
+        self.router = Router(nodes.urls, namespace=NAMESPACE, on_change=self._record_owners)
         self.owners: dict[str, list[str]] = {key: [] for key in self.keys}
         """Each shard's successive owners in the routing table."""
         self._task = task or Task(name="", host="", urls=nodes.urls, namespace=NAMESPACE)
@@ -73,7 +73,7 @@ class ServedFleet:
             [sys.executable, "-m", "tests.rig.http_executor", msgspec.json.encode(task).decode()],
         )
 
-    def _look(self) -> None:
+    def _record_owners(self) -> None:
         for key, owner in self.router.owners().items():
             if self.owners[key][-1:] != [owner.executor]:
                 self.owners[key].append(owner.executor)
@@ -93,11 +93,13 @@ class ServedFleet:
                         return
                 await asyncio.sleep(0.1)
 
-    async def until(self, holds: Callable[[], bool], what: str, timeout_s: float = UP_S) -> float:
+    async def until(
+        self, condition: Callable[[], bool], what: str, timeout_s: float = UP_S
+    ) -> float:
         """Return the seconds until a condition holds. Raises a TimeoutError that names it."""
         began_at = lease_now_s()
-        while not holds():
+        while not condition():
             if lease_now_s() - began_at > timeout_s:
                 raise TimeoutError(f"timed out after {timeout_s:g} s waiting until: {what}")
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return lease_now_s() - began_at

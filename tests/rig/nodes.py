@@ -79,8 +79,8 @@ class Nodes(LocalNodes):
     def _security(self) -> str:
         lines = [f'tokens_file = "{self._tokens()}"'] if self.token else []
         if self._certificates is not None:
-            shown = self._certificates / "localhost"
-            lines += [f'api_certificate = "{shown}.pem"', f'api_key = "{shown}.key"']
+            certificate = self._certificates / "localhost"
+            lines += [f'api_certificate = "{certificate}.pem"', f'api_key = "{certificate}.key"']
             lines += [f'api_ca = "{self.ca}"']
         return "\n".join(["[security]", *lines, ""]) if lines else ""
 

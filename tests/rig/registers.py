@@ -15,14 +15,14 @@ from typing import Final, Self
 import aiohttp
 import msgspec
 
-from tests.rig.nodes import Nodes
+from coordinator.demo.nodes import LocalNodes
 
 PAUSE_S: Final = 0.04
 """The delay after a response. Six writers make about 120 writes per second."""
 RETRY_S: Final = 0.02
 """The delay before retrying on the next node. Six writers detect the end of an outage within a few
 milliseconds."""
-PATIENCE_S: Final = 0.5
+TIMEOUT_S: Final = 0.5
 """The timeout per attempt, so that a frozen node cannot block a writer."""
 READ_S: Final = 5.0
 DEFINITE: Final = frozenset({"no_leader", "rate_limited", "recovering", "shutting_down"})
@@ -42,7 +42,7 @@ class Paused(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Try:
+class Attempt:
     """One write attempt."""
 
     register: int
@@ -76,32 +76,32 @@ class Register:
     refused: set[int] = field(default_factory=set)
     unknown: set[int] = field(default_factory=set)
     """Never pruned, because a frozen node may forward such a write when it resumes."""
-    newest: Try | None = None
+    newest: Attempt | None = None
     """The acknowledged write that started last."""
 
-    def fault(self, newest: Try | None, found: int) -> str | None:
+    def fault(self, newest: Attempt | None, value: int) -> str | None:
         """Return the error, if any, in a value read after `newest` was acknowledged.
 
         A value is stale if its write completed before a later acknowledged write began.
         """
-        if found in self.refused:
-            return f"{self.name}: {found} was refused but was read back"
-        over_at = self.acknowledged.get(found, -math.inf)
-        if newest is not None and over_at < newest.began_at and found not in self.unknown:
-            return f"{self.name}: {newest.number} was acknowledged but {found} was read"
+        if value in self.refused:
+            return f"{self.name}: {value} was refused but was read back"
+        acknowledged_at = self.acknowledged.get(value, -math.inf)
+        if newest is not None and acknowledged_at < newest.began_at and value not in self.unknown:
+            return f"{self.name}: {newest.number} was acknowledged but {value} was read"
         return None
 
 
 class Registers:
     """Writers of some registers, from `start` to `stop`."""
 
-    def __init__(self, nodes: Nodes, count: int = 6, pause_s: float = PAUSE_S) -> None:
+    def __init__(self, nodes: LocalNodes, count: int = 6, pause_s: float = PAUSE_S) -> None:
         self._nodes = nodes
         self._pause_s = pause_s
         self.registers = [Register(f"register-{number}") for number in range(count)]
-        self.tries: list[Try] = []
+        self.attempts: list[Attempt] = []
         self._writers: list[asyncio.Task[None]] = []
-        self._waiting: list[tuple[float, asyncio.Future[Try]]] = []
+        self._waiting: list[tuple[float, asyncio.Future[Attempt]]] = []
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -119,7 +119,7 @@ class Registers:
         """Create the registers and start writing."""
         leader = self._nodes.api[await self._nodes.leader()]
         for register in self.registers:
-            status, body = await self._nodes.ask(
+            status, body = await self._nodes.request(
                 "PUT",
                 f"{leader}/v1/namespaces/{register.name}",
                 body={"kind": "open"},
@@ -146,16 +146,16 @@ class Registers:
         names = self._nodes.names
         # With equal timeouts, writers blocked on a frozen node would retry together and quantize
         # the measured outage.
-        patience_s = PATIENCE_S * (1.0 - number / len(self.registers) / 2)
+        timeout_s = TIMEOUT_S * (1.0 - number / len(self.registers) / 2)
         while True:
-            tried = await self.write(number, names[at % len(names)], patience_s)
-            if tried.is_acknowledged:
+            attempt = await self.write(number, names[at % len(names)], timeout_s)
+            if attempt.is_acknowledged:
                 await asyncio.sleep(self._pause_s)
             else:
                 at += 1
                 await asyncio.sleep(RETRY_S)
 
-    async def write(self, number: int, node: str, timeout_s: float = PATIENCE_S) -> Try:
+    async def write(self, number: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
         """Send one write through one node and record the outcome."""
         register = self.registers[number]
         register.sent += 1
@@ -164,63 +164,63 @@ class Registers:
         began_at = time.monotonic()
         status, reason = None, ""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-            status, body = await self._nodes.ask(
+            status, body = await self._nodes.request(
                 "POST",
                 f"{self._nodes.api[node]}/v1/namespaces/{register.name}/balance/pause",
                 body={"reason": str(value)},
                 timeout_s=timeout_s,
             )
             reason = "" if status == 200 else msgspec.json.decode(body, type=Problem).reason
-        tried = Try(number, value, node, began_at, time.monotonic(), status, reason)
-        if tried.is_acknowledged:
+        attempt = Attempt(number, value, node, began_at, time.monotonic(), status, reason)
+        if attempt.is_acknowledged:
             register.unknown.discard(value)
-            register.acknowledged[value] = tried.ended_at
+            register.acknowledged[value] = attempt.ended_at
             if register.newest is None or register.newest.began_at < began_at:
-                register.newest = tried
-        elif tried.is_refused:
+                register.newest = attempt
+        elif attempt.is_refused:
             register.unknown.discard(value)
             register.refused.add(value)
-        self.tries.append(tried)
-        self._tell(tried)
-        return tried
+        self.attempts.append(attempt)
+        self._notify(attempt)
+        return attempt
 
-    def _tell(self, tried: Try) -> None:
-        if not tried.is_acknowledged:
+    def _notify(self, attempt: Attempt) -> None:
+        if not attempt.is_acknowledged:
             return
         for since, future in self._waiting:
-            if tried.began_at >= since and not future.done():
-                future.set_result(tried)
+            if attempt.began_at >= since and not future.done():
+                future.set_result(attempt)
         self._waiting = [pair for pair in self._waiting if not pair[1].done()]
 
-    async def first_after(self, since: float, timeout_s: float) -> Try:
+    async def first_after(self, since: float, timeout_s: float) -> Attempt:
         """Return the first acknowledged write started after this `time.monotonic` value."""
-        for tried in self.tries:
-            if tried.is_acknowledged and tried.began_at >= since:
-                return tried
-        future: asyncio.Future[Try] = asyncio.get_running_loop().create_future()
+        for attempt in self.attempts:
+            if attempt.is_acknowledged and attempt.began_at >= since:
+                return attempt
+        future: asyncio.Future[Attempt] = asyncio.get_running_loop().create_future()
         self._waiting.append((since, future))
         async with asyncio.timeout(timeout_s):
             return await future
 
     async def faults(self) -> list[str]:
         """Read every register linearizably and report invalid values."""
-        found = []
+        faults = []
         for register in self.registers:
             newest = register.newest
             value = await self._read(register.name)
             if (fault := register.fault(newest, value)) is not None:
-                found.append(fault)
-        return found
+                faults.append(fault)
+        return faults
 
     async def _read(self, name: str) -> int:
         end = time.monotonic() + READ_S
         while time.monotonic() < end:
             for url in self._nodes.urls:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                    status, body = await self._nodes.ask(
+                    status, body = await self._nodes.request(
                         "GET",
                         f"{url}/v1/namespaces/{name}/balance?consistency=linearizable",
-                        timeout_s=PATIENCE_S,
+                        timeout_s=TIMEOUT_S,
                     )
                     if status == 200:
                         text = msgspec.json.decode(body, type=Paused).paused_reason

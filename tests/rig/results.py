@@ -43,7 +43,7 @@ class Table:
         return "".join(f"\n| {' | '.join(cells)} |" for cells in every)
 
 
-def shown(value: float, unit: str) -> str:
+def format_value(value: float, unit: str) -> str:
     """Format a value and its unit."""
     figure = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
     return f"{figure} {unit}".rstrip()

@@ -47,26 +47,30 @@ class Caller:
         began_at = lease_now_s()
         sent = 0
         error = "no owner"
-        place, needed = self._place(self._router.owner(key), 0)
+        destination, needed = self._destination(self._router.owner(key), 0)
         for _ in range(TRIES_MAX):
-            if place is None:
+            if destination is None:
                 await asyncio.sleep(WAIT_S)
-                place, needed = self._place(await self._router.misdirected(key, needed), 0)
+                destination, needed = self._destination(
+                    await self._router.misdirected(key, needed), 0
+                )
                 continue
-            executor, address = place
+            executor, address = destination
             sent += 1
             try:
-                epoch = await self.ask(address, key, needed)
-            except (aiohttp.ClientError, TimeoutError) as fault:
-                epoch, error = None, f"{executor}: {type(fault).__name__}: {fault}"
+                epoch = await self.request(address, key, needed)
+            except (aiohttp.ClientError, TimeoutError) as failure:
+                epoch, error = None, f"{executor}: {type(failure).__name__}: {failure}"
             else:
                 error = "" if epoch is not None else f"{executor} refused"
             if epoch is not None:
                 return Call(key, began_at, lease_now_s(), executor, epoch, sent)
-            place, needed = self._place(await self._router.misdirected(key, needed), needed)
+            destination, needed = self._destination(
+                await self._router.misdirected(key, needed), needed
+            )
         return Call(key, began_at, lease_now_s(), "", needed, sent, error)
 
-    async def ask(self, address: str, key: str, needed: int) -> int | None:
+    async def request(self, address: str, key: str, needed: int) -> int | None:
         """Return the epoch under which the executor served the call, or None if rejected."""
         url = f"http://{address}/{key}/{needed}"
         async with (
@@ -78,7 +82,7 @@ class Caller:
             response.raise_for_status()
             return int(await response.text())
 
-    def _place(self, owner: Owner | None, refused: int) -> tuple[tuple[str, str] | None, int]:
+    def _destination(self, owner: Owner | None, refused: int) -> tuple[tuple[str, str] | None, int]:
         """Return the destination and required epoch for a call, given the last rejection."""
         if owner is None:
             return None, refused
@@ -100,27 +104,27 @@ class Traffic:
     calls: list[Call] = field(default_factory=list)
 
     @contextlib.asynccontextmanager
-    async def flowing(self) -> AsyncIterator["Traffic"]:
+    async def sending(self) -> AsyncIterator["Traffic"]:
         """Send calls until the context exits, then wait for those in flight."""
-        under_way: set[asyncio.Task[None]] = set()
-        source = asyncio.create_task(self._send(under_way))
+        in_flight: set[asyncio.Task[None]] = set()
+        source = asyncio.create_task(self._send(in_flight))
         try:
             yield self
         finally:
             source.cancel()
             await asyncio.gather(source, return_exceptions=True)
-            await asyncio.gather(*under_way)
+            await asyncio.gather(*in_flight)
 
-    async def _send(self, under_way: set[asyncio.Task[None]]) -> None:
+    async def _send(self, in_flight: set[asyncio.Task[None]]) -> None:
         due = lease_now_s()
         while True:
             due += 1.0 / self.per_s
             await asyncio.sleep(max(0.0, due - lease_now_s()))
-            task = asyncio.create_task(self._one(self.rng.choice(self.keys)))
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
+            task = asyncio.create_task(self._call(self.rng.choice(self.keys)))
+            in_flight.add(task)
+            task.add_done_callback(in_flight.discard)
 
-    async def _one(self, key: str) -> None:
+    async def _call(self, key: str) -> None:
         self.calls.append(await self.caller.call(key))
 
     @property

@@ -43,10 +43,10 @@ class Servers:
     async def start_dev(self, port: int | None = None) -> None:
         """Start the development node on `port` and the next one, and direct later servers to it."""
         while port is None:
-            (found,) = free_ports(1)
+            (candidate,) = free_ports(1)
             with socket.socket() as probe, contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", found + 1))
-                port = found
+                probe.bind(("127.0.0.1", candidate + 1))
+                port = candidate
         await self.start("dev", port, "coordinator.command", "dev", "--port", str(port))
         self.endpoints = self.urls["dev"]
         async with Operator(self.endpoints, timeout_s=WAIT_S) as operator:

@@ -8,14 +8,14 @@ BEAT_S = 5.0
 
 
 async def term_of(nodes, name):
-    seen = await nodes.sight(name)
+    seen = await nodes.view(name)
     assert seen is not None, f"{name} does not answer"
     return seen.term
 
 
 async def agree(nodes):
     """Whether all nodes have the same state at the same index."""
-    seen = await asyncio.gather(*[nodes.sight(name, "?digest=true") for name in nodes.names])
+    seen = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
     if any(one is None or one.digest is None for one in seen):
         return False
     return len({(one.applied_index, one.digest) for one in seen}) == 1
@@ -32,7 +32,7 @@ class Beats:
 
     async def join(self, lease_s=60.0):
         leader = await self._nodes.leader()
-        status, body = await self._nodes.ask(
+        status, body = await self._nodes.request(
             "PUT",
             f"{self._nodes.api[leader]}/v1/namespaces/{self._namespace}",
             body={"kind": "open", "policy": {"lease_ttl_s": lease_s}},
@@ -46,7 +46,7 @@ class Beats:
     async def send(self, node, *, joining=False, timeout_s=BEAT_S):
         """Return a heartbeat's HTTP status and the term of the leader that acknowledged it."""
         self._sequence += 1
-        status, body = await self._nodes.ask(
+        status, body = await self._nodes.request(
             "POST",
             self._nodes.api[node] + self._path,
             body={

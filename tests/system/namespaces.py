@@ -34,17 +34,17 @@ SUBNETS = 200
 
 
 @functools.cache
-def lack() -> str | None:
+def unavailable_reason() -> str | None:
     """Try to use a network namespace. Return why that fails, or None if it works."""
     for tool, package in TOOLS.items():
         if _find(tool) is None:
             return f"{tool} is not installed (Debian: {package})"
-    tried = (
+    attempt = (
         f"{_find('ip')} link add name sca type veth peer name scb"
         f" && {_find('iptables')} -I INPUT -s 10.213.0.1 -j DROP"
     )
     done = subprocess.run(
-        [_tool("unshare"), "--net", "sh", "-c", tried],
+        [_tool("unshare"), "--net", "sh", "-c", attempt],
         capture_output=True,
         text=True,
         timeout=10,
@@ -59,11 +59,11 @@ def lack() -> str | None:
 def has_netem() -> bool:
     """Whether this kernel can delay packets itself; `wire` does it otherwise."""
     tc = _find("tc")
-    tried = (
+    attempt = (
         f"{_find('ip')} link add name sca type veth peer name scb"
         f" && {tc} qdisc add dev sca root netem delay 1ms"
     )
-    command = [_tool("unshare"), "--net", "sh", "-c", tried]
+    command = [_tool("unshare"), "--net", "sh", "-c", attempt]
     return (
         tc is not None and not subprocess.run(command, capture_output=True, check=False).returncode
     )
@@ -169,25 +169,25 @@ class Network:
     def slow(self, delay_s: float, jitter_s: float, loss: float) -> None:
         """Drop packets between nodes or delay them by `delay_s` ± `jitter_s`, which can reorder."""
         if self._is_wired:
-            self._tell(delay_s=delay_s, jitter_s=jitter_s, loss=loss)
+            self._configure(delay_s=delay_s, jitter_s=jitter_s, loss=loss)
             return
         netem = ["netem", "delay", f"{delay_s * 1e3:g}ms", f"{jitter_s * 1e3:g}ms"]
         netem += ["loss", f"{loss * 100:g}%"]
         for name in self.names:
             self._in(name, "tc", "qdisc", "replace", "dev", "eth0", "root", *netem)
 
-    def calm(self) -> None:
+    def clear_delay(self) -> None:
         """Remove delay and loss."""
         if self._is_wired:
-            self._tell(delay_s=0.0, jitter_s=0.0, loss=0.0)
+            self._configure(delay_s=0.0, jitter_s=0.0, loss=0.0)
             return
         for name in self.names:
             self._in(name, "tc", "qdisc", "del", "dev", "eth0", "root")
 
-    def _tell(self, **what: float) -> None:
+    def _configure(self, **settings: float) -> None:
         if self._wire is None or self._wire.stdin is None:
             raise RuntimeError("the network was not opened as a slow one")
-        self._wire.stdin.write(json.dumps(what).encode() + b"\n")
+        self._wire.stdin.write(json.dumps(settings).encode() + b"\n")
 
 
 class NamespacedNodes(Nodes):

@@ -22,7 +22,7 @@ class Recording:
         self._series: dict[str, list[str]] = {}
         self._scrapes = 0
 
-    async def go_on(self, minutes: int) -> None:
+    async def advance(self, minutes: int) -> None:
         """Advance virtual time, scraping at each step."""
         for _ in range(minutes // self._step):
             await self._cluster.advance(60.0 * self._step)

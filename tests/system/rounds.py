@@ -42,12 +42,12 @@ ASK_S = 2.0
 ELECTED = re.compile(r"leader_elected node=(\w+) term=(\d+)")
 
 
-class Broken(Exception):  # noqa: N818 - what a round raises
+class CheckFailed(Exception):  # noqa: N818 - what a round raises
     """A guarantee was violated. The message says which."""
 
 
 @dataclass
-class Figures:
+class Results:
     """Totals over all rounds."""
 
     mode: str
@@ -67,7 +67,7 @@ class Rounds:
     """One cluster and what it acknowledged."""
 
     def __init__(self, mode: str, seed: int, folder: Path, processes: Processes) -> None:
-        self.figures = Figures(mode)
+        self.results = Results(mode)
         self.rng = random.Random(seed)
         self.folder = folder
         self.nodes = Nodes(
@@ -85,28 +85,28 @@ class Rounds:
         await self.nodes.start_all()
         self.cluster_id = (await self._seen("n1")).cluster_id
         if self.cluster_id is None:
-            raise Broken("a ready node knows no cluster id")
+            raise CheckFailed("a ready node knows no cluster id")
 
     async def round(self) -> None:
         """Load, kill, start, check."""
-        number = self.figures.rounds = self.figures.rounds + 1
+        number = self.results.rounds = self.results.rounds + 1
         namespace = f"r{number}"
         await self._order("PUT", namespace, {"kind": "open"})
         ended = asyncio.Event()
         writers = [asyncio.create_task(self._write(namespace, w, ended)) for w in range(WRITERS)]
         await asyncio.sleep(self.rng.uniform(*LOAD_S))
         victims = self.nodes.names
-        if self.figures.mode == "memory":
+        if self.results.mode == "memory":
             victims = [self.rng.choice(self.nodes.names)]
         await asyncio.gather(*[self.nodes.kill(name) for name in victims])
-        self.figures.kills += len(victims)
-        if self.figures.mode == "memory":
+        self.results.kills += len(victims)
+        if self.results.mode == "memory":
             await asyncio.sleep(self.rng.uniform(0.0, 0.8))  # let the others continue or elect
         else:
             ended.set()
         began = time.monotonic()
         await self._back(victims)
-        self.figures.back_s.append(time.monotonic() - began)
+        self.results.back_s.append(time.monotonic() - began)
         ended.set()
         await asyncio.gather(*writers)
         await self._agree()
@@ -117,7 +117,7 @@ class Rounds:
     async def _forget(self, namespace: str) -> None:
         await self._holds(namespace)
         await self._order("DELETE", f"{namespace}?confirm={namespace}", None)
-        self.figures.acknowledged += len(self.acknowledged.pop(namespace))
+        self.results.acknowledged += len(self.acknowledged.pop(namespace))
 
     async def _back(self, names: list[str]) -> None:
         """Start these nodes and wait until all are ready. On timeout, report their last logs."""
@@ -129,18 +129,18 @@ class Rounds:
             except TimeoutError as late:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
-                unlucky = [name for name in names if LOST_PORT in self._last_words(name).lower()]
+                unlucky = [name for name in names if LOST_PORT in self._log_tail(name).lower()]
                 if not unlucky:
-                    words = "; ".join(self._last_words(name) for name in names)
-                    raise Broken(f"{late}: {words}") from late
+                    logs = "; ".join(self._log_tail(name) for name in names)
+                    raise CheckFailed(f"{late}: {logs}") from late
                 for name in unlucky:
                     await self.nodes.kill(name)
                     await self.nodes.start(name)
             else:
                 return
-        raise Broken("no ports to be had")
+        raise CheckFailed("no ports to be had")
 
-    def _last_words(self, name: str) -> str:
+    def _log_tail(self, name: str) -> str:
         lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
         return f"{name}: {lines[-1][:200] if lines else 'nothing'}"
 
@@ -148,30 +148,30 @@ class Rounds:
         """Recheck the acknowledged writes, then check the logs for one leader per term."""
         for namespace in list(self.acknowledged):
             await self._holds(namespace)
-        self.figures.acknowledged += sum(map(len, self.acknowledged.values()))
+        self.results.acknowledged += sum(map(len, self.acknowledged.values()))
         leaders = led(self.folder, self.nodes.names)
-        self.figures.terms = len(leaders)
+        self.results.terms = len(leaders)
         twice = {term: names for term, names in leaders.items() if len(names) > 1}
         if twice:
-            raise Broken(f"terms with two leaders: {twice}")
+            raise CheckFailed(f"terms with two leaders: {twice}")
 
     async def _order(self, method: str, path: str, body: object) -> None:
         for _ in range(200):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                name = self.rng.choice(self.nodes.living)
+                name = self.rng.choice(self.nodes.running)
                 url = f"{self.nodes.api[name]}/v1/namespaces/{path}"
-                status, _ = await self.nodes.ask(method, url, body=body, timeout_s=ASK_S)
+                status, _ = await self.nodes.request(method, url, body=body, timeout_s=ASK_S)
                 # A retry may find the namespace already created or deleted.
                 if status in {200, 201, 204} or (method == "DELETE" and status == 404):
                     return
             await asyncio.sleep(REST_S)
-        raise Broken(f"{method} {path} is not carried out")
+        raise CheckFailed(f"{method} {path} is not carried out")
 
     async def _write(self, namespace: str, writer: int, ended: asyncio.Event) -> None:
         rng = random.Random(f"{namespace} {writer}")
         number = 0
         while not ended.is_set():
-            living = self.nodes.living
+            living = self.nodes.running
             if not living:
                 return
             number += 1
@@ -179,7 +179,7 @@ class Rounds:
             try:
                 status, _ = await self._declare(rng.choice(living), namespace, [key])
             except (aiohttp.ClientError, TimeoutError, OSError):
-                self.figures.unknown += 1
+                self.results.unknown += 1
                 await asyncio.sleep(REST_S)
                 continue
             if status == 201:
@@ -192,7 +192,7 @@ class Rounds:
         self, name: str, namespace: str, keys: list[str], query: str = ""
     ) -> tuple[int, bytes]:
         url = f"{self.nodes.api[name]}/v1/namespaces/{namespace}/shards{query}"
-        return await self.nodes.ask("POST", url, body={"keys": keys}, timeout_s=ASK_S)
+        return await self.nodes.request("POST", url, body={"keys": keys}, timeout_s=ASK_S)
 
     async def _holds(self, namespace: str) -> None:
         """Check that a round's acknowledged shards exist: declaring them would create none."""
@@ -200,9 +200,9 @@ class Rounds:
         for at in range(0, len(keys), CHECK_KEYS_MAX):
             some = keys[at : at + CHECK_KEYS_MAX]
             missing = await self._missing(namespace, some)
-            self.figures.lost += missing
+            self.results.lost += missing
             if missing:
-                raise Broken(
+                raise CheckFailed(
                     f"{missing} of {len(some)} acknowledged writes of {namespace} are lost"
                 )
 
@@ -216,17 +216,17 @@ class Rounds:
                 if status == 200:
                     return int(json.loads(body)["shards"])
                 if status == 404:
-                    raise Broken(f"namespace {namespace} is lost: {last}")
+                    raise CheckFailed(f"namespace {namespace} is lost: {last}")
             await asyncio.sleep(REST_S)
-        raise Broken(f"{namespace} cannot be checked: {last}")
+        raise CheckFailed(f"{namespace} cannot be checked: {last}")
 
     async def _seen(self, name: str):
         for _ in range(100):
-            seen = await self.nodes.sight(name, "?digest=true")
+            seen = await self.nodes.view(name, "?digest=true")
             if seen is not None:
                 return seen
             await asyncio.sleep(REST_S)
-        raise Broken(f"{name} does not answer")
+        raise CheckFailed(f"{name} does not answer")
 
     async def _agree(self) -> None:
         """Wait until all nodes reach one index, checking that equal indexes have equal digests."""
@@ -235,17 +235,17 @@ class Rounds:
             seen = [await self._seen(name) for name in self.nodes.names]
             for one in seen:
                 if one.cluster_id != self.cluster_id:
-                    raise Broken(
+                    raise CheckFailed(
                         f"{one.node} is of cluster {one.cluster_id}, not {self.cluster_id}"
                     )
                 known = self.digests.setdefault(one.applied_index, one.digest)
                 if known != one.digest:
-                    raise Broken(f"{one.node} holds other bytes at index {one.applied_index}")
+                    raise CheckFailed(f"{one.node} holds other bytes at index {one.applied_index}")
             if len({one.applied_index for one in seen}) == 1:
-                self.figures.compactions_seen += len({one.snapshot_index for one in seen} - {0})
+                self.results.compactions_seen += len({one.snapshot_index for one in seen} - {0})
                 return
             if time.monotonic() > end:
-                raise Broken(f"the nodes stay apart: {[one.applied_index for one in seen]}")
+                raise CheckFailed(f"the nodes stay apart: {[one.applied_index for one in seen]}")
             await asyncio.sleep(REST_S)
 
 
@@ -270,32 +270,32 @@ def tracebacks(folder: Path, names: list[str]) -> list[str]:
     ]
 
 
-def _judge_logs(folder: Path, names: list[str]) -> None:
+def _check_logs(folder: Path, names: list[str]) -> None:
     if wrong := tracebacks(folder, names):
-        raise Broken(f"{len(wrong)} faults in the logs, first {wrong[0]}")
+        raise CheckFailed(f"{len(wrong)} faults in the logs, first {wrong[0]}")
 
 
-async def run(mode: str, rounds: int, seed: int, folder: Path) -> Figures:
+async def run(mode: str, rounds: int, seed: int, folder: Path) -> Results:
     """Run the rounds, stopping at the first violation."""
     async with Processes(folder) as processes:
         made = Rounds(mode, seed, folder, processes)
-        figures = made.figures
+        results = made.results
         try:
             await made.begin()
-            told = time.monotonic()
-            while figures.rounds < rounds:
+            reported_at = time.monotonic()
+            while results.rounds < rounds:
                 await made.round()
-                if time.monotonic() - told > 10.0 or figures.rounds == rounds:
-                    told = time.monotonic()
-                    count = figures.acknowledged + sum(map(len, made.acknowledged.values()))
-                    progress(f"round {figures.rounds}/{rounds}  {count} acknowledged, none lost")
+                if time.monotonic() - reported_at > 10.0 or results.rounds == rounds:
+                    reported_at = time.monotonic()
+                    count = results.acknowledged + sum(map(len, made.acknowledged.values()))
+                    progress(f"round {results.rounds}/{rounds}  {count} acknowledged, none lost")
             await made.finish()
-            _judge_logs(folder, made.nodes.names)
-        except (Broken, TimeoutError, RuntimeError) as broken:
-            figures.broken = f"round {figures.rounds}: {broken}"
+            _check_logs(folder, made.nodes.names)
+        except (CheckFailed, TimeoutError, RuntimeError) as broken:
+            results.broken = f"round {results.rounds}: {broken}"
         finally:
             await made.nodes.close()
-    return figures
+    return results
 
 
 def main() -> int:
@@ -306,26 +306,26 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="print the summary as a JSON line")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep logs and journals in DIR")
-    asked = parser.parse_args()
+    args = parser.parse_args()
     began = time.monotonic()
     with contextlib.ExitStack() as stack:
-        folder = asked.keep
+        folder = args.keep
         if folder is None:
             made = stack.enter_context(tempfile.TemporaryDirectory(prefix="shard-coordinator-"))
             folder = Path(made)
         folder.mkdir(parents=True, exist_ok=True)
-        figures = asyncio.run(run(asked.mode, asked.rounds, asked.seed, folder))
-    back = sorted(figures.back_s)
+        results = asyncio.run(run(args.mode, args.rounds, args.seed, folder))
+    back = sorted(results.back_s)
     summary = {
-        **asdict(figures),
+        **asdict(results),
         "back_s": None,
         "ready_again_p50_s": round(percentile(back, 0.5), 2),
         "ready_again_max_s": round(max(back, default=0.0), 2),
         "seconds": round(time.monotonic() - began, 1),
     }
     del summary["back_s"]
-    print(json.dumps(summary) if asked.json else summary)
-    return 0 if figures.broken is None else 1
+    print(json.dumps(summary) if args.json else summary)
+    return 0 if results.broken is None else 1
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ async def running(
             await fleet.close()
 
 
-async def judged(fleet, crashes=(), outages=()):
+async def check_ownership(fleet, crashes=(), outages=()):
     """Stop the routers and cross-check all lookups and ownership periods."""
     await asyncio.sleep(0.3)  # let shards that just moved start
     await fleet.end_routers()

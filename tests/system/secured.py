@@ -27,7 +27,7 @@ def run_program(*words, **options):
 
 
 class SecuredNodes(Nodes):
-    """Nodes with certificates and tokens. Requests use the token `boss`."""
+    """Nodes with certificates and tokens. Requests use the token `admin`."""
 
     def __init__(self, folder, processes, size=3, *, log_format="text"):
         super().__init__(folder, processes, size, has_journal=True)
@@ -41,7 +41,7 @@ class SecuredNodes(Nodes):
             name: url.replace("http://127.0.0.1", f"https://{API_NAME}")
             for name, url in self.api.items()
         }
-        self.add("boss", "--role", "operator")
+        self.add("admin", "--role", "operator")
 
     def add(self, label, *words):
         """Create a token with `token new` and add it to the nodes' tokens file."""
@@ -58,8 +58,8 @@ class SecuredNodes(Nodes):
         del self.lines[label]
         self.write()
 
-    def write(self, spoilt=""):
-        self.tokens.write_text("[tokens]\n" + "".join(self.lines.values()) + spoilt)
+    def write(self, appended=""):
+        self.tokens.write_text("[tokens]\n" + "".join(self.lines.values()) + appended)
         self.tokens.chmod(0o640)
 
     def config(self, name):
@@ -88,7 +88,7 @@ class SecuredNodes(Nodes):
         """Start the nodes. On exit, close the connections; `Processes` stops the processes."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self.tls),
-            headers={"Authorization": f"Bearer {self.secrets['boss']}"},
+            headers={"Authorization": f"Bearer {self.secrets['admin']}"},
         )
         try:
             await self.start_all()

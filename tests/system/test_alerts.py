@@ -44,17 +44,17 @@ async def test_draining_a_healthy_fleet_fires_no_alert(
         fleet(cluster, 4),
     ):
         recording = Recording(cluster)
-        await recording.go_on(5)
+        await recording.advance(5)
         await cluster.operator().drain_executor("orders", "e1", reason="kernel")
         await cluster.until(lambda: "e1" not in cluster.owners().values())
-        await recording.go_on(15)
+        await recording.advance(15)
         recording.demand(tmp_path)
 
 
 async def test_shards_without_executors_are_unassigned(tmp_path: Path) -> None:
     async with LocalCluster(namespace="orders", shard_count=3) as cluster:
         recording = Recording(cluster)
-        await recording.go_on(4)
+        await recording.advance(4)
         recording.demand(tmp_path, "Unassigned")
 
 
@@ -65,10 +65,10 @@ async def test_half_of_a_fleet_gone_silent_is_a_mass_failure(tmp_path: Path) -> 
         fleet(cluster, 6),
     ):
         recording = Recording(cluster)
-        await recording.go_on(2)
+        await recording.advance(2)
         for name in ("e1", "e2", "e3"):
             cluster.drop_heartbeats(name)
-        await recording.go_on(4)
+        await recording.advance(4)
         recording.demand(tmp_path, "MassFailure", "HeartbeatsLate")
         for name in ("e1", "e2", "e3"):
             cluster.heal(name)
@@ -84,11 +84,11 @@ async def test_gradual_executor_loss_fires_only_executors_lost(
         fleet(cluster, 8),
     ):
         recording = Recording(cluster)
-        await recording.go_on(2)
+        await recording.advance(2)
         for name in ("e1", "e2", "e3", "e4"):
             await cluster.expire(name)
-            await recording.go_on(1)
-        await recording.go_on(3)
+            await recording.advance(1)
+        await recording.advance(3)
         recording.demand(tmp_path, "ExecutorsLost")
 
 
@@ -107,7 +107,7 @@ async def test_hung_stop_fires_handoff_stuck(tmp_path: Path) -> None:
         source = cluster.owners()["0"]
         target = "e2" if source == "e1" else "e1"
         await cluster.operator().move_shard("orders", "0", target, reason="test")
-        await recording.go_on(5)
+        await recording.advance(5)
         recording.demand(tmp_path, "HandoffStuck")
         stuck.set()
 
@@ -122,7 +122,7 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
         fleet(cluster, 3, on_start=start),
     ):
         recording = Recording(cluster)
-        await recording.go_on(15)
+        await recording.advance(15)
         assert "3" not in cluster.owners()
         recording.demand(tmp_path, "Poison")
 
@@ -139,7 +139,7 @@ async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
         fleet(cluster, 3, loads=lambda: loads),
     ):
         recording = Recording(cluster)
-        await recording.go_on(25)
+        await recording.advance(25)
         # More executors would not help, so CapacityShort must not fire.
         recording.demand(tmp_path, "BlockedByFloor", "ExecutorsSaturated")
 
@@ -152,5 +152,5 @@ async def test_undersized_fleet_fires_capacity_short(tmp_path: Path) -> None:
         fleet(cluster, 4, loads=lambda: loads),
     ):
         recording = Recording(cluster)
-        await recording.go_on(22)
+        await recording.advance(22)
         recording.demand(tmp_path, "CapacityShort")

@@ -64,13 +64,13 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
         try:
             for name in ("orders", "mail"):
                 body = {"kind": "fixed", "shard_count": 3}
-                await nodes.ask("PUT", f"{api}/v1/namespaces/{name}", body=body, timeout_s=10)
+                await nodes.request("PUT", f"{api}/v1/namespaces/{name}", body=body, timeout_s=10)
             for path, body in (
                 ("hosts/h2/drain", {"reason": "kernel"}),
                 ("shards/1/drain", {"reason": "it crashes"}),
             ):
                 url = f"{api}/v1/namespaces/orders/{path}"
-                status, answer = await nodes.ask("POST", url, body=body, timeout_s=10)
+                status, answer = await nodes.request("POST", url, body=body, timeout_s=10)
                 assert status in {200, 202}, answer
             await typed(block("Back up", "backup save"), tmp_path, SHARDCTL_ENDPOINTS=api)
             lose = "for name in orders mail; do shardctl namespace delete $name --yes; done\n"

@@ -8,7 +8,7 @@ import pytest
 from coordinator.demo.lookups import LEASE_SLACK_S, Crash
 from coordinator.demo.ownership import by_key, epoch_faults, moves, orphaned_s, overlaps
 from shard_coordinator._support.clock import lease_now_s
-from tests.system.running import LEASE_S, judged, running
+from tests.system.running import LEASE_S, check_ownership, running
 
 
 async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tmp_path):
@@ -21,7 +21,7 @@ async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tm
         await fleet.processes.kill(victim)
         assert await fleet.until(lambda: fleet.owned_by(victim) == 0, LEASE_S + LEASE_SLACK_S)
         await asyncio.sleep(0.5)
-        tenures = await judged(fleet, crashes=[crash])
+        tenures = await check_ownership(fleet, crashes=[crash])
         orphaned = orphaned_s(tenures, victim, crash.at)
         assert sorted(orphaned) == lost
         assert max(orphaned.values()) < LEASE_S + LEASE_SLACK_S
@@ -42,7 +42,7 @@ async def test_planned_move_keeps_one_owner_with_a_gap_under_a_second(tmp_path):
             lambda: all(fleet.owner_of(key) == targets[key] for key in moved), 5.0
         )
         await asyncio.sleep(0.3)
-        tenures = await judged(fleet)
+        tenures = await check_ownership(fleet)
         assert moves(tenures, since, lease_now_s()) == len(moved)
         of_key = by_key(tenures)
         for key in moved:
@@ -63,7 +63,7 @@ async def test_a_restarted_executor_gets_its_shards_back_and_no_other_shard_move
         await fleet.start_executor(name)
         # The new incarnation must wait for the old one's lease to expire.
         assert await fleet.until(lambda: _runs_again(fleet, name, own, crash.at), lease_s + 5.0)
-        tenures = await judged(fleet, crashes=[crash])
+        tenures = await check_ownership(fleet, crashes=[crash])
         assert moves(tenures, crash.at, lease_now_s()) == 0
 
 
@@ -111,7 +111,7 @@ async def test_a_leaving_executor_hands_every_shard_over_without_a_gap_in_look_u
         own = [key for key in fleet.keys if fleet.owner_of(key) == name]
         assert await fleet.processes.terminate(name) == 0
         assert fleet.owned_by(name) == 0
-        tenures = await judged(fleet)
+        tenures = await check_ownership(fleet)
         last = {tenure.key: tenure for tenure in tenures}
         assert all(last[key].executor != name for key in own)
         assert all(tenure.ended_at is not None for tenure in tenures if tenure.executor == name)

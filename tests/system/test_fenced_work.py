@@ -13,7 +13,7 @@ from shard_coordinator import Operator
 from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.system.namespaces import NamespacedNodes, Network, lack
+from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
 from tests.system.worker import Task
 from tests.waiting import until
 
@@ -29,7 +29,7 @@ KEYS = [f"shard-{number}" for number in range(8)]
 UP_S = 20.0
 
 
-class Crew:
+class Workers:
     """Two workers, a store that both write to, and nodes."""
 
     def __init__(self, folder, processes, nodes):
@@ -45,15 +45,15 @@ class Crew:
             urls=self.nodes.urls,
             namespace=NAMESPACE,
             store=str(self.folder / "store.db"),
-            told=str(self.folder / f"{name}.told"),
+            events_file=str(self.folder / f"{name}.events"),
         )
         argv = [sys.executable, "-m", "tests.system.worker", msgspec.json.encode(task).decode()]
         await self.processes.start(name, [*within, *argv])
 
-    def told(self, name):
+    def events(self, name):
         """Return a worker's recorded events as (time, event)."""
-        lines = (self.folder / f"{name}.told").read_text().splitlines()
-        return [(float(at), what) for at, _, what in (line.partition(" ") for line in lines)]
+        lines = (self.folder / f"{name}.events").read_text().splitlines()
+        return [(float(at), event) for at, _, event in (line.partition(" ") for line in lines)]
 
     def of(self, name):
         """Return the shards whose latest write came from this worker."""
@@ -64,19 +64,20 @@ class Crew:
 @contextlib.asynccontextmanager
 async def working(folder, processes, nodes, **within):
     """Run two workers that share the shards."""
-    crew = Crew(folder, processes, nodes)
+    workers = Workers(folder, processes, nodes)
     try:
         await nodes.start_all()
-        await crew.operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
-        await crew.operator.declare_shards(NAMESPACE, KEYS)
+        await workers.operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
+        await workers.operator.declare_shards(NAMESPACE, KEYS)
         for name in ("one", "two"):
-            await crew.start(name, within.get(name, ()))
+            await workers.start(name, within.get(name, ()))
         await until(
-            lambda: crew.of("one") and sorted(crew.of("one") + crew.of("two")) == KEYS, UP_S
+            lambda: workers.of("one") and sorted(workers.of("one") + workers.of("two")) == KEYS,
+            UP_S,
         )
-        yield crew
+        yield workers
     finally:
-        await crew.operator.close()
+        await workers.operator.close()
         await nodes.close()
 
 
@@ -85,35 +86,39 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
 ):
     async with (
         Processes(tmp_path) as processes,
-        working(tmp_path, processes, Nodes(tmp_path, processes)) as crew,
+        working(tmp_path, processes, Nodes(tmp_path, processes)) as workers,
     ):
-        lost = crew.of("one")
+        lost = workers.of("one")
         processes.send("one", signal.SIGSTOP)
         stopped_at = time.monotonic()
-        seen = len(crew.told("one"))
-        await until(lambda: crew.of("two") == KEYS, UP_S)
+        seen = len(workers.events("one"))
+        await until(lambda: workers.of("two") == KEYS, UP_S)
         await asyncio.sleep(max(0.0, stopped_at + 3 * LEASE_S - time.monotonic()))
-        before = len(crew.store.writes())
+        before = len(workers.store.writes())
         processes.send("one", signal.SIGCONT)
-        await until(lambda: {f"stop {key}" for key in lost} <= set(whats(crew, seen)), 5.0)
-        callbacks = [what for what in whats(crew, seen) if not what.startswith("fenced")]
+        await until(
+            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, seen)), 5.0
+        )
+        callbacks = [
+            event for event in events_since(workers, seen) if not event.startswith("fenced")
+        ]
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.
-        late = [one for one in crew.store.writes()[before:] if one.writer == "one"]
+        late = [one for one in workers.store.writes()[before:] if one.writer == "one"]
         assert sorted(one.shard for one in late) == lost
         assert all(one.is_refused for one in late)
-        assert crew.store.faults() == []
-        assert crew.of("two") == KEYS
+        assert workers.store.faults() == []
+        assert workers.of("two") == KEYS
 
 
-def whats(crew, seen):
-    return [what for _, what in crew.told("one")[seen:]]
+def events_since(workers, seen):
+    return [event for _, event in workers.events("one")[seen:]]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-@pytest.mark.skipif(lack() is not None, reason=lack() or "")
+@pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or "")
 async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
     async with Processes(tmp_path) as processes:
         network = Network(processes, ("n1", "n2", "n3", "one", "two"))
@@ -121,20 +126,20 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
         try:
             nodes = NamespacedNodes(tmp_path, processes, network, names=("n1", "n2", "n3"))
             within = {name: network.within(name) for name in ("one", "two")}
-            async with working(tmp_path, processes, nodes, **within) as crew:
-                lost = crew.of("one")
+            async with working(tmp_path, processes, nodes, **within) as workers:
+                lost = workers.of("one")
                 network.cut("one", "n1", "n2", "n3")
-                seen = len(crew.told("one"))
-                await until(lambda: crew.of("two") == KEYS, UP_S)
-                begun = {what: at for at, what in crew.told("two")}
-                ended = {what: at for at, what in crew.told("one")[seen:]}
+                seen = len(workers.events("one"))
+                await until(lambda: workers.of("two") == KEYS, UP_S)
+                begun = {event: at for at, event in workers.events("two")}
+                ended = {event: at for at, event in workers.events("one")[seen:]}
                 for key in lost:
                     assert ended[f"stop {key}"] < begun[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.
-                assert crew.store.refused() == []
+                assert workers.store.refused() == []
                 network.heal()
                 await asyncio.sleep(2.0)
-                assert crew.store.refused() == []
-                assert crew.store.faults() == []
+                assert workers.store.refused() == []
+                assert workers.store.faults() == []
         finally:
             await network.close()

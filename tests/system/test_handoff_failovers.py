@@ -29,7 +29,7 @@ FROM_S = (0.0, 0.02)
 """The delay between the move request and the kill, within an unblocked handoff."""
 
 
-class Party:
+class RecordingExecutor:
     """An executor that records when it ran the shard, with callbacks that the test can block."""
 
     def __init__(self, endpoints, name):
@@ -85,7 +85,7 @@ async def moving(folder):
         try:
             await nodes.start_all()
             await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
-            one, two = Party(nodes.urls, "one"), Party(nodes.urls, "two")
+            one, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
             async with one.executor:
                 await operator.declare_shards(NAMESPACE, [KEY])
                 await until(lambda: one.runs, SETTLED_S)
@@ -123,7 +123,7 @@ def assert_one_at_a_time(one, two):
         assert began >= ended, f"{whom} began {ended - began:.3f} s before {who} ended"
 
 
-async def judged(operator, one, two):
+async def check_handoff(operator, one, two):
     """Check that only the recorded owner runs the shard, at the recorded epoch."""
     shard = await settled(operator)
     owner, other = (one, two) if shard.executor == "one" else (two, one)
@@ -153,7 +153,7 @@ async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, stan
         await nodes.kill(await nodes.leader())
         await asyncio.sleep(0.2)
         party.gates[stands[1]].set()
-        shard = await judged(operator, one, two)
+        shard = await check_handoff(operator, one, two)
         assert shard.epoch > before or shard.executor == "one"
 
 
@@ -171,7 +171,7 @@ async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
         assert not one.runs
         assert one.shard.lease_left_s == 0.0
         one.spans[-1][2] = two.spans[-1][1]  # it still hangs, but may no longer act
-        await judged(operator, one, two)
+        await check_handoff(operator, one, two)
 
 
 @pytest.mark.slow
@@ -190,6 +190,6 @@ async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each
             await nodes.kill(leader)
             with contextlib.suppress(ShardCoordinatorError):
                 await moving_there
-            await judged(operator, one, two)
+            await check_handoff(operator, one, two)
             await nodes.start(leader)
             await nodes.ready([leader])

@@ -31,9 +31,9 @@ async def refused(nodes, processes, name, lines=1):
     async with asyncio.timeout(15):
         status = await processes.running[name].wait()
     await processes.kill(name)
-    told = log.read_text().splitlines()
-    assert lines is None or len(told) == lines
-    return status, told[-1]
+    logged = log.read_text().splitlines()
+    assert lines is None or len(logged) == lines
+    return status, logged[-1]
 
 
 async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
@@ -66,7 +66,7 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
         await nodes.start("n1")
         await nodes.ready(nodes.names)
         assert 'quarantine_left node=n1 how="caught up"' in (tmp_path / "n1.log").read_text()
-        _, body = await nodes.ask("GET", f"{nodes.api['n1']}/v1/namespaces", timeout_s=2)
+        _, body = await nodes.request("GET", f"{nodes.api['n1']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
         assert b'"without-n1"' in body
 
@@ -78,9 +78,9 @@ async def test_second_process_cannot_use_the_same_directory(tmp_path):
             *(sys.executable, "-m", "coordinator", "--config", str(nodes.config("n1"))),
             stderr=asyncio.subprocess.PIPE,
         )
-        _, told = await asyncio.wait_for(ended.communicate(), 15)
+        _, output = await asyncio.wait_for(ended.communicate(), 15)
         assert ended.returncode == 1
-        assert b"in use by another process" in told
+        assert b"in use by another process" in output
         assert await nodes.is_ready("n1")
 
 
@@ -88,18 +88,18 @@ async def test_restart_needs_no_quarantine_and_keeps_the_cluster_id(tmp_path):
     async with three(tmp_path) as (nodes, _):
         await nodes.start_all()
         await nodes.first_write("kept")
-        before = await nodes.sight("n1")
+        before = await nodes.view("n1")
         assert before.storage == "journal"
         for name in nodes.names:
             await nodes.terminate(name)
             (tmp_path / f"{name}.log").unlink()
         await nodes.start_all()
-        after = await nodes.sight("n1")
+        after = await nodes.view("n1")
         assert after.cluster_id == before.cluster_id
         assert after.term > before.term
         for name in nodes.names:
             assert "quarantine" not in (tmp_path / f"{name}.log").read_text()
-        _, body = await nodes.ask("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
+        _, body = await nodes.request("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
 
 
@@ -133,8 +133,8 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
             await nodes.start_all()
             if await nodes.leader() != "n1":
                 url = f"{nodes.api['n1']}/v1/cluster/transfer-leadership"
-                status, told = await nodes.ask("POST", url, body={"to": "n1"}, timeout_s=5)
-                assert status == 200, told
+                status, output = await nodes.request("POST", url, body={"to": "n1"}, timeout_s=5)
+                assert status == 200, output
             assert await nodes.leader() == "n1"
             fill(folder)
             # n1 acknowledges nothing that it cannot store. The others soon accept the writes.
@@ -142,14 +142,14 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
             for label in written:
                 await nodes.first_write(label)
             assert await nodes.leader() != "n1"
-            status, body = await nodes.ask(
+            status, body = await nodes.request(
                 "GET", f"{nodes.api['n1']}/readyz?verbose=true", timeout_s=2
             )
             assert status == 503
             assert b"[-] disk writable" in body
-            _, body = await nodes.ask("GET", f"{nodes.api['n1']}/v1/cluster", timeout_s=2)
+            _, body = await nodes.request("GET", f"{nodes.api['n1']}/v1/cluster", timeout_s=2)
             assert b"disk is full" in body
-            _, body = await nodes.ask("GET", f"{nodes.api['n1']}/metrics", timeout_s=2)
+            _, body = await nodes.request("GET", f"{nodes.api['n1']}/metrics", timeout_s=2)
             assert b"shard_coordinator_raft_disk_fault 1.0" in body
             assert "disk_refused node=n1" in (tmp_path / "n1.log").read_text()
             (folder / "filler").unlink()
@@ -159,12 +159,12 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
             for name in nodes.names:
                 await nodes.kill(name)
             await nodes.start_all()
-            _, body = await nodes.ask("GET", f"{nodes.api['n1']}/v1/namespaces", timeout_s=2)
+            _, body = await nodes.request("GET", f"{nodes.api['n1']}/v1/namespaces", timeout_s=2)
             assert all(f'"{label}"'.encode() in body for label in written)
 
 
 async def same_digest(nodes):
-    seen = [await nodes.sight(name, "?digest=true") for name in nodes.names]
+    seen = [await nodes.view(name, "?digest=true") for name in nodes.names]
     return None not in seen and len({(one.applied_index, one.digest) for one in seen}) == 1
 
 
@@ -174,8 +174,8 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
     async with three(tmp_path / "a") as (first, _), three(tmp_path / "b") as (second, processes):
         for nodes in (first, second):
             await nodes.start_all()
-        foreign = (await first.sight("n2")).cluster_id
-        own = (await second.sight("n1")).cluster_id
+        foreign = (await first.view("n2")).cluster_id
+        own = (await second.view("n1")).cluster_id
         assert foreign != own
         for nodes in (first, second):
             await nodes.kill("n2")
@@ -184,10 +184,12 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
         await second.start("n2")
         async with asyncio.timeout(15):
             assert await processes.running["n2"].wait() == 1
-        told = (tmp_path / "b" / "n2.log").read_text()
-        assert f"journal.sqlite belongs to cluster {foreign}, but a majority of the members" in told
+        output = (tmp_path / "b" / "n2.log").read_text()
+        assert (
+            f"journal.sqlite belongs to cluster {foreign}, but a majority of the members" in output
+        )
         assert await second.first_write("undisturbed") < 2.0
-        assert (await second.sight("n1")).cluster_id == own
+        assert (await second.view("n1")).cluster_id == own
 
 
 async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):
@@ -202,9 +204,9 @@ async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):
         nodes.has_journal = True
         status, _ = await refused(nodes, processes, "n3", lines=None)
         assert status == 1
-        told = (tmp_path / "n3.log").read_text()
-        assert "journal.sqlite is outdated: this node has since run with other state" in told
-        assert "move the directory aside" in told
+        output = (tmp_path / "n3.log").read_text()
+        assert "journal.sqlite is outdated: this node has since run with other state" in output
+        assert "move the directory aside" in output
         shutil.rmtree(nodes.journal("n3"))
         await nodes.start("n3")
         await nodes.ready(nodes.names)

@@ -29,7 +29,7 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
-        former = (await nodes.sight("n3")).cluster_id
+        former = (await nodes.view("n3")).cluster_id
         crashed = await incarnation_of(fleet, "executor-1")
         policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
         await operator.change_policy(fleet.namespace, policy)
@@ -79,7 +79,7 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
         key = next(key for key in fleet.keys[1:] if fleet.owner_of(key) == "executor-1")
-        cluster_id = (await nodes.sight("n1")).cluster_id
+        cluster_id = (await nodes.view("n1")).cluster_id
         frozen = await incarnation_of(fleet, "executor-1")
         processes.send("executor-1", signal.SIGSTOP)
         await operator.retire_shard(fleet.namespace, key)
@@ -101,6 +101,6 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
         await until(has_rejoined, WITHIN_S)
         await until(lambda: can_be_looked_up(fleet), WITHIN_S)
 
-        assert (await nodes.sight(await nodes.leader())).cluster_id == cluster_id
+        assert (await nodes.view(await nodes.leader())).cluster_id == cluster_id
         assert await is_deleted()
         assert sum(tenure.key == key for tenure in fleet.tenures()) == 1

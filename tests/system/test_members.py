@@ -13,7 +13,9 @@ NAMESPACE = "members"
 
 
 async def post(nodes, name, path, body):
-    status, answer = await nodes.ask("POST", f"{nodes.api[name]}{path}", body=body, timeout_s=10.0)
+    status, answer = await nodes.request(
+        "POST", f"{nodes.api[name]}{path}", body=body, timeout_s=10.0
+    )
     return status, json.loads(answer)
 
 
@@ -42,7 +44,7 @@ async def try_former(folder, processes, nodes, name, api):
     await processes.start(f"former-{name}", argv)
     log = folder / f"former-{name}.log"
     await until(lambda: log.exists() and "is obsolete; stop it" in log.read_text(), 20.0)
-    status, _ = await nodes.ask("GET", f"{api}/readyz", timeout_s=5.0)
+    status, _ = await nodes.request("GET", f"{api}/readyz", timeout_s=5.0)
     assert status == 503
     await processes.kill(f"former-{name}")
 
@@ -54,7 +56,7 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
             await nodes.start_all()
             leader = await nodes.leader()
             url = f"{nodes.api[leader]}/v1/namespaces/{NAMESPACE}"
-            status, _ = await nodes.ask("PUT", url, body={"kind": "open"}, timeout_s=10.0)
+            status, _ = await nodes.request("PUT", url, body={"kind": "open"}, timeout_s=10.0)
             assert status == 201
             stop = asyncio.Event()
             writing = asyncio.create_task(write_on(nodes, leader, stop))
@@ -79,8 +81,8 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
                 statuses = await writing
             assert set(statuses) == {201}, [s for s in statuses if s != 201]
             assert len(statuses) > 100
-            sights = [await nodes.sight(name) for name in nodes.names]
-            assert {sight.leader for sight in sights} == {leader}
-            assert all(seen.role for sight in sights for seen in sight.nodes)
+            views = [await nodes.view(name) for name in nodes.names]
+            assert {view.leader for view in views} == {leader}
+            assert all(seen.role for view in views for seen in view.nodes)
         finally:
             await nodes.close()

@@ -10,9 +10,9 @@ import time
 import pytest
 
 from tests.rig.processes import Processes
-from tests.system.namespaces import Network, lack
+from tests.system.namespaces import Network, unavailable_reason
 
-pytestmark = pytest.mark.skipif(lack() is not None, reason=lack() or "")
+pytestmark = pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or "")
 
 
 def interfaces():

@@ -9,7 +9,7 @@ from coordinator.demo.lookups import Outage
 from shard_coordinator._support.clock import lease_now_s
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.system.running import judged, running
+from tests.system.running import check_ownership, running
 
 WRITES_AGAIN_S = 2.0
 
@@ -22,7 +22,9 @@ async def make_leader(fleet, name):
 
 async def leader_among(fleet, names):
     for name in names:
-        status, _ = await fleet.nodes.ask("GET", f"{fleet.nodes.api[name]}/leader", timeout_s=1.0)
+        status, _ = await fleet.nodes.request(
+            "GET", f"{fleet.nodes.api[name]}/leader", timeout_s=1.0
+        )
         if status == 200:
             return name
     return None
@@ -43,9 +45,9 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
             # needs this node's vote.
             await fleet.nodes.start(name)
             await fleet.nodes.ready([name])
-            seen = await fleet.nodes.sight(name)
+            seen = await fleet.nodes.view(name)
             assert seen.role_of(name) == "follower"
-        tenures = await judged(fleet, outages=outages)
+        tenures = await check_ownership(fleet, outages=outages)
         assert {key: fleet.owner_of(key) for key in fleet.keys} == placed
         assert fleet.moves == 0
         assert len(tenures) == len(fleet.keys)
@@ -70,7 +72,9 @@ async def test_a_node_that_came_back_empty_has_the_whole_state_and_decides_the_n
             # Without the old leader, the next write needs the vote of the node that was empty.
             await nodes.kill(leader)
             assert await nodes.first_write("needs-its-vote") < WRITES_AGAIN_S
-            status, body = await nodes.ask("GET", f"{nodes.api[back]}/v1/namespaces", timeout_s=2)
+            status, body = await nodes.request(
+                "GET", f"{nodes.api[back]}/v1/namespaces", timeout_s=2
+            )
             assert status == 200
             for name in ("kept-0", "kept-49", "while-away", "needs-its-vote"):
                 assert f'"{name}"'.encode() in body
@@ -104,7 +108,7 @@ async def test_terminated_leader_transfers_leadership_and_loses_nothing(tmp_path
         assert "leadership_transferred" in (tmp_path / f"{leader}.log").read_text()
         await fleet.nodes.start(leader)
         await fleet.nodes.ready([leader])
-        await judged(fleet, outages=[Outage(since, until)])
+        await check_ownership(fleet, outages=[Outage(since, until)])
         assert fleet.moves == 0
 
 
@@ -118,15 +122,15 @@ async def test_resumed_leader_serves_no_stale_response(tmp_path):
             assert lease_now_s() - since < 5.0, "no new leader"
             await asyncio.sleep(0.02)
         url = f"{fleet.nodes.api[successor]}/v1/namespaces/meanwhile"
-        status, _ = await fleet.nodes.ask("PUT", url, body={"kind": "open"}, timeout_s=3.0)
+        status, _ = await fleet.nodes.request("PUT", url, body={"kind": "open"}, timeout_s=3.0)
         assert status == 201
         fleet.processes.send(leader, signal.SIGCONT)
         # It must either see the writes made during its pause or report that it knows no leader.
         url = f"{fleet.nodes.api[leader]}/v1/namespaces/meanwhile?consistency=linearizable"
-        status, body = await fleet.nodes.ask("GET", url, timeout_s=3.0)
+        status, body = await fleet.nodes.request("GET", url, timeout_s=3.0)
         assert status in {200, 503}, body
         await fleet.nodes.ready([leader])
-        seen = await fleet.nodes.sight(leader)
+        seen = await fleet.nodes.view(leader)
         assert seen.leader == successor
-        await judged(fleet, outages=[Outage(since, lease_now_s())])
+        await check_ownership(fleet, outages=[Outage(since, lease_now_s())])
         assert fleet.moves == 0

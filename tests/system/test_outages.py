@@ -105,7 +105,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
             await fleet.processes.kill(name)
         await until_state(fleet, "holding", 2 * LEASE_S)
         await fleet.nodes.kill(await fleet.nodes.leader())
-        await fleet.nodes.ready(fleet.nodes.living)
+        await fleet.nodes.ready(fleet.nodes.running)
         await asyncio.sleep(2 * LEASE_S)
         assert await owners(fleet) == before
         assert await gauges(fleet) == ["1.0"] * 2
@@ -118,9 +118,9 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert {executor for executor, _ in after.values()} == set(NAMES[6:])
         kept = {key: one for key, one in before.items() if one[0] not in LOST}
         assert {key: after[key] for key in kept} == kept
-        told = await kinds(fleet)
-        assert told[2:4] == ["mass_failure_raised", "mass_failure_proceeded"]
-        assert sorted(told[4:]) == ["executor_lost"] * 6 + ["mass_failure_over"]
+        event_kinds = await kinds(fleet)
+        assert event_kinds[2:4] == ["mass_failure_raised", "mass_failure_proceeded"]
+        assert sorted(event_kinds[4:]) == ["executor_lost"] * 6 + ["mass_failure_over"]
         healthy = await shardctl(fleet, "cluster", "check")
         assert "mass_failure" not in healthy.out
 

@@ -8,15 +8,15 @@ import time
 
 import pytest
 
-from tests.rig.elections import rivals
+from tests.rig.elections import election_conflicts
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE, Registers
 from tests.system.cluster import Beats, agree, term_of
-from tests.system.namespaces import NamespacedNodes, Network, lack
+from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
 from tests.waiting import until
 
 pytestmark = [
-    pytest.mark.skipif(lack() is not None, reason=lack() or ""),
+    pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or ""),
     pytest.mark.timeout(120),
 ]
 
@@ -45,10 +45,10 @@ async def partitioned(folder, *, is_slow=False):
                 await nodes.close()
         finally:
             await network.close()
-    assert rivals(folder, network.names) == []
+    assert election_conflicts(folder, network.names) == []
 
 
-async def calmed(nodes, registers, timeout_s=CALM_S):
+async def wait_until_stable(nodes, registers, timeout_s=CALM_S):
     """Wait for recovery. Check that no acknowledged write is lost and the replicas agree."""
     await nodes.ready(nodes.names, timeout_s)
     assert await registers.faults() == []
@@ -58,9 +58,9 @@ async def calmed(nodes, registers, timeout_s=CALM_S):
 
 def acknowledged_by(registers, node, since):
     return [
-        tried
-        for tried in registers.tries
-        if tried.node == node and tried.is_acknowledged and tried.began_at > since
+        attempt
+        for attempt in registers.attempts
+        if attempt.node == node and attempt.is_acknowledged and attempt.began_at > since
     ]
 
 
@@ -78,35 +78,37 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
 
         network.cut(leader, *others)
         cut_at = time.monotonic()
-        statuses, told = [], []
+        statuses, timings = [], []
         while time.monotonic() - cut_at < 3.0:
-            asked_at = time.monotonic() - cut_at
+            sent_at = time.monotonic() - cut_at
             status, _ = await beats.send(leader)
             statuses.append(status)
-            told.append((asked_at, time.monotonic() - cut_at))
+            timings.append((sent_at, time.monotonic() - cut_at))
             await registers.write(0, leader)
             await asyncio.sleep(0.02)
 
         assert set(statuses) == {503}
         # The first request waits for the leader to step down. Later ones fail immediately.
-        assert told[0][1] < FALLBACK_S + SLACK_S
-        late = [ended - asked for asked, ended in told if asked > FALLBACK_S + SLACK_S]
+        assert timings[0][1] < FALLBACK_S + SLACK_S
+        late = [ended - sent for sent, ended in timings if sent > FALLBACK_S + SLACK_S]
         assert max(late) < SLACK_S
         assert acknowledged_by(registers, leader, cut_at) == []
         refused = [
-            tried
-            for tried in registers.tries
-            if tried.node == leader and tried.began_at > cut_at + FALLBACK_S + SLACK_S
+            attempt
+            for attempt in registers.attempts
+            if attempt.node == leader and attempt.began_at > cut_at + FALLBACK_S + SLACK_S
         ]
         assert refused
-        assert {(tried.status, tried.reason in DEFINITE) for tried in refused} == {(503, True)}
+        assert {(attempt.status, attempt.reason in DEFINITE) for attempt in refused} == {
+            (503, True)
+        }
 
         first = await registers.first_after(cut_at, ELECTED_S)
         assert first.node in others
         assert first.ended_at - cut_at < ELECTED_S
 
         network.heal()
-        await calmed(nodes, registers)
+        await wait_until_stable(nodes, registers)
         assert await term_of(nodes, leader) - term <= 2
 
 
@@ -118,7 +120,7 @@ async def leads_on(nodes, registers, names, seconds):
         began_at = time.monotonic()
         await registers.first_after(began_at, ELECTED_S)
         for name in names:
-            seen = await nodes.sight(name)
+            seen = await nodes.view(name)
             if seen is not None and seen.role_of(name) == "leader" and led[-1:] != [name]:
                 led.append(name)
         await asyncio.sleep(0.5)
@@ -152,7 +154,7 @@ async def test_partition_between_leader_and_one_follower_costs_at_most_one_elect
         network.heal()
         healed = await leads_on(nodes, registers, nodes.names, 3.0)
         assert healed == led[-1:]
-        await calmed(nodes, registers)
+        await wait_until_stable(nodes, registers)
         assert await term_of(nodes, led[-1]) - term <= 2
 
 
@@ -168,7 +170,7 @@ async def test_flapping_follower_causes_no_leader_change(tmp_path):
             network.heal()
             await asyncio.sleep(rng.uniform(0.05, 0.5))
             assert await nodes.leader() == leader
-        await calmed(nodes, registers)
+        await wait_until_stable(nodes, registers)
         assert await term_of(nodes, leader) == term
         gaps = longest_gap_s(registers, {leader, other})
         assert gaps < 1.0, "the majority was held up"
@@ -176,9 +178,9 @@ async def test_flapping_follower_causes_no_leader_change(tmp_path):
 
 def longest_gap_s(registers, through):
     done = sorted(
-        tried.ended_at
-        for tried in registers.tries
-        if tried.is_acknowledged and tried.node in through
+        attempt.ended_at
+        for attempt in registers.attempts
+        if attempt.is_acknowledged and attempt.node in through
     )
     return max((later - earlier for earlier, later in itertools.pairwise(done)))
 
@@ -188,10 +190,10 @@ async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
         began = time.monotonic()
         network.slow(0.05, 0.05, 0.05)
         await asyncio.sleep(4.0)
-        network.calm()
-        done = [one for one in registers.tries if one.is_acknowledged and one.began_at > began]
+        network.clear_delay()
+        done = [one for one in registers.attempts if one.is_acknowledged and one.began_at > began]
         assert len(done) > 10
-        await calmed(nodes, registers)
+        await wait_until_stable(nodes, registers)
 
 
 @pytest.mark.slow
@@ -200,7 +202,7 @@ async def test_cluster_recovers_from_a_very_slow_network_without_data_loss(tmp_p
         began = time.monotonic()
         network.slow(0.2, 0.2, 0.05)
         await asyncio.sleep(30.0)
-        done = [one for one in registers.tries if one.is_acknowledged and one.began_at > began]
-        network.calm()
-        await calmed(nodes, registers)
+        done = [one for one in registers.attempts if one.is_acknowledged and one.began_at > began]
+        network.clear_delay()
+        await wait_until_stable(nodes, registers)
         assert done, "no progress"

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.rig.elections import leaders_by_term, rivals
+from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE, Registers
@@ -34,7 +34,7 @@ async def written(folder):
                 await until(lambda: agree(nodes), 10.0)
         finally:
             await nodes.close()
-    assert rivals(folder, nodes.names) == []
+    assert election_conflicts(folder, nodes.names) == []
 
 
 async def roles(nodes):
@@ -69,7 +69,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         await asyncio.sleep(stopped_at + stopped_s - time.monotonic())
         successor = await nodes.leader()
         assert successor in others
-        seen = await nodes.sight(successor)
+        seen = await nodes.view(successor)
 
         processes.send(leader, signal.SIGCONT)
         woken_at = time.monotonic()
@@ -77,14 +77,18 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
             waiting.append(asyncio.create_task(registers.write(own_register, leader, ANSWER_S)))
             beating.append(asyncio.create_task(beats.send(leader)))
             await asyncio.sleep(0.005)
-        tries, told = await asyncio.gather(asyncio.gather(*waiting), asyncio.gather(*beating))
+        attempts, responses = await asyncio.gather(
+            asyncio.gather(*waiting), asyncio.gather(*beating)
+        )
 
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
-        assert {status for status, _ in told} <= {200, 409, 503}
-        assert {term for status, term in told if status == 200} <= {seen.term}
+        assert {status for status, _ in responses} <= {200, 409, 503}
+        assert {term for status, term in responses if status == 200} <= {seen.term}
         assert seen.term > joined
-        for tried in tries:
-            assert tried.is_acknowledged or tried.reason in {*DEFINITE, "outcome_unknown"}, tried
+        for attempt in attempts:
+            assert attempt.is_acknowledged or attempt.reason in {*DEFINITE, "outcome_unknown"}, (
+                attempt
+            )
         # Every replica has the acknowledged writes and none of the rejected ones.
         assert await registers.faults() == []
         later = [led for term, led in leaders_by_term(tmp_path, nodes.names).items()
@@ -95,17 +99,17 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
 async def test_paused_follower_does_not_delay_writes(tmp_path):
     async with written(tmp_path) as (nodes, processes, registers):
         leader, (sleeper, other) = await roles(nodes)
-        term = (await nodes.sight(leader)).term
+        term = (await nodes.view(leader)).term
         processes.send(sleeper, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 3.0:
-            tried = await registers.write(0, leader)
-            assert tried.is_acknowledged
-            assert tried.ended_at - tried.began_at < 0.4
+            attempt = await registers.write(0, leader)
+            assert attempt.is_acknowledged
+            assert attempt.ended_at - attempt.began_at < 0.4
             await asyncio.sleep(0.05)
         processes.send(sleeper, signal.SIGCONT)
         await nodes.ready(nodes.names)
-        assert (await nodes.leader(), (await nodes.sight(other)).term) == (leader, term)
+        assert (await nodes.leader(), (await nodes.view(other)).term) == (leader, term)
 
 
 async def test_nothing_is_acknowledged_until_paused_followers_resume(
@@ -122,7 +126,9 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
             status, _ = await beats.send(leader)
             assert status == 503
             await asyncio.sleep(0.05)
-        assert not [one for one in registers.tries if one.is_acknowledged and one.began_at > since]
+        assert not [
+            one for one in registers.attempts if one.is_acknowledged and one.began_at > since
+        ]
         for name in others:
             processes.send(name, signal.SIGCONT)
         woken_at = time.monotonic()
@@ -168,7 +174,7 @@ async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader
             await nodes.ready(nodes.names)
             await nodes.first_write("later")
             for url in nodes.urls:
-                status, body = await nodes.ask("GET", f"{url}/v1/namespaces", timeout_s=2)
+                status, body = await nodes.request("GET", f"{url}/v1/namespaces", timeout_s=2)
                 assert (status, b'"kept"' in body) == (200, True)
         finally:
             await nodes.close()

@@ -28,11 +28,11 @@ class SecuredNodes(Nodes):
         return path
 
 
-async def heard_of(address, said):
+async def response_to(address, data):
     """Send bytes to a port and return its whole response."""
     host, port = address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
-    writer.write(said)
+    writer.write(data)
     try:
         async with asyncio.timeout(5.0):
             return await reader.read(-1)
@@ -52,7 +52,7 @@ async def test_tls_cluster_serves_renews_certificates_and_rejects_unknown_peers(
             await nodes.start_all()
             await nodes.first_write("before")
             for address in nodes.raft.values():
-                assert await heard_of(address, b"\x80\x04\x95" + b"x" * 200) == b""
+                assert await response_to(address, b"\x80\x04\x95" + b"x" * 200) == b""
             make_certs(tmp_path / "certs", "n1", "n2", "n3")
             for name in nodes.names:
                 processes.send(name, signal.SIGHUP)

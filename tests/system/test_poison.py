@@ -47,7 +47,7 @@ class Supervisor:
             urls=self._urls,
             namespace=NAMESPACE,
             store=str(self._folder / "store.db"),
-            told=str(self._folder / f"{name}.told"),
+            events_file=str(self._folder / f"{name}.events"),
             lock_dir=str(self._folder),
             poison=str(self._folder / "poison"),
         )
@@ -100,9 +100,9 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
 
             await until(is_parked, 60.0)
             assert 3 <= supervisor.crashes <= CRASHES_MAX
-            told = await operator.shard(NAMESPACE, "7")
-            assert told.parked.startswith("poison: present at")
-            assert {strike.kind for strike in told.strikes} == {"crash"}
+            view = await operator.shard(NAMESPACE, "7")
+            assert view.parked.startswith("poison: present at")
+            assert {strike.kind for strike in view.strikes} == {"crash"}
             crashes = supervisor.crashes
             shards = await settled(operator, 30, but=["7"])
             assert [key for key, one in shards.items() if one.state == "parked"] == ["7"]

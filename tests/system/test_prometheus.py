@@ -122,11 +122,11 @@ async def _lacks_owners(nodes: Nodes, server: Server) -> None:
     """Check that unassigned shards fire an alert, which clears when they are deleted."""
     url = f"{nodes.urls[0]}/v1/namespaces/lonely"
     body = {"kind": "fixed", "shard_count": 7}
-    status, _ = await nodes.ask("PUT", url, body=body, timeout_s=10)
+    status, _ = await nodes.request("PUT", url, body=body, timeout_s=10)
     assert status == 201
     assert await server.fires("Unassigned") == {"Unassigned"}
     assert await server.value(f'max({PREFIX}shards_unassigned{{namespace="lonely"}})') == 7
-    status, answer = await nodes.ask("DELETE", f"{url}?confirm=lonely", timeout_s=10)
+    status, answer = await nodes.request("DELETE", f"{url}?confirm=lonely", timeout_s=10)
     assert status in {200, 204}, json.loads(answer)
 
     async def is_over() -> bool:

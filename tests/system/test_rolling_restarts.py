@@ -8,7 +8,7 @@ import pytest
 
 from shard_coordinator import ShardCoordinatorError
 from tests.rig.http_executor import Task
-from tests.rig.http_fleet import NAMESPACE, ServedFleet
+from tests.rig.http_fleet import NAMESPACE, HttpFleet
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.traffic import Caller, Traffic
@@ -33,7 +33,7 @@ async def served(folder, *, executors, shards=64, policy=POLICY, **task):
     """Yield a fleet under continuous traffic, and the record of that traffic."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
-        fleet = ServedFleet(
+        fleet = HttpFleet(
             folder,
             processes,
             nodes,
@@ -43,12 +43,12 @@ async def served(folder, *, executors, shards=64, policy=POLICY, **task):
         )
         async with fleet.started(policy), aiohttp.ClientSession() as session:
             traffic = Traffic(Caller(fleet.router, session), fleet.keys, PER_S)
-            async with traffic.flowing():
+            async with traffic.sending():
                 yield fleet, traffic
                 await asyncio.sleep(0.5)
 
 
-async def look_ups(router, keys, failed):
+async def look_up_forever(router, keys, failed):
     """Look up owners over HTTP in a loop, collecting errors in `failed`."""
     done = 0
     while True:
@@ -64,14 +64,14 @@ async def look_ups(router, keys, failed):
 async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
     async with served(tmp_path, executors=4) as (fleet, traffic):
         failed = []
-        asking = asyncio.create_task(look_ups(fleet.router, fleet.keys, failed))
+        lookup_task = asyncio.create_task(look_up_forever(fleet.router, fleet.keys, failed))
         for name in fleet.nodes.names:
             await asyncio.sleep(1.0)
             assert await fleet.nodes.terminate(name) == 0
             await fleet.nodes.start(name)
             await fleet.nodes.ready([name])
         await asyncio.sleep(1.0)
-        asking.cancel()
+        lookup_task.cancel()
         assert failed == []
         assert set(fleet.moves.values()) == {0}
     assert traffic.failed == []

@@ -25,14 +25,14 @@ NAMESPACE = "orders"
 WORKERS = ("worker", "--role", "executor", "--namespace", NAMESPACE, "--executor", "w-*")
 
 
-class Heard:
+class RecordingClient:
     """Records every response, including its headers."""
 
     def __init__(self, nodes):
         self._nodes = nodes
-        self.told = []
+        self.responses = []
 
-    async def ask(self, url, method="GET", token="", **options):
+    async def request(self, url, method="GET", token="", **options):
         headers = options.pop("headers", {})
         if token:
             headers = headers | {"Authorization": f"Bearer {token}"}
@@ -40,7 +40,7 @@ class Heard:
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=self._nodes.tls)) as session,
             session.request(method, url, headers=headers, **options) as answer,
         ):
-            self.told.append(f"{answer.raw_headers!r} {await answer.read()!r}")
+            self.responses.append(f"{answer.raw_headers!r} {await answer.read()!r}")
             return answer.status
 
 
@@ -53,29 +53,31 @@ def secrets_of(nodes):
     return found
 
 
-async def misuse(nodes, heard):
+async def misuse(nodes, client):
     """Trigger each kind of error that a response or log line can report."""
-    boss, worker = nodes.secrets["boss"], nodes.secrets["worker"]
+    admin, worker = nodes.secrets["admin"], nodes.secrets["worker"]
     for api in nodes.api.values():
         ns = f"{api}/v1/namespaces/{NAMESPACE}"
-        assert await heard.ask(f"{ns}/routing", token=worker) == 403
-        assert await heard.ask(f"{ns}/routing", token=boss[:-1]) == 401
-        assert await heard.ask(f"{ns}/routing") == 401
-        assert await heard.ask(f"{ns}?token={boss}", token=boss) == 422
-        assert await heard.ask(ns, headers={"Authorization": f"Basic {boss}"}) == 401
-        assert await heard.ask(ns, headers={"X-Token": boss}) == 401
-        assert await heard.ask(f"{ns}/drains/none", token=boss) == 404
-        assert await heard.ask(ns, "PATCH", token=boss, data=b"{broken") in {415, 422}
+        assert await client.request(f"{ns}/routing", token=worker) == 403
+        assert await client.request(f"{ns}/routing", token=admin[:-1]) == 401
+        assert await client.request(f"{ns}/routing") == 401
+        assert await client.request(f"{ns}?token={admin}", token=admin) == 422
+        assert await client.request(ns, headers={"Authorization": f"Basic {admin}"}) == 401
+        assert await client.request(ns, headers={"X-Token": admin}) == 401
+        assert await client.request(f"{ns}/drains/none", token=admin) == 404
+        assert await client.request(ns, "PATCH", token=admin, data=b"{broken") in {415, 422}
         assert (
-            await heard.ask(f"{ns}/shards", "POST", token=boss, data=io.BytesIO(b"x" * (2 << 20)))
+            await client.request(
+                f"{ns}/shards", "POST", token=admin, data=io.BytesIO(b"x" * (2 << 20))
+            )
             == 413
         )
-        assert await heard.ask(f"{ns}/executors", "POST", token=boss) == 405
+        assert await client.request(f"{ns}/executors", "POST", token=admin) == 405
         for path in ("/metrics", "/v1/cluster?digest=true", f"/v1/namespaces/{NAMESPACE}/events"):
-            assert await heard.ask(api + path, token=boss) == 200
+            assert await client.request(api + path, token=admin) == 200
         for path in ("/openapi.json", "/problems/unauthenticated", "/readyz?verbose"):
-            assert await heard.ask(api + path) == 200
-        await broken_http(api, nodes, boss)
+            assert await client.request(api + path) == 200
+        await broken_http(api, nodes, admin)
 
 
 async def broken_http(api, nodes, token):
@@ -92,7 +94,7 @@ async def use(nodes):
     """Run an executor, a router and an operator, each with its own token file."""
     common = {"namespace": NAMESPACE, "tls": nodes.tls}
     files = {name: nodes.folder / f"{name}.token" for name in nodes.secrets}
-    async with Operator(nodes.urls, token_file=files["boss"], tls=nodes.tls) as operator:
+    async with Operator(nodes.urls, token_file=files["admin"], tls=nodes.tls) as operator:
         policy = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2, "initial_hold_s": 0.0}
         await operator.create_namespace(NAMESPACE, policy=policy)
         async with (
@@ -106,7 +108,7 @@ async def use(nodes):
             await until(executor.running)
             await operator.drain_shard(NAMESPACE, "a/b", reason="to see the label")
             events = await operator.events(NAMESPACE)
-            assert "boss" in {event.by for event in events.events}
+            assert "admin" in {event.by for event in events.events}
         with pytest.raises(errors.Forbidden):
             async with Executor(
                 nodes.urls, name="x-1", token_file=files["worker"], on_start=_noted,
@@ -124,7 +126,7 @@ async def shardctl(nodes, *words):
     environment = os.environ | {
         "SHARDCTL_ENDPOINTS": ",".join(nodes.urls),
         "SHARDCTL_CA_FILE": str(nodes.certs / "ca.pem"),
-        "SHARDCTL_TOKEN": nodes.secrets["boss"],
+        "SHARDCTL_TOKEN": nodes.secrets["admin"],
     }
     return await asyncio.to_thread(
         subprocess.run,
@@ -147,10 +149,10 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
         nodes = SecuredNodes(tmp_path, processes, log_format="json")
         nodes.add(*WORKERS)
         nodes.add("router", "--role", "router")
-        heard = Heard(nodes)
+        client = RecordingClient(nodes)
         async with nodes.started():
             await use(nodes)
-            await misuse(nodes, heard)
+            await misuse(nodes, client)
             printed = [
                 await shardctl(nodes, "-n", NAMESPACE, "events", "list", "-o", "json"),
                 await shardctl(nodes, "-n", "absent", "shard", "list"),
@@ -158,7 +160,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             assert printed[0].returncode == 0, printed[0].stderr
             arguments = arguments_of(processes, nodes.names)
             # Put a plaintext secret in the tokens file by mistake, then revoke a token.
-            nodes.write(spoilt=f'"spare" = "{nodes.secrets["boss"]}"\n')
+            nodes.write(appended=f'"spare" = "{nodes.secrets["admin"]}"\n')
             for name in nodes.names:
                 processes.send(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
@@ -167,31 +169,31 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             for api in nodes.urls:
                 path = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
                 await until(
-                    lambda path=path: _is(401, heard.ask(path, token=nodes.secrets["worker"]))
+                    lambda path=path: _is(401, client.request(path, token=nodes.secrets["worker"]))
                 )
             leader = await nodes.leader()
             assert await nodes.terminate(leader) == 0
     secrets = secrets_of(nodes)
     kept = {path for path in tmp_path.rglob("*") if path.is_file()}
     theirs = set(tmp_path.glob("*.token")) | set(nodes.certs.glob("*.key"))
-    said = {str(path): path.read_bytes() for path in kept - theirs}
-    said |= {
-        "answers": "".join(heard.told).encode(),
+    outputs = {str(path): path.read_bytes() for path in kept - theirs}
+    outputs |= {
+        "answers": "".join(client.responses).encode(),
         "shardctl": "".join(one.stdout + one.stderr for one in printed).encode(),
         "arguments": arguments.encode(),
         "the kit's log": caplog.text.encode(),
     }
     assert {path.suffix for path in kept} >= {".log", ".toml"}
-    assert any("-journal" in path for path in said)
-    assert b"turned_away" in b"".join(said.values()), "what was refused was told of"
+    assert any("-journal" in path for path in outputs)
+    assert b"turned_away" in b"".join(outputs.values()), "refused requests are logged"
     leaks = [
         (where, secret[:6])
-        for where, data in said.items()
+        for where, data in outputs.items()
         for secret in secrets
         if secret.encode() in data
     ]
     assert leaks == []
 
 
-async def _is(status, asked):
-    return await asked == status
+async def _is(status, response):
+    return await response == status

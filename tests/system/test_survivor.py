@@ -40,7 +40,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await fleet.operator.change_policy(fleet.namespace, {"lease_ttl_s": LEASE_S})
         await nodes.first_write("kept")
         await asyncio.sleep(1.0)  # let each executor renew with the longer lease
-        former = (await nodes.sight("n1")).cluster_id
+        former = (await nodes.view("n1")).cluster_id
         before = running_shards(fleet)
         assert len(before) == 30
         await until(lambda: agree(nodes), 10.0)
@@ -51,21 +51,21 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         shutil.rmtree(nodes.journal("n3"))
 
         # Operator mistakes are rejected and change nothing.
-        told = await refused(nodes, processes, tmp_path, "n1", "--force-new-cluster", "mistyped")
-        assert f"belongs to cluster {former}, not mistyped" in told
+        error = await refused(nodes, processes, tmp_path, "n1", "--force-new-cluster", "mistyped")
+        assert f"belongs to cluster {former}, not mistyped" in error
         nodes.has_journal = False
-        told = await refused(nodes, processes, tmp_path, "n3", "--force-new-cluster", former)
-        assert "needs a journal, but storage.dir is not set" in told
+        error = await refused(nodes, processes, tmp_path, "n3", "--force-new-cluster", former)
+        assert "needs a journal, but storage.dir is not set" in error
         nodes.has_journal = True
 
         await nodes.start("n1", "--force-new-cluster", former)
         await nodes.start("n2")
         await nodes.start("n3")
         await nodes.ready(nodes.names)
-        sights = [await nodes.sight(name) for name in nodes.names]
-        assert len({sight.cluster_id for sight in sights}) == 1
-        assert sights[0].cluster_id != former
-        _, body = await nodes.ask("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
+        views = [await nodes.view(name) for name in nodes.names]
+        assert len({view.cluster_id for view in views}) == 1
+        assert views[0].cluster_id != former
+        _, body = await nodes.request("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
         await until(lambda: agree(nodes), 10.0)
 
@@ -77,22 +77,22 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await nodes.kill("n2")
         shutil.rmtree(nodes.journal("n2"))
         shutil.copytree(tmp_path / "old-n2", nodes.journal("n2"))
-        told = await refused(nodes, processes, tmp_path, "n2")
-        assert f"belongs to cluster {former}, but a majority of the members is in another" in told
+        error = await refused(nodes, processes, tmp_path, "n2")
+        assert f"belongs to cluster {former}, but a majority of the members is in another" in error
         shutil.rmtree(nodes.journal("n2"))
         await nodes.start("n2")
         await nodes.ready(nodes.names)
 
         # The option is idempotent, so it may stay on the command line.
-        cluster_id = (await nodes.sight("n3")).cluster_id
+        cluster_id = (await nodes.view("n3")).cluster_id
         await nodes.kill("n1")
         await nodes.start("n1", "--force-new-cluster", former)
         await nodes.ready(nodes.names)
-        assert (await nodes.sight("n1")).cluster_id == cluster_id
+        assert (await nodes.view("n1")).cluster_id == cluster_id
 
 
 async def can_be_looked_up(fleet):
-    status, _ = await fleet.nodes.ask(
+    status, _ = await fleet.nodes.request(
         "GET",
         f"{fleet.nodes.api['n2']}/v1/namespaces/{fleet.namespace}/shards/{fleet.keys[0]}/owner",
         timeout_s=2,

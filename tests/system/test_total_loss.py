@@ -21,11 +21,11 @@ KEYS = [f"k{number}" for number in range(6)]
 
 
 @pytest.fixture
-def diary():
+def recorder():
     return CallbackLog()
 
 
-class Cold:
+class RestartableCluster:
     """An in-memory node that can restart empty at the same address."""
 
     def __init__(self, **options):
@@ -61,8 +61,8 @@ class Cold:
 
 
 @pytest.fixture
-async def cold():
-    one = Cold()
+async def cluster():
+    one = RestartableCluster()
     yield one
     await one.close()
 
@@ -74,23 +74,23 @@ async def cold():
         pytest.param(2.5, 0.0, id="within a lease", marks=pytest.mark.slow),
     ],
 )
-async def test_total_loss_moves_no_shard(cold, diary, lease_s, gone_s):
-    cold.lease_s = lease_s
-    await cold.start()
-    await close_window([cold.node], "jobs")  # the first cluster has no claims to wait for
+async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, gone_s):
+    cluster.lease_s = lease_s
+    await cluster.start()
+    await close_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
 
     def executor(name):
-        return diary.executor(cold.endpoints, "jobs", name)
+        return recorder.executor(cluster.endpoints, "jobs", name)
 
     async with executor("e1") as one, executor("e2") as two:
-        await cold.operator.declare_shards("jobs", KEYS)
+        await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(one.running()) + len(two.running()) == len(KEYS), within_s=10)
         before = {"e1": one.running(), "e2": two.running()}
         assert all(before.values())
-        lines = len(diary.lines)
-        await cold.node.stop()
+        lines = len(recorder.lines)
+        await cluster.node.stop()
         await asyncio.sleep(gone_s)
-        await cold.start()
+        await cluster.start()
 
         def back():
             after = {"e1": one.running(), "e2": two.running()}
@@ -101,35 +101,35 @@ async def test_total_loss_moves_no_shard(cold, diary, lease_s, gone_s):
             )
 
         await until(back, within_s=10)
-        owners = await cold.owners()
+        owners = await cluster.owners()
         assert {key: name for key, (name, _) in owners.items()} == {
             key: name for name, held in before.items() for key in held
         }
-        stops = [line for line in diary.lines[lines:] if line[1] == "stop"]
+        stops = [line for line in recorder.lines[lines:] if line[1] == "stop"]
         assert len(stops) == (len(KEYS) if gone_s else 0)
 
 
 @pytest.mark.slow
-async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes(diary):
+async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes(recorder):
     lease_s = 0.8
     policy = POLICY | {"lease_ttl_s": lease_s, "on_lease_loss": "continue"}
     # Put the namespace in the settings, so that a new cluster has it from the start.
     seeded = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
-    cold = Cold(namespaces={"jobs": seeded})
-    await cold.start()
-    await close_window([cold.node], "jobs")
-    async with diary.executor(cold.endpoints, "jobs", "e1") as one:
-        await cold.operator.declare_shards("jobs", KEYS)
+    cluster = RestartableCluster(namespaces={"jobs": seeded})
+    await cluster.start()
+    await close_window([cluster.node], "jobs")
+    async with recorder.executor(cluster.endpoints, "jobs", "e1") as one:
+        await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(one.running()) == len(KEYS), within_s=10)
         before = one.running()
-        await cold.node.stop()
+        await cluster.node.stop()
         await until(lambda: one.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
-        shards = [shard for (name, _), shard in diary.shards.items() if name == "e1"]
+        shards = [shard for (name, _), shard in recorder.shards.items() if name == "e1"]
         assert all(shard.may_act() for shard in shards)
-        await cold.start()
+        await cluster.start()
         await until(lambda: all(one.running()[key] > before[key] for key in KEYS), within_s=10)
         assert all(shard.may_act() for shard in shards)
         assert one.lease_state is LeaseState.CONNECTED
-        assert [line for line in diary.lines if line[1] == "stop"] == []
-    await cold.close()
+        assert [line for line in recorder.lines if line[1] == "stop"] == []
+    await cluster.close()

@@ -88,7 +88,7 @@ def main(names: list[str]) -> None:
     """Forward frames until stdin closes."""
     wire = Wire(names)
     wait_s: float | None = None
-    told = b""
+    buffer = b""
     while True:
         ready, _, _ = select.select([*wire.ports, sys.stdin.buffer], [], [], wait_s)
         if sys.stdin.buffer in ready:
@@ -96,7 +96,7 @@ def main(names: list[str]) -> None:
             more = sys.stdin.buffer.raw.read(4096)  # type: ignore[attr-defined] # a FileIO
             if not more:
                 return
-            *lines, told = (told + more).split(b"\n")
+            *lines, buffer = (buffer + more).split(b"\n")
             for line in lines:
                 vars(wire).update(json.loads(line))
         wait_s = wire.turn(ready)

@@ -2,7 +2,7 @@
 
 Run `python -m tests.system.worker JSON` with the fields of `Task`. As in real work, time
 (`pause_s`) passes between the `may_act` check and the write, so a process paused there resumes with
-a stale write. Events are logged to the file `told`, one per line.
+a stale write. Events are logged to the file `events_file`, one per line.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ class Task(msgspec.Struct, frozen=True):
     urls: list[str]
     namespace: str
     store: str
-    told: str
+    events_file: str
     pause_s: float = 0.02
     lock_dir: str | None = None
     poison: str = ""
     """A file listing the shards whose start crashes this process."""
 
 
-class Bench:
+class Writers:
     """This process's shards, each with a writer task."""
 
     def __init__(self, task: Task, store: FencingStore) -> None:
@@ -38,12 +38,12 @@ class Bench:
         self._store = store
         self._working: dict[str, asyncio.Task[None]] = {}
 
-    def tell(self, what: str) -> None:
-        with Path(self._task.told).open("a", encoding="utf-8") as told:
-            told.write(f"{time.monotonic():.6f} {what}\n")
+    def log(self, event: str) -> None:
+        with Path(self._task.events_file).open("a", encoding="utf-8") as file:
+            file.write(f"{time.monotonic():.6f} {event}\n")
 
     async def start(self, shard: Shard) -> None:
-        self.tell(f"start {shard.key}")
+        self.log(f"start {shard.key}")
         if shard.key in self._poison():
             os._exit(1)
         self._working[shard.key] = asyncio.create_task(self._work(shard))
@@ -52,7 +52,7 @@ class Bench:
         return Path(self._task.poison).read_text().split() if self._task.poison else []
 
     async def stop(self, shard: Shard) -> None:
-        self.tell(f"stop {shard.key}")
+        self.log(f"stop {shard.key}")
         working = self._working.pop(shard.key)
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
@@ -65,21 +65,21 @@ class Bench:
                 try:
                     self._store.write(shard, self._task.name)
                 except FencedOut:
-                    self.tell(f"fenced {shard.key}")
+                    self.log(f"fenced {shard.key}")
 
 
 async def run(task: Task) -> None:
     with FencingStore(Path(task.store)) as store:
-        bench = Bench(task, store)
+        writers = Writers(task, store)
         async with Executor(
             task.urls,
             namespace=task.namespace,
             name=task.name,
             host=task.name,
             lock_dir=task.lock_dir,
-            on_start=bench.start,
-            on_stop=bench.stop,
-            on_lease=lambda state: bench.tell(f"lease {state.value}"),
+            on_start=writers.start,
+            on_stop=writers.stop,
+            on_lease=lambda state: writers.log(f"lease {state.value}"),
         ) as executor:
             await executor.run_until_signalled()
 

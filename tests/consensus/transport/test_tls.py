@@ -32,7 +32,7 @@ from coordinator.consensus.transport.tls import (
 from tests.consensus.certs import client_context, copy_of, files_of, make_certs
 from tests.consensus.cluster import Cluster, Register
 from tests.consensus.transport.test_links import connect, framed, read_frame, said_until_closed
-from tests.fuzz.corpus import spoiled
+from tests.fuzz.corpus import mutated
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
@@ -481,7 +481,7 @@ def test_any_bytes_of_an_unknown_client_are_half_a_handshake_or_untrusted(accept
     """Random bytes and corrupted ClientHello messages."""
     flight = acceptor_of.session(is_server=False).begin()
     rng = random.Random(data.draw(st.integers(0, 2**32)))
-    said = data.draw(st.sampled_from((data.draw(st.binary(max_size=200)), spoiled(flight, rng))))
+    said = data.draw(st.sampled_from((data.draw(st.binary(max_size=200)), mutated(flight, rng))))
     acceptor = acceptor_of.session(is_server=True)
     told = opened = b""
     try:

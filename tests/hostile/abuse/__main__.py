@@ -21,7 +21,7 @@ import msgspec
 import uvloop
 
 from tests.hostile.abuse.attackers import Attack
-from tests.hostile.abuse.honest import EXECUTORS, Fleet, Notes
+from tests.hostile.abuse.honest import EXECUTORS, Fleet, HeartbeatLog
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, percentile, progress, publish
@@ -40,28 +40,28 @@ NAMESPACE: Final = "honest"
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class Usage:
     """A node's state as observed from outside."""
 
     rss_mb: float
     files: int
 
 
-def look(pid: int) -> Sight:
+def read_usage(pid: int) -> Usage:
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return Sight(pages * 4096 / (1 << 20), len(list(Path(f"/proc/{pid}/fd").iterdir())))
+    return Usage(pages * 4096 / (1 << 20), len(list(Path(f"/proc/{pid}/fd").iterdir())))
 
 
-async def watched(pid: int, seen: list[Sight]) -> None:
+async def watched(pid: int, seen: list[Usage]) -> None:
     while True:
-        seen.append(look(pid))
+        seen.append(read_usage(pid))
         await asyncio.sleep(0.2)
 
 
 async def waiters(nodes: Nodes, url: str) -> float:
     """Return the number of open long polls from the node's metrics."""
-    _, told = await nodes.ask("GET", f"{url}/metrics", timeout_s=RECOVERY_S)
-    for line in told.decode().splitlines():
+    _, output = await nodes.request("GET", f"{url}/metrics", timeout_s=RECOVERY_S)
+    for line in output.decode().splitlines():
         if line.startswith("shard_coordinator_watch_waiters "):
             return float(line.split()[1])
     return -1.0
@@ -86,34 +86,35 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         fleet = Fleet(url, NAMESPACE, nodes.tls)
         try:
             await fleet.start()
-            fleet.notes.take()
+            fleet.log.take()
             await asyncio.sleep(QUIET_S)
-            before, at_rest = fleet.notes.take(), look(pid)
+            before, at_rest = fleet.log.take(), read_usage(pid)
             owners = await fleet.owners()
             progress("executors are running; starting the attack")
-            seen: list[Sight] = []
+            seen: list[Usage] = []
             watching = asyncio.create_task(watched(pid, seen))
-            became = await attack(arguments, url, nodes.ca, processes, folder)
-            during = fleet.notes.take()
+            outcomes = await attack(arguments, url, nodes.ca, processes, folder)
+            during = fleet.log.take()
             watching.cancel()
 
             async def is_over() -> bool:
                 # Each executor keeps one extra connection that it opened while responses were slow.
                 return (
-                    look(pid).files <= at_rest.files + EXECUTORS and await waiters(nodes, url) <= 0
+                    read_usage(pid).files <= at_rest.files + EXECUTORS
+                    and await waiters(nodes, url) <= 0
                 )
 
             recovered_s = await until(is_over, RECOVERY_S)
-            fleet.notes.take()
+            fleet.log.take()
             await asyncio.sleep(QUIET_S)
-            after, in_the_end = fleet.notes.take(), look(pid)
+            after, in_the_end = fleet.log.take(), read_usage(pid)
             lost, waiting = await fleet.lost(), await waiters(nodes, url)
             is_same = await fleet.owners() == owners
             still_leads = await nodes.leader() == name
         finally:
             await fleet.stop()
             await nodes.close()
-    top = max(seen, key=lambda sight: sight.rss_mb)
+    top = max(seen, key=lambda usage: usage.rss_mb)
     rows = [
         *waits("before", before),
         *waits("during", during),
@@ -121,7 +122,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         Row("memory_before", at_rest.rss_mb, "MB"),
         Row("memory_most", top.rss_mb, "MB"),
         Row("memory_after", in_the_end.rss_mb, "MB"),
-        Row("files_most", max(sight.files for sight in seen), "descriptors"),
+        Row("files_most", max(usage.files for usage in seen), "descriptors"),
         Row("files_before", at_rest.files, "descriptors"),
         Row("files_after", in_the_end.files, "descriptors"),
         Row("waiters_after", waiting, "long polls"),
@@ -137,7 +138,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         *([] if still_leads else ["the leader changed"]),
         *([] if recovered_s is not None else ["connections or long polls leaked"]),
         *([] if top.rss_mb - at_rest.rss_mb < memory_max_mb else ["too much memory"]),
-        *([] if became.get("waiter_429") else ["long polls were not limited"]),
+        *([] if outcomes.get("waiter_429") else ["long polls were not limited"]),
         *_faults(folder, nodes.names),
     ]
     summary = {
@@ -148,7 +149,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         "memory_grown_mb": round(top.rss_mb - at_rest.rss_mb, 1),
         "memory_bound_mb": memory_max_mb,
         "recovered_s": recovered_s,
-        "attackers": became,
+        "attackers": outcomes,
         "cores": os.cpu_count(),
         "load_average": round(os.getloadavg()[0], 1),
         "failed": failed,
@@ -177,14 +178,14 @@ async def attack(
     started = await processes.start("attackers", argv, has_output=True)
     assert started.stdout is not None
     async with asyncio.timeout(arguments.seconds + 60):
-        told = await started.stdout.read()
+        output = await started.stdout.read()
     await processes.finish("attackers", 10.0)
-    became: dict[str, int] = json.loads(told)
-    return became
+    outcomes: dict[str, int] = json.loads(output)
+    return outcomes
 
 
-def waits(when: str, notes: Notes) -> list[Row]:
-    ordered = sorted(notes.waited_s)
+def waits(when: str, log: HeartbeatLog) -> list[Row]:
+    ordered = sorted(log.waited_s)
     return [
         Row(f"heartbeat_p{name}_{when}", percentile(ordered, share) * 1e3, "ms")
         for name, share in (("50", 0.5), ("99", 0.99))

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 import uvloop
 
-from tests.rig.cpu import give_way
+from tests.rig.cpu import lower_priority
 
 GIVE_WAY: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.
@@ -179,7 +179,7 @@ def _status(line: bytes) -> str:
 
 
 def main(path: str) -> int:
-    give_way(GIVE_WAY)
+    lower_priority(GIVE_WAY)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     attackers = Attackers(msgspec.json.decode(Path(path).read_bytes(), type=Attack))

@@ -17,14 +17,14 @@ ANSWER_S: Final = 5.0
 
 
 @dataclass(slots=True)
-class Notes:
+class HeartbeatLog:
     """Measurements since the last read."""
 
     waited_s: list[float] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
 
-    def take(self) -> "Notes":
-        taken = Notes(self.waited_s, self.failed)
+    def take(self) -> "HeartbeatLog":
+        taken = HeartbeatLog(self.waited_s, self.failed)
         self.waited_s, self.failed = [], []
         return taken
 
@@ -34,7 +34,7 @@ class Fleet:
 
     def __init__(self, url: str, namespace: str, tls: ssl.SSLContext | None) -> None:
         self._at = f"{url}/v1/namespaces/{namespace}"
-        self.notes = Notes()
+        self.log = HeartbeatLog()
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
             timeout=aiohttp.ClientTimeout(total=ANSWER_S),
@@ -82,14 +82,14 @@ class Fleet:
             try:
                 url = f"{self._at}/executors/e{number}/heartbeat"
                 async with self._session.post(url, json=body) as answer:
-                    told = await answer.read()
+                    content = await answer.read()
                 if answer.status == 200:
                     is_in = True
                 else:
-                    self.notes.failed.append(f"{answer.status} {told[:200]!r}")
+                    self.log.failed.append(f"{answer.status} {content[:200]!r}")
             except (aiohttp.ClientError, TimeoutError, OSError) as fault:
-                self.notes.failed.append(f"{type(fault).__name__} {fault}")
-            self.notes.waited_s.append(time.monotonic() - sent_at)
+                self.log.failed.append(f"{type(fault).__name__} {fault}")
+            self.log.waited_s.append(time.monotonic() - sent_at)
             # Keep each executor's phase, or one stall would synchronize all later heartbeats.
             late_s = time.monotonic() - due
             due += BEAT_EVERY_S * (1 + max(0, int(late_s / BEAT_EVERY_S)))

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from bench.scale.node import Change, Note
+from bench.scale.node import Change, Sample
 from tests.rig.results import percentile
 
-LINE: Final = msgspec.json.Decoder(Note)
+LINE: Final = msgspec.json.Decoder(Sample)
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,14 +24,14 @@ class Lag:
 
 
 @dataclass(slots=True)
-class Notebook:
+class SampleLog:
     """Reads one node's records incrementally."""
 
     path: Path
-    notes: list[Note] = field(default_factory=list)
+    samples: list[Sample] = field(default_factory=list)
     _read: int = 0
 
-    def read(self) -> list[Note]:
+    def read(self) -> list[Sample]:
         """Return all records so far."""
         if self.path.exists():
             with self.path.open("rb") as file:
@@ -39,34 +39,34 @@ class Notebook:
                 data = file.read()
             whole = data.rfind(b"\n") + 1
             self._read += whole
-            self.notes += (LINE.decode(line) for line in data[:whole].splitlines())
-        return self.notes
+            self.samples += (LINE.decode(line) for line in data[:whole].splitlines())
+        return self.samples
 
-    def between(self, since: float, until: float) -> list[Note]:
+    def between(self, since: float, until: float) -> list[Sample]:
         """Return the records in this period."""
-        return [note for note in self.read() if since <= note.at <= until]
+        return [sample for sample in self.read() if since <= sample.at <= until]
 
     @property
-    def last(self) -> Note | None:
+    def last(self) -> Sample | None:
         """Return the latest record."""
-        notes = self.read()
-        return notes[-1] if notes else None
+        samples = self.read()
+        return samples[-1] if samples else None
 
     def changes(self, since: float) -> list[Change]:
         """Return the changes since the given time."""
-        return [one for note in self.read() for one in note.changes if one.at >= since]
+        return [one for sample in self.read() for one in sample.changes if one.at >= since]
 
 
-def lag_of(notes: Iterable[Note]) -> Lag:
+def lag_of(samples: Iterable[Sample]) -> Lag:
     """Compute lag over all samples, counting unrecorded ones as zero."""
     stalls: list[float] = []
     walls: list[float] = []
-    looks = 0
-    for note in notes:
-        stalls += note.stalls_ms
-        walls += note.walls_ms
-        looks += note.looks
-    idle = [0.0] * max(0, looks - len(stalls))
+    probes = 0
+    for sample in samples:
+        stalls += sample.stalls_ms
+        walls += sample.walls_ms
+        probes += sample.probes
+    idle = [0.0] * max(0, probes - len(stalls))
     stalls, walls = sorted(idle + stalls), sorted(idle + walls)
     return Lag(
         p99=percentile(stalls, 0.99),

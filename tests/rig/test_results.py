@@ -24,13 +24,13 @@ def test_percentiles_are_values_that_occurred():
     assert math.isnan(percentile([], 0.5))
 
 
-def test_samples_stand_before_the_summary_and_are_shown_to_no_people(capsys):
-    found = [spread("outage", "s", [0.3, 0.12345, 0.2])]
-    publish([], {"ok": True}, as_json=True, spreads=found)
-    told, summary = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert told == {"name": "outage", "unit": "s", "samples": [0.1235, 0.2, 0.3]}
+def test_samples_precede_the_summary_and_appear_only_in_json(capsys):
+    result = [spread("outage", "s", [0.3, 0.12345, 0.2])]
+    publish([], {"ok": True}, as_json=True, spreads=result)
+    samples, summary = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert samples == {"name": "outage", "unit": "s", "samples": [0.1235, 0.2, 0.3]}
     assert summary == {"ok": True}
-    publish([], {"ok": True}, as_json=False, spreads=found)
+    publish([], {"ok": True}, as_json=False, spreads=result)
     assert "outage" not in capsys.readouterr().out
 
 

@@ -6,12 +6,12 @@ import os
 from tests.rig.cpu import cpu_s
 
 
-def test_it_grows_with_what_is_computed():
+def test_cpu_time_grows_with_work():
     before = cpu_s([os.getpid()])
     while cpu_s([os.getpid()]) == before:
         sum(range(10_000))
     assert cpu_s([os.getpid()]) > before > 0.0
 
 
-def test_of_a_process_that_is_gone_nothing_is_told():
+def test_cpu_time_of_an_exited_process_is_nan():
     assert math.isnan(cpu_s([2**22 + 1]))  # above the largest process id there is

@@ -7,44 +7,46 @@ from aiohttp import ClientSession, ClientTimeout, web
 from aiohttp.test_utils import TestServer
 
 from tests.ports import free_port
-from tests.rig.registers import Register, Registers, Try
+from tests.rig.registers import Attempt, Register, Registers
 
 
 def done(number, began_at, ended_at):
-    return Try(0, number, "n1", began_at, ended_at, 200)
+    return Attempt(0, number, "n1", began_at, ended_at, 200)
 
 
-def register(*tries, refused=(), unknown=()):
-    made = Register("r", 9, {one.number: one.ended_at for one in tries}, set(refused), set(unknown))
-    made.newest = max(tries, key=lambda one: one.began_at, default=None)
+def register(*attempts, refused=(), unknown=()):
+    made = Register(
+        "r", 9, {one.number: one.ended_at for one in attempts}, set(refused), set(unknown)
+    )
+    made.newest = max(attempts, key=lambda one: one.began_at, default=None)
     return made
 
 
 FOUR, FIVE = done(4, 1.0, 2.0), done(5, 3.0, 4.0)
 
 
-def test_the_newest_that_was_acknowledged_may_stand_there():
+def test_the_newest_acknowledged_value_is_valid():
     kept = register(FOUR, FIVE)
     assert kept.fault(FIVE, 5) is None
     assert kept.fault(FOUR, 5) is None  # acknowledged while it was read
     assert register().fault(None, 0) is None
 
 
-def test_what_was_over_before_it_or_nothing_at_all_is_a_loss():
+def test_an_older_or_missing_value_is_a_lost_write():
     assert "5 was acknowledged" in register(FOUR, FIVE).fault(FIVE, 4)
     assert "5 was acknowledged" in register(FOUR, FIVE).fault(FIVE, 0)
 
 
-def test_of_two_that_overlapped_either_may_be_the_last():
+def test_either_of_two_concurrent_writes_may_win():
     long = done(3, 1.0, 3.5)
     assert register(long, FIVE).fault(FIVE, 3) is None
 
 
-def test_what_is_not_known_to_be_done_may_come_late():
+def test_a_write_with_an_unknown_outcome_may_apply_late():
     assert register(FIVE, unknown=[4]).fault(FIVE, 4) is None
 
 
-def test_what_was_refused_must_never_stand_there():
+def test_a_refused_value_must_never_be_read():
     assert "was refused" in register(FIVE, refused=[6]).fault(FIVE, 6)
 
 
@@ -60,28 +62,28 @@ class Nodes:
     async def leader(self):
         return "n1"
 
-    async def ask(self, method, url, *, body=None, timeout_s):
+    async def request(self, method, url, *, body=None, timeout_s):
         timeout = ClientTimeout(total=timeout_s)
-        async with self._session.request(method, url, json=body, timeout=timeout) as answer:
-            return answer.status, await answer.read()
+        async with self._session.request(method, url, json=body, timeout=timeout) as response:
+            return response.status, await response.read()
 
 
 @pytest.fixture
 async def server():
-    answers = []
+    responses = []
 
-    async def answer(request):
+    async def response(request):
         if request.method == "PUT":
             return web.json_response({}, status=201)
-        told = await request.json()
-        status, reason = answers.pop(0) if answers else (200, "")
-        return web.json_response({"reason": reason, "told": told}, status=status)
+        body = await request.json()
+        status, reason = responses.pop(0) if responses else (200, "")
+        return web.json_response({"reason": reason, "request": body}, status=status)
 
     app = web.Application()
-    app.router.add_route("*", "/{any:.*}", answer)
+    app.router.add_route("*", "/{any:.*}", response)
     server = TestServer(app)
     await server.start_server()
-    yield server, answers
+    yield server, responses
     await server.close()
 
 
@@ -93,9 +95,9 @@ async def registers(server):
         yield Registers(nodes, count=1, pause_s=0.001)
 
 
-async def test_answers_are_told_apart_done_never_done_and_not_known(server, registers):
-    _, answers = server
-    answers += [(200, ""), (503, "no_leader"), (503, "outcome_unknown")]
+async def test_responses_are_classified_as_acknowledged_refused_or_unknown(server, registers):
+    _, responses = server
+    responses += [(200, ""), (503, "no_leader"), (503, "outcome_unknown")]
     first, refused, unknown = [await registers.write(0, "n1") for _ in range(3)]
     gone = await registers.write(0, "n2")
     assert (first.is_acknowledged, refused.is_acknowledged, gone.is_acknowledged) == (
