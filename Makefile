@@ -9,7 +9,7 @@ PYTEST := $(BIN)/python -m pytest
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster certs test test-all test-long test-slow test-compat test-wheel lint types contracts format sim system installed browser bench fuzz fuzz-api lock audit bill cover rewrite build clean
+.PHONY: help setup demo cluster certs test test-all test-long test-slow test-compat test-wheel test-recipes lint types contracts format sim system installed browser bench fuzz fuzz-api lock audit bill cover rewrite build clean
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -49,6 +49,10 @@ test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the 
 
 test-wheel: setup ## install and run the wheel with the lowest and highest allowed dependency versions
 	@$(BIN)/python -m tests.wheel
+
+test-recipes: setup ## run docs/recipes.md with the real libraries and their clients (needs chromium)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[recipes]'
+	@$(PYTEST) tests/recipes $(ARGS)
 
 lint: setup ## check lint rules and formatting with ruff
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
