@@ -104,3 +104,17 @@ async def test_a_silent_executor_is_marked():
         await cluster.advance(7)
         assert [one.silent for one in await operator.executors(NS)] == [False, True]
         cluster.heal("b")
+
+
+async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
+    async with uneven(1.0, capacity=100.0) as (cluster, operator):
+        await operator.change_policy(NS, {"balancer": {"start_gap": 0.2}})
+        await cluster.advance(20)
+        view = await operator.balance(NS)
+        assert (counts(cluster), view.last_pass.stopped) == ({"a": 12}, "quiet")
+        assert [(hold.reason, hold.needs_attention) for hold in view.holds] == [("quiet", False)]
+        assert (await operator.what_if(NS, executors=3)).plan.moves == 0
+        eager = await operator.what_if(NS, executors=3, policy={"balancer": {"quiet_mark": 0.001}})
+        assert eager.plan.moves == 8
+        await operator.balance_now(NS, wait=True)
+        assert counts(cluster) == {"a": 6, "b": 6}

@@ -29,6 +29,32 @@ async def test_balance_now_is_refused_checked_and_awaited(
         assert f'fleet_load_floor{{namespace="{namespace}"' not in await metrics(cluster)
 
 
+@pytest.mark.long
+async def test_load_that_is_left_uneven_is_explained_without_a_warning(
+    shardctl, cluster, operator, namespace, diary
+):
+    def executor(name):
+        loads = dict.fromkeys("abcd", 0.01)
+        return diary.executor(cluster.endpoints, namespace, name, capacity=1.0, loads=lambda: loads)
+
+    async def is_explained():
+        return "Load is left uneven" in (await shardctl("balance", "status")).out
+
+    async def is_measured():
+        return (await operator.balance(namespace)).hottest == pytest.approx(0.04)
+
+    async with executor("e1"):
+        await operator.declare_shards(namespace, list("abcd"))
+        await until(is_measured, 40)
+        async with executor("e2"):
+            await operator.change_policy(namespace, {"balancer": {"mode": "on", "interval_s": 0.1}})
+            await until(is_explained, 40)
+            assert "uneven" not in (await shardctl("cluster", "check")).out
+            assert f'fleet_spread_gap_ratio{{namespace="{namespace}"}} 0\n' in (
+                await metrics(cluster)
+            ).replace(" 0.0\n", " 0\n")
+
+
 async def test_a_backed_off_executor_is_shown_everywhere(
     shardctl, cluster, operator, namespace, diary
 ):

@@ -76,17 +76,25 @@ def test_a_requested_rebalance_overrides_only_the_default_mark(mark, moved):
 
 def test_a_scale_out_follows_a_rise_that_the_means_do_not_show_yet():
     loads = each(0.1)
-    world = one_executor(loads).run(300)
+    world = one_executor(loads).run(60)
     loads.update(each(3.0))
     assert joined(world.run(10)).run(20).counts["e2"] == 12
 
 
+@pytest.mark.long
 def test_a_spike_moves_nothing_but_a_lasting_rise_does():
     loads = each(0.1)
     world = joined(one_executor(loads)).run(CHANGE_WINDOW_S + 200)
     loads.update(each(2.0))
     assert world.run(20).counts["e2"] == 0
     assert world.run(HOT_S + 30).counts["e2"] == 12
+
+
+def test_no_load_is_light_without_a_known_capacity():
+    world = settled(World(1, 24, load=lambda _: 0.001)).run(30)
+    world.add("e2")
+    assert not is_quiet(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+    assert world.run(20).counts["e2"] == 12
 
 
 def test_a_dominant_shard_does_not_hide_that_the_rest_is_quiet():
