@@ -5,8 +5,10 @@ import collections
 import itertools
 
 import aiohttp
+import litestar
 import pytest
 from fastapi import Request, Response
+from litestar.middleware import DefineMiddleware
 
 from shard_coordinator.asgi import ShardMiddleware, Sticky
 from shard_coordinator.asgi.sessions import Load
@@ -122,6 +124,46 @@ async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two):
         assert (seen["worker"], seen["is_known"]) == (worker, True)
     assert (await begin(two, "c"))[0] == "c"
     assert two.worker("a").router.owners() == {}
+
+
+@pytest.mark.long
+async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two, monkeypatch):
+    for name, cpu in (("a", 0.1), ("b", 0.95)):  # they share this process's CPU clock
+        monkeypatch.setattr(two.worker(name).sessions, "sample", lambda: None)
+        two.worker(name).sessions._own.cpu = cpu
+    assert {(await begin(two, "a"))[0] for _ in range(10)} == {"a"}
+
+
+@pytest.mark.long
+async def test_sessions_work_in_litestar_beside_a_key_that_always_runs(fleet):
+    state = fleet.state
+
+    def build(name):
+        @litestar.get("/session")
+        async def session() -> litestar.Response[dict[str, str]]:
+            return litestar.Response({"worker": name}, headers={"x-session": "id"})
+
+        options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": name}
+        options |= {"key": HEADER, "always": ["cron"], "state": state}
+        middleware = [DefineMiddleware(ShardMiddleware, **options)]
+        return litestar.Litestar([session], middleware=middleware, logging_config=None)
+
+    for name in "ab":
+        await fleet.serve(name, build(name))
+    headers = await begin_on(fleet, "b")
+    for via in "ab":
+        response = await fleet.get(via, "/session", headers=headers)
+        assert await response.json() == {"worker": "b"}
+        assert response.headers["x-session"] == headers["x-session"]
+    await until(lambda: fleet.events == ["start"])
+
+
+@pytest.mark.long
+async def test_a_call_to_itself_does_not_hide_the_servers_socket(fleet):
+    await start(fleet, "a")
+    fleet.worker("a").watch_server({"server": ("app", None)})  # as httpx's ASGITransport has it
+    await begin(fleet, "a")
+    assert fleet.worker("a")._listeners
 
 
 @pytest.mark.long
