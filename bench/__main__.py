@@ -8,7 +8,6 @@ from typing import Final
 
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks that need no data, and update docs/benchmarks.md"),
-    "api": ("bench.api.command", "heartbeats and lookups per CPU second"),
     "asgi": ("bench.asgi.command", "the cost of the ASGI middleware"),
     "balance": ("bench.balance.command", "balance quality on load snapshots"),
     "capacity": ("bench.capacity.command", "the largest fleet that keeps its leases"),
@@ -17,7 +16,6 @@ COMMANDS: Final = {
     "fanout": ("bench.fanout.command", "the time until all routers see a change"),
     "fleet": ("bench.fleet.command", "recovery with default settings, in virtual time"),
     "idle": ("bench.idle.command", "the nodes' CPU use at rest"),
-    "lookups": ("bench.lookups", "first lookups of new keys"),
     "mergify": ("bench.mergify", "balance quality with single-core processes"),
     "moves": ("bench.moves", "how long a moving shard is unavailable"),
     "peers": ("bench.peers.command", "heartbeats, notifications and moves beside etcd and Redis"),

@@ -47,19 +47,6 @@ TABLES: Final = {
             "256 connections, throughput": "writes_per_s 256",
         },
     ),
-    "api": _grid(
-        "Requests per CPU second",
-        {"Coordinator": "api:{}", "Baseline": "api:{}:peer"},
-        {
-            "Heartbeat without loads": "heartbeats_0_json_1_node",
-            "Heartbeat with 100 loads": "heartbeats_100_json_1_node",
-            "Heartbeat with 1,000 loads": "heartbeats_1000_json_1_node",
-            "Local owner lookup": "lookups_local_1_node",
-            "Linearizable lookup, three nodes": "lookups_linearizable_3_nodes",
-            "Heartbeat with 100 loads, via a follower": "heartbeats_100_json_forwarded_3_nodes",
-            "Linearizable lookup, via a follower": "lookups_linearizable_forwarded_3_nodes",
-        },
-    ),
     "failover": _grid(
         "",
         {"Median": "{}_p50", "Maximum": "{}_max"},
@@ -116,10 +103,6 @@ TABLES: Final = {
             ),
             "1,000,000 shards: first placement, from the first join": "scale-recovery:place_took",
             "1,000,000 shards: peak memory of a node": "scale-recovery:memory_max",
-            "First lookups of new keys until the shard runs, 64 callers": (
-                "lookups:first_lookups_per_s"
-            ),
-            "The same with one caller, p50": "lookups:first_lookup_alone_p50",
         },
     ),
     "stalls": _grid(

@@ -18,7 +18,6 @@ from tests.rig.results import progress
 
 RUNS: Final[dict[str, tuple[str, ...]]] = {
     "writes": (),
-    "api": (),
     "peers": (),
     "fanout": (),
     "fanout-1000": ("--routers", "1000"),
@@ -29,7 +28,6 @@ RUNS: Final[dict[str, tuple[str, ...]]] = {
     "failover": (),
     "failover-silent": ("--silent",),
     "moves": (),
-    "lookups": (),
     "fleet": ("--compare", "--patience", "900"),
     "asgi": (),
     "scale": (),
@@ -41,14 +39,12 @@ RUNS: Final[dict[str, tuple[str, ...]]] = {
 
 QUICK: Final[dict[str, tuple[str, ...]]] = {
     "writes": ("--rounds", "1"),
-    "api": ("--rounds", "1", "--seconds", "0.5"),
     "peers": ("--rounds", "1", "--seconds", "1"),
     "fanout": ("--routers", "1000", "--changes", "2"),
     "idle": ("--executors", "250", "--seconds", "10"),
     "capacity": ("--executors", "100", "--step", "100"),
     "failover": ("--kills", "2"),
     "moves": ("--moves", "20"),
-    "lookups": ("--keys", "1000"),
     "fleet": ("scale_out", "--size", "4", "--patience", "0"),
     "scale": ("--shards", "2000", "--executors", "50", "--quick"),
     "asgi": ("--rounds", "1", "--settle", "2", "--seconds", "2"),

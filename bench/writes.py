@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Final
 from urllib.parse import quote
 
@@ -48,8 +49,8 @@ class Measured:
     """CPU time per write across all three nodes; NaN if unavailable."""
 
 
-Results = dict[tuple[str, int], Measured]
-"""The best round of each server at each number of connections."""
+Results = dict[tuple[str, int], list[Measured]]
+"""The rounds of each server at each number of connections."""
 
 
 async def run(folder: Path, rounds: int) -> Result:
@@ -97,22 +98,11 @@ async def _round(
                 f"  p50 {one.latency_p50_ms:.2f} ms  p99 {one.latency_p99_ms:.2f} ms"
                 f"  {one.cpu_ms:.3f} ms CPU"
             )
-            best = result.get((name, count))
-            result[name, count] = one if best is None else best_of(one, best)
-
-
-def best_of(one: Measured, other: Measured) -> Measured:
-    """Return the best value of each metric, since noise only makes a round worse."""
-    return Measured(
-        writes_per_s=max(one.writes_per_s, other.writes_per_s),
-        latency_p50_ms=min(one.latency_p50_ms, other.latency_p50_ms),
-        latency_p99_ms=min(one.latency_p99_ms, other.latency_p99_ms),
-        cpu_ms=min(one.cpu_ms, other.cpu_ms),
-    )
+            result.setdefault((name, count), []).append(one)
 
 
 def rows_of(result: Results) -> list[Row]:
-    """Compare journal mode with etcd, and memory with journal mode, per connection count."""
+    """Return the median and range of the rounds, beside etcd's median if it was measured."""
     peer = peer_name() if (PEER, 1) in result else None
     rows: list[Row] = []
     for server, suffix in ((DURABLE, "journal"), ("ours", "memory")):
@@ -126,12 +116,15 @@ def rows_of(result: Results) -> list[Row]:
             ]
             for name, unit, field in figures:
                 label = f"{name}_{suffix}_{count}"
-                value = getattr(ours, field)
+                values = [getattr(one, field) for one in ours]
                 if theirs is None or peer is None:
-                    rows.append(Row(label, value, unit))
-                    continue
-                beside = higher_is_better if field == "writes_per_s" else lower_is_better
-                rows.append(beside(label, value, unit, peer, getattr(theirs, field)))
+                    rows.append(Row(label, median(values), unit))
+                else:
+                    compare = higher_is_better if field == "writes_per_s" else lower_is_better
+                    peer_value = median(getattr(one, field) for one in theirs)
+                    rows.append(compare(label, median(values), unit, peer, peer_value))
+                rows.append(Row(f"{label}_min", min(values), unit))
+                rows.append(Row(f"{label}_max", max(values), unit))
     return rows
 
 

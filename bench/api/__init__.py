@@ -1,1 +1,1 @@
-"""Benchmark of HTTP heartbeats and owner lookups against a bare aiohttp handler."""
+"""Sets up fleets and sends HTTP load for the other benchmarks."""

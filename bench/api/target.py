@@ -59,8 +59,6 @@ class Fleet:
 
 
 TYPICAL: Final = Fleet(NAMESPACE, 64, 100)
-LARGE: Final = Fleet("bench-large", 16, 1_000)
-"""Heartbeats ten times as large. Uses fewer executors, since 64 would double the run time."""
 
 
 class Assignment(msgspec.Struct, frozen=True):

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,9 +18,9 @@ import msgspec
 
 import coordinator.__main__ as product
 from bench.scale.meter import probe
-from coordinator import process
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.node import Node
+from coordinator.process import StartOptions
 
 SAMPLE_EVERY_S: Final = 0.5
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -126,7 +127,7 @@ def main(arguments: list[str]) -> None:
     """Run the coordinator with `SampledNode` in place of `Node`."""
     SampledNode.samples = Path(arguments[1])
     CompactingConsensus.entries = int(arguments[2])
-    process.Node = SampledNode  # type: ignore[attr-defined]
+    vars(product)["StartOptions"] = partial(StartOptions, node_type=SampledNode)
     sys.argv = [arguments[0], *arguments[3:]]
     product.main()
 

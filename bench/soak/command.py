@@ -217,6 +217,8 @@ class Soak:
     def _check_node(self, result: Measurements, name: str, since: float, until: float) -> None:
         (log,) = self._nodes.logs[name]  # it was started once
         samples = log.between(since, until)
+        if not samples:
+            result.failures.append(f"{name} recorded no samples")
         for what, unit, negligible, leak in FLAT:
             line = trend([(sample.at, float(getattr(sample, what))) for sample in samples])
             result.rows += [

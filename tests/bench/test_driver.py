@@ -8,9 +8,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from bench.api import target
-from bench.api.bare import make_app
 from bench.api.driver import FIRST_SEQUENCE, JSON, MSGPACK, Load, Request, drive
 from coordinator.api.schemas.data_plane import HeartbeatRequest
+from tests.bench.bare_server import make_app
 
 HELD = {name: {"0": 7, "1": 8} for name in target.TYPICAL.names[:4]}
 
@@ -30,12 +30,12 @@ def task(url, connections):
 @pytest.mark.parametrize("media", [JSON, MSGPACK])
 async def test_heartbeats_count_their_sequence_up_and_are_all_answered(bare, media):
     requests = target.heartbeats(target.TYPICAL, HELD, random.Random(1), media)
-    run_load = await drive(task(bare, requests))
-    assert run_load.failed == 0
-    assert run_load.responses_per_s > 0
-    assert run_load.responses == run_load.last_sequence - FIRST_SEQUENCE
-    assert run_load.responses >= run_load.responses_per_s * 0.2
-    assert 0.0 < run_load.latency_p50_ms <= run_load.latency_p99_ms <= run_load.latency_p999_ms
+    result = await drive(task(bare, requests))
+    assert result.failed == 0
+    assert result.responses_per_s > 0
+    assert result.responses == result.last_sequence - FIRST_SEQUENCE
+    assert result.responses >= result.responses_per_s * 0.2
+    assert 0.0 < result.latency_p50_ms <= result.latency_p99_ms <= result.latency_p999_ms
 
 
 @pytest.mark.parametrize("media", [JSON, MSGPACK])
@@ -50,16 +50,16 @@ async def test_a_heartbeat_is_encoded_in_its_media_type(media):
 
 
 async def test_lookups_cycle_through_the_keys_of_each_connection(bare):
-    run_load = await drive(task(bare, target.lookups(random.Random(1))[:4]))
-    assert run_load.failed == 0
-    assert run_load.last_sequence == FIRST_SEQUENCE
+    result = await drive(task(bare, target.lookups(random.Random(1))[:4]))
+    assert result.failed == 0
+    assert result.last_sequence == FIRST_SEQUENCE
 
 
 async def test_a_status_other_than_200_is_a_failure_with_an_example(bare):
-    run_load = await drive(task(bare, [[Request("GET", "/nothing-here")]]))
-    assert run_load.failed >= 1
-    assert run_load.responses_per_s == 0.0
-    assert "404" in run_load.example
+    result = await drive(task(bare, [[Request("GET", "/nothing-here")]]))
+    assert result.failed >= 1
+    assert result.responses_per_s == 0.0
+    assert "404" in result.example
 
 
 async def driven_against(response):
@@ -82,9 +82,9 @@ async def test_a_fragmented_response_counts_once():
         await response.write(b"def")
         return response
 
-    run_load = await driven_against(slowly)
-    assert run_load.failed == 0
-    assert run_load.responses > 1
+    result = await driven_against(slowly)
+    assert result.failed == 0
+    assert result.responses > 1
 
 
 async def test_a_chunked_response_counts_once():
@@ -96,6 +96,6 @@ async def test_a_chunked_response_counts_once():
         await response.write_eof(b"def")
         return response
 
-    run_load = await driven_against(streamed)
-    assert run_load.failed == 0
-    assert run_load.responses > 1
+    result = await driven_against(streamed)
+    assert result.failed == 0
+    assert result.responses > 1

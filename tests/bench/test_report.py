@@ -60,12 +60,12 @@ def test_full_run_updates_every_marked_section(page):
 def test_page_without_markers_is_unchanged(page):
     page.write_text("text\n")
     with pytest.raises(ValueError, match="lacks the markers"):
-        publish(page, "api")
+        publish(page, "idle")
     assert page.read_text() == "text\n"
 
 
 def test_results_of_an_unknown_environment_are_ignored(tmp_path):
-    (tmp_path / "api.jsonl").write_text('{"ok": true}\n')
+    (tmp_path / "idle.jsonl").write_text('{"ok": true}\n')
     assert read_runs(tmp_path) == {}
 
 

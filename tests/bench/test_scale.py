@@ -9,6 +9,9 @@ import pytest
 from bench.scale.node import Change, Sample
 from bench.scale.samples import SampleLog, lag_of
 from bench.soak.flatness import trend
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.waiting import until
 
 
 def sample(at: float, *stalls_ms: float, probes: int = 100) -> Sample:
@@ -46,6 +49,17 @@ def test_samples_are_read_incrementally_and_a_partial_line_waits(tmp_path: Path)
     assert [one.at for one in log.read()] == [1.0, 2.0]
     assert [one.at for one in log.between(1.5, 3.0)] == [2.0]
     assert [one.at for one in log.changes(2.0)] == [2.0]
+
+
+@pytest.mark.long
+async def test_a_sampled_node_records_samples(tmp_path):
+    log = SampleLog(tmp_path / "n1.samples")
+    async with Processes(tmp_path) as processes:
+        program = ("-m", "bench.scale.node", str(log.path), "2000")
+        nodes = Nodes(tmp_path, processes, 1, program=program)
+        await nodes.start(nodes.names[0])
+        await until(lambda: log.last is not None and log.last.is_leading, 45.0)
+    assert log.last.memory_mb > 0
 
 
 def test_noise_is_flat_and_a_leak_is_not():

@@ -1,15 +1,6 @@
-"""The baseline: a bare aiohttp handler that parses the same heartbeats and returns the same
-records.
-
-`python -m bench.api.bare PORT`. It has no namespace routing, leader, leases or replication, so it
-measures only aiohttp and parsing. Exits when stdin closes.
-"""
-
-import asyncio
-import sys
+"""An aiohttp application that accepts heartbeats and lookups, for the tests of the load driver."""
 
 import msgspec
-import uvloop
 from aiohttp import web
 
 from bench.api.driver import JSON, MSGPACK
@@ -57,15 +48,3 @@ def make_app() -> web.Application:
     app.router.add_post(PATH + "/executors/{executor}/heartbeat", heartbeat)
     app.router.add_get(PATH + "/shards/{key}/owner", owner)
     return app
-
-
-async def serve(port: int) -> None:
-    runner = web.AppRunner(make_app(), access_log=None)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", port).start()
-    await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-    await runner.cleanup()
-
-
-if __name__ == "__main__":
-    uvloop.run(serve(int(sys.argv[1])))
