@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from fastapi import FastAPI
 
-from shard_coordinator.asgi import ShardMiddleware, exchange
+from shard_coordinator.asgi import ShardMiddleware, exchange, worker
 from shard_coordinator.asgi.listeners import find_listeners
 from shard_coordinator.asgi.signals import ExitSignals
 from tests.asgi.service import build_app
@@ -54,6 +54,21 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, mo
     for stream in streams:
         with pytest.raises(aiohttp.ClientPayloadError):
             await stream.read()
+
+
+@pytest.mark.long
+async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fails_fast(
+    fleet, monkeypatch
+):
+    monkeypatch.setattr(worker, "_LAST_REQUESTS_S", 3.0)
+    await fleet.start("a", timeout_s=600)
+    await fleet.json("a")
+    fleet.worker("a")._leave()  # as a signal does, before the server closes its socket
+    await asyncio.sleep(0.3)
+    assert (await fleet.get("a", "/readyz")).status == 503
+    assert (await fleet.json("a"))["worker"] == "a"
+    await until(lambda: "stop" in fleet.events)
+    assert (await fleet.get("a")).status == 503
 
 
 @pytest.mark.long

@@ -32,7 +32,7 @@ shard-coordinator --config configs/node-1.toml --check
 ```
 
 This reports every invalid or unknown key and every [invalid file](security.md#invalid-files), and
-exits with status 2 if there is one. It warns if `node.peers` differs from the members in the journal.
+exits with status 2 if there is one. It warns if `node.peers` differs from the journal's members.
 
 To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 `SHARD_COORDINATOR__API__BIND=127.0.0.1:8070`. Values are parsed as TOML where possible.

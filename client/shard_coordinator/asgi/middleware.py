@@ -321,7 +321,9 @@ class ShardMiddleware:
                         raise
                     delay_s = _RETRY_MAX_S
                 is_full = self._waiting >= REQUESTS_WAITING_MAX
-                if is_full or worker.is_in_outage or lease_now_s() >= deadline:
+                # A successor may be waiting for this process to exit, as with `--reload`.
+                is_futile = worker.is_in_outage or worker.has_no_successor
+                if is_full or is_futile or lease_now_s() >= deadline:
                     raise
             self._waiting += 1
             try:

@@ -43,6 +43,8 @@ _log: Final = logging.getLogger("client.asgi")
 OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an election
 _TICK_S: Final = 0.25
 _RETRY_S: Final = 1.0
+# A server still accepts requests just after a signal, and there may be no other worker for them.
+_LAST_REQUESTS_S: Final = 0.5
 _LOCAL_START_S: Final = 20.0  # gunicorn replaces a worker whose startup takes 30 s
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
 _MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
@@ -96,7 +98,7 @@ class Worker:
         self._is_member = False
         self._ticks_without_lease = 0
         self._is_starting = True
-        self._is_stopped = False
+        self._is_stopped: Final = asyncio.Event()
         self._should_leave: Final = asyncio.Event()
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
@@ -128,6 +130,12 @@ class Worker:
         is_unreachable = isinstance(self.router.last_error, errors.Unreachable)
         is_remote = len(self._urls) == 1 and LOCAL not in self._urls
         return is_remote and is_unreachable and not self.router.is_ready and self.executor is None
+
+    @property
+    def has_no_successor(self) -> bool:
+        """Whether this worker has left, and no other can take its requests."""
+        others = (row for name, row in self.router.executors().items() if name != self.name)
+        return self._task.done() and all(row.status != "active" for row in others)
 
     @property
     def is_abandoned(self) -> bool:
@@ -196,7 +204,7 @@ class Worker:
 
     async def stop(self) -> None:
         """Hand off the shards and leave. Signals stay delayed, so the application can shut down."""
-        self._is_stopped = True
+        self._is_stopped.set()
         self._leave()
         await asyncio.wait({self._task})
 
@@ -217,7 +225,7 @@ class Worker:
                 self._task.cancel()
 
     def _release_signals(self, _task: object) -> None:
-        if not self._is_stopped:
+        if not self._is_stopped.is_set():
             self._signals.release()
 
     async def _tick(self) -> None:
@@ -301,6 +309,8 @@ class Worker:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
                 await self._should_leave.wait()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._is_stopped.wait(), _LAST_REQUESTS_S)
         finally:
             self._is_member = False
 
