@@ -26,7 +26,7 @@ from tests.core.any_commands import (
 from tests.core.builders import NS, close, create, declare, join, leaving
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 SEEDS_MIN, SEEDS_MAX = 50, 500
 STEPS = 200
