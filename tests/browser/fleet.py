@@ -36,10 +36,10 @@ class Fleet:
         self.operator = operator
 
     async def get(self, path: str, node: str | None = None) -> Any:
-        url = self.nodes.api[node or self.nodes.living[0]]
+        url = self.nodes.api[node or self.nodes.running[0]]
 
         async def answer() -> Any:
-            response = await self.nodes.ask("GET", url + path, timeout_s=20.0)
+            response = await self.nodes.request("GET", url + path, timeout_s=20.0)
             return response[0] != HTTPStatus.SERVICE_UNAVAILABLE and response  # during an election
 
         status, body = await until(answer, TIMEOUT_S)
@@ -59,11 +59,11 @@ class Fleet:
 
     async def follower(self) -> str:
         cluster = await until(self._status_with_leader, TIMEOUT_S)
-        return next(name for name in self.nodes.living if name != cluster.leader)
+        return next(name for name in self.nodes.running if name != cluster.leader)
 
     async def _status_with_leader(self) -> Any:
-        status = await self.nodes.sight(self.nodes.living[0])
-        return status if status is not None and status.leader in self.nodes.living else None
+        status = await self.nodes.view(self.nodes.running[0])
+        return status if status is not None and status.leader in self.nodes.running else None
 
     async def executor(self, name: str, host: str, **options: Any) -> None:
         """Run an executor until it is cancelled. `options` go to the kit."""

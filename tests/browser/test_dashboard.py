@@ -273,7 +273,7 @@ async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path:
         await page.page.wait_for_selector("#events:has-text('after the failover')")
         await shot(page.page, "node-lost-light")
         requested = (await text(page, "#status")).rpartition(" ")[2]
-        other = next(name for name in fleet.nodes.living if name != requested)
+        other = next(name for name in fleet.nodes.running if name != requested)
         await fleet.nodes.kill(other)
         await page.page.wait_for_selector("#status.lost")
         await page.page.wait_for_selector("#banner:has-text('lost contact with the leader')")

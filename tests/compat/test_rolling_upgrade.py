@@ -135,13 +135,13 @@ async def make_leader(nodes, operator, name):
 async def write_until_snapshot(nodes, operator):
     """Make the leader compact its log, so that an empty node needs its snapshot."""
     leader = await nodes.leader()
-    before = await until(lambda: nodes.sight(leader))
+    before = await until(lambda: nodes.view(leader))
 
     async def has_snapshot():
         for _ in range(10):
             await operator.create_namespace("scratch")
             await operator.delete_namespace("scratch")
-        status = await nodes.sight(leader)
+        status = await nodes.view(leader)
         return status and status.snapshot_index > before.applied_index
 
     await until(has_snapshot, 60)

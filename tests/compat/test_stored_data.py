@@ -143,7 +143,7 @@ async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version
             # The journal notes that this was already done, so the option must change nothing.
             await nodes.start("n1", "--force-new-cluster", JOURNALS[version]["notes"]["forced"])
             await nodes.first_write("after-upgrade", timeout_s=30)
-            status = await until(lambda: nodes.sight("n1"))
+            status = await until(lambda: nodes.view("n1"))
             assert status.cluster_id == JOURNALS[version]["notes"]["cluster_id"]
         finally:
             await nodes.close()

@@ -19,8 +19,6 @@ def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
 class Nodes(LocalNodes):
     """A cluster with optional journals, tokens and TLS."""
 
-    ask, sight, living = LocalNodes.request, LocalNodes.view, LocalNodes.running
-
     def __init__(
         self,
         folder: Path,
