@@ -23,6 +23,7 @@ from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
 
 _log: Final = logging.getLogger("client.heartbeats")
 
+_UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "drained": "undrain"}
 # The API's defaults, used until the first response.
 _LEASE_TTL_S: Final = 10.0
 _INTERVAL_S: Final = 2.0
@@ -195,6 +196,16 @@ class HeartbeatSender:
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
+        has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains
+        if has_changed and renewal.status in _UNDO_BY_STATUS:
+            # A drain or cordon outlasts a restart, so the process may be idle unexpectedly.
+            _log.warning(
+                "executor_takes_no_shards namespace=%s executor=%s status=%s hint=%s",
+                self._profile.namespace,
+                self._profile.name,
+                renewal.status,
+                f"this lasts until `shardctl executor {_UNDO_BY_STATUS[renewal.status]}`",
+            )
         self.status, self.can_hand_off = renewal.status, renewal.can_hand_off
         self._sends_starting = renewal.accepts_starting
         self.reports_stops = renewal.release_timeout_s is not None

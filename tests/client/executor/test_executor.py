@@ -1,6 +1,7 @@
 """Executors against a real node, on virtual time: joining, running, losing the lease, leaving."""
 
 import asyncio
+import contextlib
 import os
 import signal
 import threading
@@ -442,3 +443,26 @@ async def test_status_follows_the_coordinator(start, operator, namespace):
         await until(lambda: executor.status == "cordoned")
         await operator.uncordon_executor(namespace, "e1")
         await until(lambda: executor.status == "active")
+
+
+async def test_restart_under_a_drained_name_logs_the_remedy_once(
+    start, operator, namespace, caplog
+):
+    async with start("e2"):
+        async with start("e1") as executor:
+            await operator.drain_executor(namespace, "e1", reason="test")
+            await until(lambda: executor.status == "drained")
+        caplog.clear()
+        async with start("e1"):
+            await asyncio.sleep(LEASE_S)
+    (warning,) = [line for line in caplog.messages if "executor_takes_no_shards" in line]
+    assert "executor=e1 status=drained" in warning
+    assert "shardctl executor undrain" in warning
+
+
+async def test_ordinary_exit_logs_no_drain(start, operator, namespace, caplog):
+    await operator.declare_shards(namespace, ["a", "b"])
+    async with contextlib.AsyncExitStack() as staying, start("e1") as executor:
+        await until(executor.running)
+        await staying.enter_async_context(start("e2"))
+    assert "executor_takes_no_shards" not in caplog.text
