@@ -172,3 +172,22 @@ async def test_a_forked_child_delays_no_signal(handled, monkeypatch):
             patch.setattr(os, "getpid", os.getppid)
             signal.raise_signal(signal.SIGTERM)
         assert handled == [signal.SIGTERM]
+
+
+@pytest.mark.parametrize("handler", [signal.SIG_DFL, signal.SIG_IGN, print])
+async def test_a_hangup_waits_for_the_saves_only_if_it_would_end_the_process(handler, monkeypatch):
+    notified, raised = asyncio.Event(), []
+    monkeypatch.setattr(signal, "raise_signal", raised.append)
+    original = signal.signal(signal.SIGHUP, handler)
+    try:
+        with contextlib.closing(ExitSignals(notified.set, has_lifespan=True)):
+            is_delayed = signal.getsignal(signal.SIGHUP) is not handler
+            assert is_delayed == (handler is signal.SIG_DFL)
+            if is_delayed:
+                os.kill(os.getpid(), signal.SIGHUP)
+                await notified.wait()
+            assert raised == []
+        assert raised == [signal.SIGHUP] * is_delayed
+        assert signal.getsignal(signal.SIGHUP) is handler
+    finally:
+        signal.signal(signal.SIGHUP, original)

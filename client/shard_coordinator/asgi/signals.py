@@ -18,6 +18,7 @@ class ExitSignals:
 
     A server with a lifespan waits for the shards to stop, so its handler runs at once. Otherwise,
     or if there is no handler, the signal takes effect at `release`. A second Ctrl-C does not wait.
+    SIGHUP, which a closing terminal sends, counts only if it would end the process.
     """
 
     def __init__(self, notify: Callable[[], None], *, has_lifespan: bool) -> None:
@@ -32,6 +33,9 @@ class ExitSignals:
                 _make_quick_exits_orderly(self._loop)
             for number in (signal.SIGTERM, signal.SIGINT):
                 self._wrap(number, has_lifespan=has_lifespan)
+            on_hangup = signal.getsignal(signal.SIGHUP)
+            if on_hangup is signal.SIG_DFL or getattr(on_hangup, _DELAYS, False):
+                self._wrap(signal.SIGHUP, has_lifespan=has_lifespan)
 
     def release(self) -> None:
         """Let the delayed signals take effect, and delay no more."""
