@@ -96,14 +96,17 @@ class Survey:
         ]
 
     def unanswered(self) -> list[NodeView]:
-        """Return the members that have not responded."""
-        members = {node.node: node for view in self.views.values() for node in view.nodes}
+        """Return the members that have not responded. A node without a quorum may list old ones."""
+        current = self.quorum_view
+        views = self.views.values() if current is None else [current]
+        members = {node.node: node for view in views for node in view.nodes}
         return [node for name, node in sorted(members.items()) if name not in self.views]
 
     def describe_silence(self, node: NodeView) -> str:
         """Say why a member gave no status."""
         cause = str(self.failures.get(node.api or "", "")).removeprefix(f"coordinator {node.api}: ")
-        return f"no status from {node.node} at {node.api}" + (f" ({cause})" if cause else "")
+        place = f" at {node.api}" if node.api else ""
+        return f"no status from {node.node}{place}" + (f" ({cause})" if cause else "")
 
     def _may_recover(self) -> bool:
         return not any(isinstance(error, errors.Refused) for error in self.failures.values())

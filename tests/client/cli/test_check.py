@@ -69,3 +69,19 @@ async def test_nodes_behind_a_load_balancer_are_asked_through_it(responders, exp
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
     async with serving(*responses) as balancer:
         assert (await check(balancer.url)).out.startswith(expected)
+
+
+async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported():
+    def listing(names):
+        return [{"node": name} for name in names]
+
+    cut_off = ok({"node": "b", "has_quorum": False, "nodes": listing("abc")})
+    leader = ok({"node": "a", "leader": "a", "nodes": listing("ab")})
+    async with serving(leader) as a, serving(cut_off) as b:
+        result = await check(f"{a.url},{b.url}")
+    assert result.out.startswith("WARNING: node b reports no quorum;")
+
+
+async def test_a_silent_member_without_a_known_url_is_named_without_one():
+    async with serving(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
+        assert (await check(a.url)).out.startswith("WARNING: no status from b;")
