@@ -322,7 +322,8 @@ async def failing_save(_shard):
 
 
 @pytest.mark.parametrize("how", ["park", "finish", "exit"])
-async def test_a_save_that_raises_is_an_event(how):
+async def test_a_save_that_raises_is_an_event(how, caplog):
+    caplog.set_level("CRITICAL", "client")  # xdist cannot send a log that has a surrogate
     async with LocalCluster() as cluster, plain_executor(cluster, failing_save) as a:
         await cluster.declare("k")
         await cluster.until(a.running)
