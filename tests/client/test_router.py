@@ -219,6 +219,12 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
 
 
+def set_endpoints(router, *urls):
+    """Replace the endpoints of a running router. Its next read goes to the first."""
+    endpoints = router._connection._endpoints
+    endpoints._urls, endpoints._queue = urls, list(urls)
+
+
 async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     async with (
         serving(table(5, 5), idle) as first,
@@ -227,7 +233,7 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     ):
         await routes.ready(timeout_s=5)
         await until(lambda: len(first.seen) == 2)
-        routes._connection._endpoints._urls = (first.url, second.url)
+        set_endpoints(routes, first.url, second.url)
         owners = await asyncio.gather(*(routes.misdirected("a", 5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
         assert len(second.seen) == 1
@@ -244,7 +250,7 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
     ):
         await routes.ready(timeout_s=5)
         await until(lambda: len(first.seen) == 2)
-        routes._connection._endpoints._urls = (second.url, second.url)
+        set_endpoints(routes, second.url)
         loop = asyncio.get_running_loop()
         began = loop.time()
         for _ in range(4):
@@ -279,7 +285,7 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
     ):
         await routes.ready(timeout_s=5)
         await until(lambda: len(first.seen) == 2)
-        routes._connection._endpoints._urls = (first.url, second.url)
+        set_endpoints(routes, first.url, second.url)
         asking = asyncio.create_task(routes.misdirected("a", 5))
         await until(lambda: len(second.seen) == 1)  # the refresh hangs at the other node
         assert not asking.done()

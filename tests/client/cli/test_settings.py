@@ -265,6 +265,7 @@ def test_raw_json_test_covers_every_read_command():
         "shard lookup",
         "status",
         "cluster check",
+        "dashboard",
         "drain wait",
         "events watch",
         "watch",
