@@ -97,7 +97,7 @@ class Node:
         self._standby = Standby(self.leader, self.store, clock)
         self._divergence = DivergenceCheck(machine, self.store, self.leader, clock)
         service = LeaderService(self.leader, self.store, clock)
-        access = AccessControl(settings, clock, self._credentials.tokens)
+        self._access = access = AccessControl(settings, clock, self._credentials.tokens)
         self._credentials.on_tokens = access.set_tokens
         self.app = make_app(self.store, service, settings, clock=clock, rng=rng, access=access)
         self._forwarder = self.app[APP_CONTEXT].forwarder
@@ -152,6 +152,7 @@ class Node:
             *(f"reload of the settings refused: {error}" for error in self.settings_errors),
             *self._credentials.faults,
             *self.consensus.certificate_faults,
+            *self._access.faults,
         ]
 
     def _fail(self, reason: str) -> None:

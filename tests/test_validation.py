@@ -20,7 +20,7 @@ from coordinator.process import Reloader, StartOptions
 from coordinator.provision import authority
 from coordinator.runtime.systemd import Notifier
 from coordinator.validation import validate
-from shard_coordinator import Operator
+from shard_coordinator import Operator, errors
 from shard_coordinator._support import token_file
 from tests.api.nodes import running
 from tests.client.cli_run import run
@@ -324,6 +324,24 @@ async def test_cluster_check_names_a_node_with_other_tokens():
         result = await asyncio.to_thread(run, "--endpoints", balancer.url, "cluster", "check")
     assert result.status == 1
     assert "list different tokens: a, c versus b;" in result.out
+
+
+async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
+    access = {
+        "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
+        "token": read("clients/executor.token").strip(),
+    }
+    async with leading() as node, Operator([node.settings.api_url], **access) as client:
+        edit(NODE / "tokens.toml", "\nexecutor =", "\n# executor =")
+        await until(lambda: "tokens_removed file=n1/tokens.toml labels=executor" in caplog.text)
+        assert not faults(node)
+        with pytest.raises(errors.Unauthenticated):
+            await client.cluster()
+        result = await cluster_check(node)
+        assert result.status == 1
+        assert "n1: rejects clients that still use 'executor', which was removed" in result.out
+        restore()
+        await until(lambda: not faults(node))
 
 
 @pytest.mark.long

@@ -3,7 +3,7 @@
 import logging
 import ssl
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 from urllib.parse import urlsplit
@@ -20,7 +20,8 @@ from coordinator.api.auth.permissions import (
 )
 from coordinator.api.auth.proxies import PROXIED
 from coordinator.api.auth.rate_limit import FAILURES_MAX, FailureCounter, RateLimiter, network_of
-from coordinator.api.auth.tokens import Credential, TokenStore
+from coordinator.api.auth.revocations import Revocations
+from coordinator.api.auth.tokens import Credential, TokenStore, hash_token
 from coordinator.api.http.problems import ApiError
 from coordinator.config.settings import Settings
 from coordinator.runtime.addresses import is_loopback
@@ -57,6 +58,7 @@ class AccessControl:
         self._clock = clock
         self._tokens = tokens
         self._failures = FailureCounter()
+        self._revocations = Revocations()
         self._rates = RateLimiter()
         self._log_limiter = RateLimiter()
         self._hosts: set[str] = set()
@@ -70,6 +72,11 @@ class AccessControl:
         """The current credentials, or None if authentication is off."""
         return self._tokens
 
+    @property
+    def faults(self) -> list[str]:
+        """The removed or expired credentials that clients still present."""
+        return self._revocations.warnings(self._clock.wall_ms())
+
     def count_into(self, denials: Counter[str]) -> None:
         """Count denials by reason in this counter.
 
@@ -80,6 +87,8 @@ class AccessControl:
 
     def set_tokens(self, tokens: TokenStore) -> None:
         """Replace the accepted credentials."""
+        if self._tokens is not None:
+            self._revocations.replace(self._tokens, tokens, self._clock.wall_ms())
         self._tokens = tokens
         self._rates.retain(tokens.labels)
 
@@ -156,6 +165,9 @@ class AccessControl:
             )
             reason = DenialReason.UNKNOWN_CREDENTIAL
         if credential is None:
+            if AUTHENTICATED not in request:  # a long poll may predate its client's new token
+                for key in _presented_keys(request, now_ms):
+                    self._revocations.record_rejection(key, tokens, now_ms)
             raise self._authentication_error(request, reason)
         return credential
 
@@ -247,6 +259,14 @@ class AccessControl:
         self._denials[reason] += 1
         if self._log_limiter.take(_LOG, LOG_LINES_PER_S, self._clock.monotonic()) == 0.0:
             log.warning("turned_away why=%s who=%s failures=%d", reason, client, failures)
+
+
+def _presented_keys(request: web.Request, now_ms: int) -> Iterable[bytes | str]:
+    """Return the hash of the request's token, or else the names of its certificate."""
+    header = request.headers.get(hdrs.AUTHORIZATION)
+    if header is None:
+        return certificate_names(request, now_ms) or ()
+    return (hash_token(header[len(SCHEME) :].strip()),)
 
 
 def certificate_names(request: web.Request, now_ms: int) -> frozenset[str] | None:

@@ -138,6 +138,10 @@ class Credentials:
                 log.error("tokens_kept why=%r", refusal)
             return
         self._refusals.pop("tokens_kept", None)
+        if removed := self.tokens.missing_from(tokens):
+            log.warning(
+                "tokens_removed file=%s labels=%s", path, ",".join(sorted(removed.values()))
+            )
         self.tokens = tokens
         self.on_tokens(tokens)
         log.info("tokens_read file=%s known=%d", path, len(tokens.labels))

@@ -87,17 +87,25 @@ class TokenStore:
     ) -> None:
         self._by_digest = tokens
         self._by_name = certificates
+        self.entries: Mapping[bytes | str, Credential] = dict(
+            (*tokens.items(), *certificates.items())
+        )
+        """All credentials, by token hash or certificate name."""
 
     @property
     def labels(self) -> frozenset[str]:
         """The labels of all credentials."""
-        known = (*self._by_digest.values(), *self._by_name.values())
-        return frozenset(credential.caller.label for credential in known)
+        return frozenset(credential.caller.label for credential in self.entries.values())
+
+    def missing_from(self, other: "TokenStore") -> dict[bytes | str, str]:
+        """Return the label of each entry that `other` lacks. A token with a new hash is one."""
+        return {
+            key: old.caller.label for key, old in self.entries.items() if key not in other.entries
+        }
 
     def has_unexpired_entry(self, now_ms: int) -> bool:
         """Whether any client can authenticate."""
-        known = (*self._by_digest.values(), *self._by_name.values())
-        return any(_unless_expired(credential, now_ms) for credential in known)
+        return any(_unless_expired(credential, now_ms) for credential in self.entries.values())
 
     def find_token(self, token: str, now_ms: int) -> Credential | None:
         """Return a token's credential, unless it is unknown or expired.

@@ -1,0 +1,44 @@
+"""The warning about removed and expired credentials is bounded and ends by itself."""
+
+from coordinator.api.auth.revocations import RECENT_MS, REPORT_MS, Revocations
+from coordinator.api.auth.tokens import ENTRIES_MAX, hash_token, parse_tokens
+
+KEY = hash_token("secret")
+
+
+def tokens(secret="secret", extra=""):
+    digest = hash_token(secret).hex()
+    return parse_tokens(f'tokens.web = {{ role = "executor", sha256 = "{digest}"{extra} }}')
+
+
+def test_a_replaced_token_is_reported_while_it_is_used_and_for_a_limited_time():
+    revocations, new = Revocations(), tokens("other")
+    revocations.replace(tokens(), new, 0)
+    revocations.replace(new, new, 1)
+    revocations.record_rejection(hash_token("guess"), new, 1)
+    assert revocations.warnings(1) == []
+    revocations.record_rejection(KEY, new, 1)
+    assert "'web', which was removed" in revocations.warnings(REPORT_MS)[0]
+    assert revocations.warnings(REPORT_MS + 1) == []
+    revocations.record_rejection(KEY, new, RECENT_MS)
+    assert revocations.warnings(RECENT_MS) == []
+
+
+def test_an_expired_token_is_reported_until_it_is_extended():
+    revocations, expired = Revocations(), tokens(extra=", expires_at = 1970-01-01T00:00:01Z")
+    revocations.record_rejection(KEY, expired, 1000)
+    assert "'web', which has expired" in revocations.warnings(1000)[0]
+    revocations.replace(expired, tokens(extra=", expires_at = 1970-01-01T00:00:09Z"), 1001)
+    assert revocations.warnings(1001) == []
+
+
+def test_only_the_latest_removals_are_remembered():
+    revocations, new = Revocations(), tokens("other")
+    names = [f"c{number}" for number in range(ENTRIES_MAX)]
+    many = parse_tokens("\n".join(f'certificates.{name}.role = "router"' for name in names))
+    revocations.replace(tokens(), many, 0)
+    revocations.replace(many, new, 0)
+    for key in (KEY, *names):
+        revocations.record_rejection(key, new, 0)
+    assert len(revocations.warnings(0)) == ENTRIES_MAX
+    assert "'web'" not in "".join(revocations.warnings(0))
