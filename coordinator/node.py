@@ -17,7 +17,7 @@ from coordinator.api import (
     make_app,
 )
 from coordinator.config.settings import Settings, SettingsError
-from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
+from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode, name_warnings
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.divergence import DivergenceCheck
 from coordinator.leader.loop import LeaderLoop
@@ -118,9 +118,12 @@ class Node:
         self.gc_tuner = machine.gc_tuner
         stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
         stats.config_faults = self._config_faults
+        stats.config_notes = self._config_notes
         stats.tokens_id = lambda: self._credentials.tokens_id
         self.settings_errors: tuple[str, ...] = ()
         """Why the latest reload of the settings was refused."""
+        self.listed_peers = settings.node.peers
+        """`node.peers` as of the start or the latest reload, which the next start would use."""
         self._credentials_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -153,6 +156,14 @@ class Node:
             *self._credentials.faults,
             *self.consensus.certificate_faults,
             *self._access.faults,
+        ]
+
+    def _config_notes(self) -> list[str]:
+        listed = self.listed_peers
+        return name_warnings(listed, self.consensus.membership.addresses) + [
+            f"node.peers.{peer.name} is {listed[peer.name]}, but {peer.name} is at {peer.address}"
+            for peer in self.consensus.status().peers
+            if listed.get(peer.name, peer.address) != peer.address
         ]
 
     def _fail(self, reason: str) -> None:

@@ -139,6 +139,7 @@ class Reloader:
     def _apply(self, settings: Settings) -> None:
         needs_restart = changed_sections(self._options.settings, settings) - RELOADABLE_SECTIONS
         set_up_logs(settings.log.level, settings.log.format, partial(_log_context, self._node))
+        self._node.listed_peers = settings.node.peers
         log.info("reloaded log_level=%s", settings.log.level)
         if needs_restart:
             log.warning("reload_needs_restart sections=%s", ",".join(sorted(needs_restart)))

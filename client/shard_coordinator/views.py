@@ -404,6 +404,7 @@ class ClusterView(Struct, frozen=True):
     config_faults: list[str] = []  # refused reloads, and credentials in use that do not work
     tokens_id: str | None = None  # equal on nodes whose tokens have the same labels
     has_fast_path: bool = True  # false with an untested aiohttp release
+    config_notes: list[str] = []  # differences between `node.peers` and the members
 
 
 # Balancing and previews

@@ -21,7 +21,7 @@ from coordinator.consensus.base.interface import (
 from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.forced_recovery import force_new_cluster
 from coordinator.consensus.node import ConsensusNode
-from coordinator.consensus.patches.peers_setting import check_peers
+from coordinator.consensus.patches.peers_setting import check_peers, name_warnings
 from coordinator.consensus.raft.confirmations import Confirmation
 from coordinator.consensus.transport.streams import Multiplexer, Stream
 
@@ -49,4 +49,5 @@ __all__ = [
     "UnknownEntry",
     "check_peers",
     "force_new_cluster",
+    "name_warnings",
 ]

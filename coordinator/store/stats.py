@@ -40,6 +40,8 @@ class NodeStats:
     """Whether the API serves frequent requests without aiohttp's request objects."""
     config_faults: Callable[[], list[str]] = list
     """Refused reloads, and credentials in use that clients or peers reject."""
+    config_notes: Callable[[], list[str]] = list
+    """Differences between `node.peers` and the members."""
     tokens_id: Callable[[], str | None] = lambda: None
     """Identifies the tokens file in use, or None without one."""
 

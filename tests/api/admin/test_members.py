@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from coordinator.config.settings import ApiSettings, NodeSettings, Settings, StorageSettings
 from coordinator.node import Node
+from coordinator.process import Reloader, StartOptions
+from coordinator.runtime.systemd import Notifier
 from shard_coordinator import Operator, errors
 from tests.api.nodes import running, settings_of
 from tests.client.cli_run import run
@@ -106,6 +108,26 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
         assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
         # Version 0.2.0 sends this for both commands.
         assert (await call("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
+
+
+async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monkeypatch):
+    monkeypatch.setattr("coordinator.process.set_up_logs", lambda *_: None)
+    async with cluster(tmp_path, 3) as (leader, (removed, follower), call):
+        name = await stop(leader, removed)
+        move = {"node": name, "raft": address(), "api": f"http://{address()}"}
+        assert (await call("POST", json=move))[0] == 200
+        assert f"but {name} is at {move['raft']}" in (await shardctl(leader, "check")).err
+        assert (await call("DELETE", f"/{name}"))[0] == 204
+        await until(lambda: name not in follower.consensus.membership.addresses)
+        for node in (leader, follower):
+            result, old = await shardctl(leader, "check"), node.settings
+            assert (result.status, result.out[:3]) == (0, "OK:")
+            assert f"{old.node.name}: node.peers lists nodes that are not members" in result.err
+            peers = {peer: raft for peer, raft in old.node.peers.items() if peer != name}
+            new = replace(old, node=replace(old.node, peers=peers))
+            options = StartOptions(settings=old, load=lambda new=new: new)
+            await Reloader(node, options, Notifier({})).reload()
+        assert (await shardctl(leader, "check")).err == ""
 
 
 async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_path):

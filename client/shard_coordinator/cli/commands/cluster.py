@@ -5,7 +5,7 @@ import click
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator.cli import output
 from shard_coordinator.cli.errors import printable
-from shard_coordinator.cli.session import Session, command, print_data
+from shard_coordinator.cli.session import Session, command, print_data, print_status
 from shard_coordinator.cli.survey import Survey, lost_namespace_warnings
 
 # Exit codes of the Nagios plugin convention.
@@ -97,6 +97,7 @@ async def check(session: Session) -> int:
         print_data(printable(f"CRITICAL: {'; '.join(problems)}; leader {view.leader}"))
         print_data("To repair this, see ShardCoordinatorDiverged in the runbook.")
         return _CRITICAL
+    _print_notes(survey)
     missing = [node.node for node in view.nodes if not node.is_reachable]
     warnings = [f"not reachable: {', '.join(missing)}"] if missing else []
     warnings += [
@@ -120,6 +121,19 @@ async def check(session: Session) -> int:
         return _WARNING
     print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
     return _OK
+
+
+def _print_notes(survey: Survey) -> None:
+    """Print outdated settings. They are no warning, since every member change causes them."""
+    notes = [
+        f"note: {name}: {note}"
+        for name, view in sorted(survey.views.items())
+        for note in view.config_notes
+    ]
+    for note in notes:
+        print_status(note)
+    if notes:
+        print_status("note: nodes see an edited node.peers after a reload (SIGHUP) or a restart")
 
 
 def _describe_alarm(alarm: views.AlarmView) -> str:
