@@ -81,6 +81,7 @@ async def move_member(ctx: RequestContext[MemberRequest]) -> web.Response:
             raise invalid("raft", str(error)) from None
     raft = _resolve_raft_address(ctx, body.node, body.raft)
     move = MoveMember(node=body.node, raft=raft, api=body.api.rstrip("/"))
+    _check_api_url(ctx, move)
 
     def respond(_outcome: object) -> web.Response:
         return _respond(ctx, ctx.app.store.consensus.status())
@@ -138,6 +139,19 @@ def _resolve_raft_address(ctx: RequestContext[Any], node: str, requested: str | 
         if address == requested:
             raise ApiError("conflict", f"{requested} is the address of {other}")
     return requested
+
+
+def _check_api_url(ctx: RequestContext[Any], move: MoveMember) -> None:
+    """Refuse the URL of another running member, unless several members already share it."""
+    urls = {ctx.app.settings.node.name: ctx.app.settings.api_url} | {
+        peer.name: peer.api_url for peer in ctx.app.store.consensus.status().peers if peer.connected
+    }
+    users = [name for name, url in urls.items() if url and url.rstrip("/") == move.api]
+    if len(users) == 1 and users != [move.node]:
+        raise ApiError(
+            "conflict",
+            f"{move.api} is the API URL of {users[0]}: give the api.advertised_url of {move.node}",
+        )
 
 
 def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None) -> web.Response:

@@ -110,6 +110,19 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
         assert (await call("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
 
 
+async def test_the_api_url_of_another_member_is_refused_while_that_member_runs(tmp_path):
+    async with cluster(tmp_path, 3) as (leader, (other, follower), call):
+        name = await stop(leader, other)
+        for verb, node, owner in (("add-member", "new", leader), ("move-member", name, follower)):
+            addresses = ("--api", f"{owner.settings.api_url}/", "--raft", address())
+            result = await shardctl(leader, verb, node, *addresses)
+            assert f"is the API URL of {owner.settings.node.name}" in result.err
+        assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
+        for node, owner in ((follower.settings.node.name, follower), (name, other)):
+            member = {"node": node, "api": owner.settings.api_url}
+            assert (await call("POST", "?dry_run=true", json=member))[0] == 200
+
+
 async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monkeypatch):
     monkeypatch.setattr("coordinator.process.set_up_logs", lambda *_: None)
     async with cluster(tmp_path, 3) as (leader, (removed, follower), call):
