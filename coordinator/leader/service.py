@@ -166,6 +166,11 @@ class LeaderService:
         """Whether leases from before a restart of all nodes may be valid. Works on any node."""
         return self._loop.restart.holds(namespace, self._clock.monotonic())
 
+    def restart_hold_s(self, namespace: str) -> float:
+        """Seconds for which assignments are still withheld after a restart of all nodes."""
+        now = self._clock.monotonic()
+        return max(0.0, self._loop.restart.hold_ends.get(namespace, now) - now)
+
     def is_ambiguous(self, revision: int) -> bool:
         """Whether a cursor may be from entries that a restart lost. Works on any node."""
         return self._loop.restart.is_ambiguous(self._store.state, revision, self._clock.monotonic())

@@ -102,7 +102,7 @@ async def list_all_holds(ctx: RequestContext[None]) -> web.Response:
     holds: list[HoldView] = []
     for name in sorted(ctx.app.store.state.namespaces):
         if ctx.caller.namespaces.admits(name) and (view := ctx.app.leader.view(name)):
-            holds += hold_views(*view, ctx.app.clock)
+            holds += hold_views(*view, ctx.app)
             await asyncio.sleep(0)  # Serve heartbeats between namespaces.
     return ctx.respond(HoldsResponse(holds=holds))
 
@@ -119,7 +119,7 @@ async def _respond(ctx: RequestContext[Any]) -> web.Response:
         by="count" if status.is_by_count else "load",
         urgent=soft.balancer.urgency.trigger,
         term=term,
-        holds=hold_views(namespace, soft, clock),
+        holds=hold_views(namespace, soft, ctx.app),
         paused=paused is not None,
         paused_reason=paused.reason if paused else "",
         pause=paused,

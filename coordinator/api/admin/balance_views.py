@@ -1,9 +1,10 @@
 """Converts balancer state, plans and decisions to their response schemas."""
 
 from collections.abc import Iterable
+from math import ceil
 from typing import Final
 
-from coordinator.api.dispatch.context import timestamp
+from coordinator.api.dispatch.context import AppContext, timestamp
 from coordinator.api.schemas.balance import HoldView, PassView, PauseView, PlannedMove
 from coordinator.api.schemas.plans import (
     CapacityRow,
@@ -32,7 +33,6 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import Decision, PassEntry, PlanInputs
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.runtime.clock import Clock
 
 LISTED_MAX: Final = 100  # Responses truncate lists of moves and shards to this length.
 
@@ -46,11 +46,11 @@ def pause_view(namespace: NamespaceState, at_ms: int) -> PauseView | None:
     return PauseView(reason=pause.reason, by=pause.by, since=timestamp(pause.since_ms), until=until)
 
 
-def hold_views(namespace: NamespaceState, soft: SoftState, clock: Clock) -> list[HoldView]:
+def hold_views(namespace: NamespaceState, soft: SoftState, app: AppContext) -> list[HoldView]:
     """List the current holds of a namespace."""
-    name, now = namespace.info.name, clock.monotonic()
+    name, now = namespace.info.name, app.clock.monotonic()
     fleet = build_fleet(namespace, soft, now)
-    return [
+    return _restart_holds(name, app.leader.restart_hold_s(name)) + [
         HoldView(
             namespace=name,
             kind=hold.kind.value,
@@ -60,8 +60,23 @@ def hold_views(namespace: NamespaceState, soft: SoftState, clock: Clock) -> list
             needs_attention=hold.needs_attention,
             retry_in_s=hold.retry_in_s,
         )
-        for hold in list_holds(namespace, soft, fleet, now, clock.wall_ms())
+        for hold in list_holds(namespace, soft, fleet, now, app.clock.wall_ms())
     ]
+
+
+def _restart_holds(namespace: str, left_s: float) -> list[HoldView]:
+    if not left_s:
+        return []
+    hold = HoldView(
+        namespace=namespace,
+        kind="restart",
+        reason="restart",
+        message=f"All nodes restarted, so starts, moves and drains wait {ceil(left_s)} s more.",
+        remedy="It ends by itself, one lease after the restart.",
+        needs_attention=False,
+        retry_in_s=left_s,
+    )
+    return [hold]
 
 
 def pass_view(last_pass: BalancePass, saturated: tuple[str, ...]) -> PassView:

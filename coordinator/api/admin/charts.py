@@ -11,7 +11,7 @@ from coordinator.api.admin.balance_views import describe_blocked, hold_views, pa
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.pools import pool_views
 from coordinator.api.admin.route_table import RouteTable
-from coordinator.api.dispatch.context import RequestContext, timestamp
+from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.encoding import JSON, encode
@@ -38,7 +38,6 @@ from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
-from coordinator.runtime.clock import Clock
 
 routes: Final = RouteTable()
 CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more than a screen shows.
@@ -62,7 +61,7 @@ async def show_placement(ctx: RequestContext[None]) -> web.Response:
 
     async def render() -> bytes:
         inputs = await ctx.app.plan_worker.planner_input(namespace, soft)
-        response = await run_cooperatively(_build_placement(namespace, soft, inputs, ctx.app.clock))
+        response = await run_cooperatively(_build_placement(namespace, soft, inputs, ctx.app))
         return encode(response, as_msgpack=False)
 
     cache_key = (namespace.info.name, namespace.info.created_revision)
@@ -103,10 +102,10 @@ def _point_view(point: BalancePoint) -> SeriesPoint:
 
 
 def _build_placement(
-    namespace: NamespaceState, soft: SoftState, inputs: PlannerInput, clock: Clock
+    namespace: NamespaceState, soft: SoftState, inputs: PlannerInput, app: AppContext
 ) -> Incremental[PlacementResponse]:
     """Build the response in steps, so that heartbeats are served in between."""
-    now, at_ms = clock.monotonic(), clock.wall_ms()
+    now, at_ms = app.clock.monotonic(), app.clock.wall_ms()
     loads = inputs.holdings.by_executor
     capacities = {member.name: member.capacity for member in inputs.executors if member.is_open}
     hashed = None
@@ -145,7 +144,7 @@ def _build_placement(
         quiet_mark=policy.quiet_mark,
         mode=policy.mode,
         pause=pause_view(namespace, at_ms),
-        holds=hold_views(namespace, soft, clock),
+        holds=hold_views(namespace, soft, app),
         skipped=skipped or None,
         skipped_why=messages.SKIPS.get(skipped),
         blocked=plan.blocked.reason.value if plan and plan.blocked else None,

@@ -161,6 +161,17 @@ async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_pa
             assert (await operator.cluster()).cluster_id == leader.store.state.cluster_id
 
 
+async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
+    async with cluster(tmp_path, 1) as (node, _, _), Operator(node.settings.api_url) as operator:
+        await operator.create_namespace("test")
+        assert "restart" not in {hold.kind for hold in await operator.holds()}
+    async with running(node.settings) as (node,):
+        await until(lambda: node.leader.is_leading and node.leader.restart.hold_ends)
+        result = await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "status")
+        assert "test: All nodes restarted, so starts, moves and drains wait" in result.out
+        assert (await shardctl(node, "check")).status == 0
+
+
 def elsewhere(node):
     """The settings that make a single node use the API address of `node`."""
     return {"api": node.settings.api, "node": NodeSettings(name="n1", peers={"n1": address()})}

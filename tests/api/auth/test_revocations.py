@@ -6,8 +6,8 @@ from coordinator.api.auth.tokens import ENTRIES_MAX, hash_token, parse_tokens
 KEY = hash_token("secret")
 
 
-def tokens(secret="secret", extra=""):
-    digest = hash_token(secret).hex()
+def tokens(text="secret", extra=""):
+    digest = hash_token(text).hex()
     return parse_tokens(f'tokens.web = {{ role = "executor", sha256 = "{digest}"{extra} }}')
 
 
