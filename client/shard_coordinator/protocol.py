@@ -121,6 +121,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     idle: list[EpochRef] = []  # running shards to retire
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
+    is_repeat: bool = False  # these failed stops were counted before
 
 
 # Responses to executors
@@ -166,6 +167,7 @@ class AcksAnswer(Struct, frozen=True):
 
     cursor: str = ""
     kept: list[str] = []  # the idle and finished shards that are exempt from retirement
+    repeat_failed_stops: bool = False  # they were counted, but the cluster cannot store them yet
 
 
 # Responses to routers

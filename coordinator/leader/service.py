@@ -444,12 +444,15 @@ class LeaderService:
 
         return await _run_shielded(commit())
 
-    async def record_failed_stops(self, command: RecordFailedStops) -> None:
-        """Log and count failed stops, and commit their events if every node reads format 3."""
+    async def record_failed_stops(self, command: RecordFailedStops, *, is_repeat: bool) -> bool:
+        """Log and count new failed stops. Return whether their events could be committed.
+
+        The first such event needs every node to be up, and to read format 3.
+        """
         if (view := self.view(command.namespace)) is None:
-            return
-        await self._store.execute(command)
-        for stop in command.stops:
+            return False
+        outcome = await self._store.execute(command)
+        for stop in () if is_repeat else command.stops:
             view[1].stats.failed_stops_total[stop.cause] += 1
             log.error(
                 "stop_failed namespace=%s executor=%s shard=%s cause=%s error=%s",
@@ -459,6 +462,7 @@ class LeaderService:
                 stop.cause,
                 stop.error,
             )
+        return isinstance(outcome, Applied)
 
     def expects_room(self, namespace: str) -> bool:
         """Whether the namespace's shards end by themselves, so that it does not stay full."""

@@ -1,6 +1,7 @@
 """Background tasks that poll for assignments and send acknowledgements."""
 
 import asyncio
+import contextlib
 import logging
 import random
 from collections.abc import Callable
@@ -32,6 +33,8 @@ from shard_coordinator.protocol import (
 )
 
 _log: Final = logging.getLogger("client.assignments")
+
+_REPEAT_S: Final = 5.0  # between attempts to get events for failed stops
 
 # The longest poll. It limits how long a release request goes unnoticed when the polled node
 # is partitioned or paused. One poll every five seconds is cheap compared with the heartbeats.
@@ -214,6 +217,7 @@ class AckSender:
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
         # failed stop precedes its release, so whoever waits for the release sees the failure.
         self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
+        self._unrecorded: list[FailedStop] = []  # the newest of those that have no event yet
         self._has_pending: Final = asyncio.Event()
         self._has_reported: Final = asyncio.Event()
 
@@ -238,7 +242,8 @@ class AckSender:
         while True:
             if not self._pending:
                 self._has_pending.clear()
-                await self._has_pending.wait()
+                await (self._repeat_unrecorded() if self._unrecorded else self._has_pending.wait())
+                continue
             batch = [*islice(self._pending.values(), ACKS_MAX)]
             try:
                 await self._send(batch)
@@ -258,6 +263,19 @@ class AckSender:
             else:
                 failures = 0
                 self._drop(batch)
+
+    async def _repeat_unrecorded(self) -> None:
+        """Send the failed stops again after a pause, unless other work arrives."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_REPEAT_S):
+                await self._has_pending.wait()
+                return
+        acks = Acks(self._incarnation(), failed_stops=self._unrecorded, is_repeat=True)
+        call = calls.acks(self._profile.namespace, self._profile.name, acks)
+        with contextlib.suppress(errors.ShardCoordinatorError):
+            response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+            if not decoded_answer(call, response).repeat_failed_stops:
+                self._unrecorded = []
 
     async def _send(self, batch: list[Acknowledge | FailedStop]) -> None:
         steps = [ack for ack in batch if isinstance(ack, Acknowledge)]
@@ -282,7 +300,9 @@ class AckSender:
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
-            await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+            response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+            if failed_stops and decoded_answer(call, response).repeat_failed_stops:
+                self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
         except errors.Invalid:
             if not failed_stops:
                 raise

@@ -334,7 +334,8 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     _check_keys("idle", [claim.key for claim in body.idle])
     _check_keys("finished", [claim.key for claim in body.finished])
     _check_keys("failed_stops", [stop.key for stop in body.failed_stops])
-    await _record_failed_stops(ctx)  # first, so that whoever sees a release also sees its failure
+    # First, so that whoever sees a release also sees its failure.
+    are_recorded = await _record_failed_stops(ctx)
     command = Acknowledge(
         namespace=namespace.info.name,
         executor=ctx.executor,
@@ -352,20 +353,29 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     kept = await _end_shards(ctx, body.finished, is_idle=False)
     kept += await _end_shards(ctx, body.idle, is_idle=True)
     cursor = ctx.cursor_of(ctx.namespace)
-    return ctx.respond(CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET))
+    return ctx.respond(
+        CursorResponse(
+            cursor=cursor,
+            kept=kept if ends_shards else UNSET,
+            repeat_failed_stops=UNSET if are_recorded else True,
+        )
+    )
 
 
-async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> None:
+async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
+    are_recorded = True
     stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
     for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
-        await ctx.app.leader.record_failed_stops(
+        are_recorded &= await ctx.app.leader.record_failed_stops(
             RecordFailedStops(
                 namespace=ctx.namespace_name,
                 executor=ctx.executor,
                 stops=tuple(stops[at : at + EVENTS_PER_KIND_MAX]),
                 at_ms=ctx.app.clock.wall_ms(),
-            )
+            ),
+            is_repeat=ctx.body.is_repeat,
         )
+    return are_recorded
 
 
 async def _end_shards(

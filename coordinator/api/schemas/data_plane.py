@@ -155,6 +155,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     finished: list[ClaimRecord] = []  #: Running shards to retire, because their work is done.
     failed_stops: Annotated[list[FailedStopRecord], Meta(max_length=1000)] = []
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
+    is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):
@@ -163,6 +164,8 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: A revision that includes the change.
     kept: list[str] | UnsetType = UNSET
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
+    repeat_failed_stops: bool | UnsetType = UNSET
+    """True if `failed_stops` got no events, because a node is down or older. Send them later."""
 
 
 class NextOwner(Struct, frozen=True, kw_only=True):

@@ -356,7 +356,7 @@ async def test_a_generator_that_fails_while_running_is_an_event():
         assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
 
 
-async def test_before_format_3_failed_stops_are_logged_and_counted(caplog):
+async def test_before_format_3_failed_stops_are_counted_once_and_become_events_later(caplog):
     async def run(shard):
         yield
         await asyncio.sleep(1000 * int(shard.key))
@@ -368,7 +368,12 @@ async def test_before_format_3_failed_stops_are_logged_and_counted(caplog):
         for key in "01":
             await cluster.operator().drain_shard("test", key, reason="test")
         await cluster.until(lambda: not cluster.owners())
+        await cluster.advance(20)
         assert cluster._node.state.format < 3
+        cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
+        await cluster.advance(20)
+        events = await failed_stops(cluster)
+        assert [event.shard for event in events if event.cause == "error"] == ["0"]
         assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
         metrics = await cluster.transport().request(
             "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
