@@ -126,7 +126,8 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         operator = await stack.enter_async_context(Operator(nodes.urls))
         await nodes.start_all()
         servers.endpoints = ",".join(nodes.urls)
-        await operator.create_namespace("counts", kind="open")
+        policy = {"balancer": {"quiet_mark": 0.001}}  # this traffic is too light for the default
+        await operator.create_namespace("counts", kind="open", policy=policy)
         await start("a")
         async with traffic.running():
             await traffic.served()

@@ -149,12 +149,16 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
 
 @pytest.mark.parametrize("survivor", ["leader", "follower", None])
 async def test_shards_continue_without_a_quorum(site, survivor):
-    async with Executor(**EXECUTOR) as executor, Router(namespace="jobs") as router:
+    states = set()
+    async with (
+        Executor(**EXECUTOR, on_lease=states.add) as executor,
+        Router(namespace="jobs") as router,
+    ):
         await router.lookup("a")
         await until(executor.running)
         kept = next((node for node in site.nodes if node.consensus.status().role == survivor), None)
         await asyncio.gather(*(node.stop() for node in site.nodes if node is not kept))
-        await until(lambda: executor.lease_state in {LeaseState.CONTINUED, LeaseState.LOST})
+        await until(lambda: states & {LeaseState.CONTINUED, LeaseState.LOST})
         assert executor.lease_state is LeaseState.CONTINUED
         assert "a" in executor.running()
         await until(lambda: router.is_stale)
