@@ -1,6 +1,7 @@
 """Shared pytest options and deterministic Hypothesis settings."""
 
 import logging
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -48,6 +49,16 @@ def _public_aiohttp(pytestconfig: pytest.Config) -> Iterator[None]:
         if pytestconfig.getoption("--public-aiohttp"):
             patch.setattr("coordinator.api.server.listener.check_internals", lambda _server: False)
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _interruptible() -> Iterator[None]:
+    """Restore SIGINT, which background jobs ignore and pass on to their child processes."""
+    before = signal.getsignal(signal.SIGINT)
+    if before is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
 
 
 @pytest.fixture(autouse=True)

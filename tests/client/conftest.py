@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import signal
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -81,16 +80,6 @@ def clean_environment(monkeypatch, tmp_path_factory):
         monkeypatch.delenv(f"SHARDCTL_{name}", raising=False)
     # Ignore the developer's own shardctl profiles.
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path_factory.getbasetemp() / "no-profiles"))
-
-
-@pytest.fixture(autouse=True, scope="session")
-def interruptible():
-    """Restore SIGINT, which background jobs ignore and pass on to their child processes."""
-    before = signal.getsignal(signal.SIGINT)
-    if before is signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
 
 
 @pytest.fixture
