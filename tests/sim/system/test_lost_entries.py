@@ -14,7 +14,7 @@ def only_n3_survives(behind_s, lost_s):
     return [
         line(6.0, "transfer", "n1"),
         line(behind_s, "isolate_node", "n3", lost_s + 0.2 - behind_s),
-        *(line(lost_s, "crash", name, 0.1) for name in others),
+        line(lost_s, "forget_two", "n3", 0.1, share=0.0),
         *(line(lost_s + 0.01, "sever", f"{name} n3") for name in others),
     ]
 
