@@ -107,7 +107,7 @@ bill: setup ## write the software bill of materials to dist/bill.cdx.json
 	@mkdir -p dist && $(BIN)/python -m tests.supply bill > dist/bill.cdx.json
 
 cover: setup ## run the core tests and require 100% branch coverage
-	@$(BIN)/coverage run --source=coordinator/core -m pytest -q -m "not slow" tests/core
+	@$(BIN)/coverage run --source=coordinator/core -m pytest -q -m "not slow" --timeout 300 tests/core
 	@$(BIN)/coverage report --fail-under=100
 
 rewrite: setup ## regenerate the traces in tests/scenarios and the reference pages; review the diff
