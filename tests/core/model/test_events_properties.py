@@ -29,10 +29,13 @@ def facts(namespace: NamespaceState) -> dict[object, object]:
         standing = (record.evicted, record.predecessor, record.given_up, record.profile.status)
         found["executor", name] = (record.incarnation, *standing)
     found |= {
-        ("drain", target): (drain.id, drain.finished_ms)
+        ("drain", target): (drain.id, drain.finished_ms, drain.until_ms)
         for target, drain in namespace.drains.items()
     }
-    found |= {("cordon", target): cordon.since_ms for target, cordon in namespace.cordons.items()}
+    found |= {
+        ("cordon", target): (cordon.since_ms, cordon.until_ms)
+        for target, cordon in namespace.cordons.items()
+    }
     return found
 
 

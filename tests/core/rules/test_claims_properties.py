@@ -23,7 +23,7 @@ from tests.core.builders import (
 from tests.core.ownership_model import Holder, OwnershipModel
 from tests.core.test_properties import begun, walk
 
-SEEDS = 80
+SEEDS = 120
 BEFORE_STEPS = 80
 WINDOW_STEPS = 50
 AFTER_STEPS = 40
@@ -159,6 +159,7 @@ class RecoveryModel:
         return outcome
 
 
+@pytest.mark.timeout(300)
 def test_recovery_never_creates_two_owners() -> None:
     assert [found for seed in range(SEEDS) if (found := RecoveryModel(seed).run())] == []
 
