@@ -97,24 +97,24 @@ def test_a_line_that_the_file_would_not_take_is_not_made(
 def test_the_readmes_tokens_are_made_as_it_says(tmp_path: Path):
     text = (ROOT / "docs/deployment.md").read_text().split("### Tokens")[1]
     block = text.split("```bash\n")[1].split("```")[0]
+    init = "shard-coordinator init n1.example n2.example n3.example >/dev/null\n"
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "HOME": str(tmp_path),
         "PYTHONPATH": str(ROOT),
     }
     ran = subprocess.run(
-        ["/bin/bash", "-euo", "pipefail", "-c", block],
+        ["/bin/bash", "-euo", "pipefail", "-c", init + block],
         cwd=tmp_path, env=environment, capture_output=True, text=True, check=False, timeout=50,
     )  # fmt: skip
     assert ran.returncode == 0, ran.stderr
-    assert ran.stdout == ""
-    book = read_tokens(str(tmp_path / "tokens.toml"))
-    fleet = book.find_token((tmp_path / "fleet.token").read_text().strip(), NOW_MS)
-    alice = book.find_token((tmp_path / "operators.token").read_text().strip(), NOW_MS)
-    assert fleet is not None
-    assert fleet.caller.namespaces.patterns == ("orders",)
-    assert alice is not None
-    assert (alice.caller.label, alice.caller.role) == ("operators", Role.OPERATOR)
+    secret = (tmp_path / "fleet.token").read_text().strip()
+    assert secret not in ran.stdout
+    for node in ("n1", "n2", "n3"):
+        tokens = read_tokens(str(tmp_path / "cluster" / node / "tokens.toml"))
+        fleet = tokens.find_token(secret, NOW_MS).caller
+        assert (fleet.label, fleet.role) == ("fleet", Role.EXECUTOR)
+        assert fleet.namespaces.patterns == ("orders",)
 
 
 def test_a_check_looks_into_the_file_of_tokens_and_repeats_no_secret(

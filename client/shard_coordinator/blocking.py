@@ -284,6 +284,14 @@ class Router(_Facade[shard_coordinator.Router]):
     lookup = _blocking(shard_coordinator.Router.lookup)
     misdirected = _blocking(shard_coordinator.Router.misdirected)
 
+    def refresh(self) -> None:
+        """Fetch the whole table, which omits departed executors."""
+
+        async def fetch() -> None:
+            await self._inner.refresh()
+
+        self._loop_thread.run(fetch())
+
     def owner(self, key: Key) -> Owner | None:
         """Return the shard's owner from the local table, or None if it has no entry."""
         return self._checked_inner.owner(key)

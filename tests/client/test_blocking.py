@@ -61,6 +61,8 @@ async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
             router.ready(timeout_s=5)
             operator.declare_shards(namespace, ["a", "b"])
             assert router.lookup("a").address == "here:1"
+            router.refresh()
+            assert router.owner("a").address == "here:1"
             while len(router) < 2 or set(executor.running()) != {"a", "b"}:
                 assert not executor.wait(0.01)
             assert router.owner("a") == router.owners()["a"]

@@ -49,7 +49,7 @@ async def test_the_survivor_keeps_all_and_old_members_are_turned_away(tmp_path):
         node.on_fatal = fates.append
         (told,) = await until(lambda: fates)
         assert "belongs to cluster old, but a majority of the members is in another" in told
-        assert "move the directory aside and restart" in told
+        assert "move the directory aside, list all members in node.peers and restart" in told
         await made.kill("n3")
         shutil.rmtree(folders["n3"])
         await boot("n3")
