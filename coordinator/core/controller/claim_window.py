@@ -165,4 +165,20 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
     if joined_at is not None and (soft.claims.highest or was_restored(namespace)):
         since = max(since, joined_at)
     lease_s = max(window.lease_s, soft.claims.longest_lease_s)
-    return soft.leases.lease_end(since, lease_s)
+    ends_at = soft.leases.lease_end(since, lease_s)
+    if now >= ends_at and _routes_to_ended_run(namespace, window.epoch_floor):
+        return soft.leases.lease_end(ends_at, 2 * lease_s)
+    return ends_at
+
+
+def _routes_to_ended_run(namespace: NamespaceState, epoch_floor: int) -> bool:
+    """Whether a handoff from before the window waits for a replaced or evicted owner's lease.
+
+    No command can give it a new epoch before that, and routers may have seen a higher one.
+    """
+    for shard in map(namespace.shards.__getitem__, namespace.in_flight):
+        owner = namespace.executors.get(shard.executor or "")
+        is_old = shard.state is ShardState.RELEASING and shard.epoch < epoch_floor
+        if is_old and shard.fate is None and owner and (owner.predecessor or owner.evicted):
+            return True
+    return False

@@ -108,6 +108,19 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     assert claim_window.window_ends_at(space(state), soft, NOW) == pytest.approx(NOW + 60.6)
 
 
+@pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")])
+def test_the_window_hides_an_old_handoff_whose_owner_has_ended(ending):
+    state = fleet(2, 2)
+    applied(state, move("0", "e2"))
+    applied(state, FORCE)
+    soft = begun(state)
+    ends_at = claim_window.window_ends_at(space(state), soft, NOW)
+    assert claim_window.window_ends_at(space(state), soft, ends_at) == ends_at
+    applied(state, ending)
+    assert claim_window.plan_window(space(state), soft, ends_at, AT_MS) == []
+    assert ends_at < claim_window.window_ends_at(space(state), soft, ends_at) < NOW + 4 * 10.1
+
+
 def owned_nothing(world):
     world.add("e3")
     world.run(0.2)
