@@ -173,7 +173,7 @@ def _other_expiry(
         result = (
             f"this replaces its expiry ({end})"
             if command.replaces_expiry
-            else f"it keeps its expiry ({end}) because not every node is upgraded"
+            else f"it keeps its expiry ({end}) because a node is down or not upgraded"
         )
         yield f"{existing.kind} {existing.target} already has a {what}; {result}"
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
+from coordinator.core.commands import RecordFailedStops
 from coordinator.process import Reloader, StartOptions
 from coordinator.runtime.systemd import Notifier
 from shard_coordinator.cli import errors
@@ -149,6 +150,10 @@ class Session:
     async def run(self, rounds):
         """Use every command `rounds` times. Then restore the first backup, and run every shard."""
         cluster, rng = self.cluster, self.rng
+        # Before format 3 is in use, a repeated drain keeps its expiry while a member is down.
+        nothing = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
+        await until(lambda: cluster.leader.consensus.format_for_all >= 3)
+        await cluster.leader.store.execute(nothing)
         for file in ("first", *BACKUPS, *EXPORTS):
             name = "shard export" if file in EXPORTS else "backup save"
             await self.command(name, SERVED, Plan(file, writes=file))
