@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from tests.rig.results import Row, Spread, machine, progress, publish
+from tests.rig.results import Row, Spread, Table, machine, progress, publish
 
 LOG_LINES: Final = 15
 FAILURES_MAX: Final = 20
@@ -19,12 +19,14 @@ FAILURES_MAX: Final = 20
 class Result:
     """The output of one benchmark."""
 
-    rows: Sequence[Row]
+    rows: Sequence[Row] = ()
     details: Mapping[str, object] = field(default_factory=dict)
     """The conditions of the run."""
     failures: Sequence[str] = ()
     """Wrong behaviour, such as a lost write. A slow result is not a failure."""
     spreads: Sequence[Spread] = ()
+    tables: Mapping[str, Table] = field(default_factory=dict)
+    """By the name of their section in docs/benchmarks.md."""
 
 
 def make_parser(name: str, description: str | None) -> argparse.ArgumentParser:
@@ -62,6 +64,8 @@ def run_benchmark(
         "failures": result.failures[:FAILURES_MAX],
         "seconds": round(time.monotonic() - began, 1),
     }
+    for table in result.tables.values():
+        progress(table.markdown())
     publish(result.rows, summary, as_json=as_json, spreads=result.spreads)
     return 1 if result.failures else 0
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.api.driver import Load, LoadResult
-from bench.drivers import Driver
+from tests.rig.drivers import Driver
 from tests.rig.processes import Processes
 
 SLACK_S: Final = 15.0

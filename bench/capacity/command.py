@@ -15,13 +15,13 @@ from typing import Final
 import msgspec
 
 from bench.api import target
-from bench.capacity.executors import Counts, Group
 from bench.cli import Result, make_parser, run_benchmark
-from bench.drivers import Driver
 from tests.rig.cpu import cpu_s
+from tests.rig.drivers import Driver
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, progress
+from tests.rig.simulated_executors import Counts, Group
 
 EXECUTORS: Final = 12_000
 STEP: Final = 1_000
@@ -44,8 +44,8 @@ class Growth:
     async def add(self, executors: int) -> None:
         """Start the executors of the next namespace."""
         number = len(self._drivers)
-        group = Group(self._nodes.urls, f"127.0.0.{2 + number}", f"fleet-{number}", executors)
-        module = "bench.capacity.executors"
+        group = Group(self._nodes.urls, f"fleet-{number}", executors, f"127.0.0.{2 + number}")
+        module = "tests.rig.simulated_executors"
         self._drivers.append(
             await Driver.start(self._folder, self._processes, group.namespace, module, group)
         )

@@ -8,8 +8,8 @@ from typing import Final
 
 from bench.api import target
 from bench.api.target import Fleet, Held
-from bench.drivers import Driver
 from bench.fanout.executors import Counts, Executor, Settings
+from tests.rig.drivers import Driver
 from tests.rig.processes import Processes
 from tests.rig.results import progress
 

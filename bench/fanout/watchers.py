@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from bench.drivers import Driver
 from bench.fanout.routers import Report, Seen, Watch
+from tests.rig.drivers import Driver
 from tests.rig.processes import Processes
 
 ROUTERS: Final = "bench.fanout.routers"

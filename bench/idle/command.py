@@ -14,11 +14,11 @@ from typing import Final
 from bench.api import target
 from bench.api.target import Fleet
 from bench.cli import Result, make_parser, run_benchmark
-from bench.drivers import Driver
 from bench.idle.kit import Counts, Part
 from coordinator.core.model.policy import Policy
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from tests.rig.cpu import cpu_s
+from tests.rig.drivers import Driver
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, progress

@@ -22,12 +22,12 @@ import aiohttp
 from bench.api import target
 from bench.api.driver import FIRST_SEQUENCE, Load
 from bench.api.load import run_load
-from bench.drivers import Driver
 from bench.peers import etcd
 from bench.peers.driver import TTL_S, Counts, Settings, report
 from bench.peers.installed import start_redis, unavailable_peers
 from coordinator.core.tracking.reports import REPORT_INTERVALS
 from tests.rig.cpu import cpu_s
+from tests.rig.drivers import Driver
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Row, higher_is_better, progress

@@ -1,13 +1,22 @@
 """Runs coordinator nodes as loopback processes for benchmarks and system tests."""
 
+import asyncio
+import contextlib
 import ssl
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Final
+
+import aiohttp
 
 from coordinator.api.auth.tokens import generate_token, hash_token
 from coordinator.demo.nodes import LocalNodes
 from coordinator.provision.authority import issue_for_members
 from tests.rig.processes import Processes
+
+REQUEST_S: Final = 120.0
+"""Enough for a request about a million shards on a busy machine."""
+RETRYABLE: Final = {503, 504}
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
@@ -98,3 +107,37 @@ class Nodes(LocalNodes):
     def journal(self, name: str) -> Path:
         """The folder of a node's journal."""
         return self._folder / f"{name}-journal"
+
+    def pid(self, name: str) -> int:
+        """The process id of a running node."""
+        return self._processes.running[name].pid
+
+    async def request_ok(self, method: str, path: str, body: object = None) -> bytes:
+        """Send an idempotent request to the leader, retrying across elections.
+
+        Raises RuntimeError if the request is refused.
+        """
+        async with asyncio.timeout(REQUEST_S):
+            while True:
+                url = self.api[await self.leader()] + path
+                with contextlib.suppress(aiohttp.ClientError):
+                    status, content = await self.request(
+                        method, url, body=body, timeout_s=REQUEST_S
+                    )
+                    if status < 300:
+                        return content
+                    if status not in RETRYABLE:
+                        raise RuntimeError(f"{method} {path}: {status} {content[:300]!r}")
+                await asyncio.sleep(0.05)
+
+
+@contextlib.asynccontextmanager
+async def running_nodes(folder: Path, *, has_journal: bool = False) -> AsyncIterator[Nodes]:
+    """Run three nodes with default settings until the context exits."""
+    async with Processes(folder) as processes:
+        nodes = Nodes(folder, processes, has_journal=has_journal)
+        try:
+            await nodes.start_all()
+            yield nodes
+        finally:
+            await nodes.close()

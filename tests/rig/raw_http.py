@@ -1,0 +1,124 @@
+"""A minimal HTTP/1.1 client for load generators.
+
+A client library costs more CPU per request than the node that it would measure. This one handles
+only keep-alive responses that have a `Content-Length` or no body.
+"""
+
+import asyncio
+import random
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+NO_RESPONSE: Final = 0
+"""The status of a request whose connection failed or timed out."""
+CONNECT_S: Final = 2.5
+_LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
+_LEADER: Final = re.compile(rb"\r\nX-Leader: (\S+)")
+
+
+class Client:
+    """Sends one request at a time to one of the servers. Picks a server anew after a failure."""
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        rng: random.Random,
+        *,
+        source: str = "127.0.0.1",
+        follows_leader: bool = False,
+    ) -> None:
+        """`source` is the address to connect from. A node limits the connections per address."""
+        self._urls = urls
+        self._rng = rng
+        self._source = source
+        self._follows_leader = follows_leader
+        self._url = rng.choice(urls)
+        self._connection: _Connection | None = None
+
+    async def request(
+        self, method: str, path: str, body: bytes = b"", *, timeout_s: float, headers: str = ""
+    ) -> tuple[int, bytes]:
+        """Return the status and the body. `body` is JSON, and each header line ends with CRLF."""
+        if body:
+            headers += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        try:
+            connection = await self._connect()
+            request = f"{method} {path} HTTP/1.1\r\nHost: {connection.host}\r\n{headers}\r\n"
+            response = await connection.exchange(request.encode() + body, timeout_s)
+        except OSError:
+            response = b""
+        if not response:
+            self._switch_to(self._rng.choice(self._urls))
+            return NO_RESPONSE, b""
+        head, _, content = response.partition(b"\r\n\r\n")
+        leader = _LEADER.search(head) if self._follows_leader else None
+        if leader is not None and leader[1].decode() != self._url:
+            self._switch_to(leader[1].decode())
+        return int(head[9:12]), content
+
+    def close(self) -> None:
+        """Close the connection. The next request opens another."""
+        if self._connection is not None:
+            self._connection.transport.close()
+            self._connection = None
+
+    def _switch_to(self, url: str) -> None:
+        self.close()
+        self._url = url
+
+    async def _connect(self) -> "_Connection":
+        if self._connection is None or self._connection.transport.is_closing():
+            url = urlsplit(self._url)
+            async with asyncio.timeout(CONNECT_S):
+                _, self._connection = await asyncio.get_running_loop().create_connection(
+                    lambda: _Connection(url.netloc),
+                    url.hostname or "",
+                    url.port or 80,
+                    local_addr=(self._source, 0),
+                )
+        return self._connection
+
+
+class _Connection(asyncio.Protocol):
+    """Collects the response to the request in flight."""
+
+    def __init__(self, host: str) -> None:
+        self.host = host
+        self.transport: Any = None  # uvloop's transports do not subclass asyncio's
+        self._response: asyncio.Future[bytes] | None = None
+        self._buffer = bytearray()
+
+    async def exchange(self, request: bytes, timeout_s: float) -> bytes:
+        """Return the whole response, or nothing if the connection ends or times out."""
+        if self.transport.is_closing():
+            return b""
+        loop = asyncio.get_running_loop()
+        self._response = loop.create_future()
+        self.transport.write(request)
+        timer = loop.call_later(timeout_s, self.transport.abort)
+        try:
+            return await self._response
+        finally:
+            timer.cancel()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        head_end = self._buffer.find(b"\r\n\r\n")
+        if head_end < 0:
+            return
+        length = _LENGTH.search(self._buffer, 0, head_end)
+        if len(self._buffer) >= head_end + 4 + (int(length[1]) if length else 0):
+            self._finish(bytes(self._buffer))
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio passes it
+        self._finish(b"")
+
+    def _finish(self, response: bytes) -> None:
+        self._buffer.clear()
+        if self._response is not None and not self._response.done():
+            self._response.set_result(response)
