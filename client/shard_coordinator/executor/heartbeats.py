@@ -120,11 +120,11 @@ class HeartbeatSender:
             except errors.IncarnationClosed as closed:
                 self._handle_closed(closed)
                 failures += 1
-                wait_s = self._retry_s(closed, failures)
+                wait_s = retry_delay_s(closed, failures, self.interval_s, self._rng)
             except errors.ShardCoordinatorError as error:
                 self._handle_failure(error, failures, began_at)
                 failures += 1
-                wait_s = self._retry_s(error, failures)
+                wait_s = retry_delay_s(error, failures, self.interval_s, self._rng)
             else:
                 failures = 0
                 # Jitter spreads out executors that started together.
@@ -315,16 +315,17 @@ class HeartbeatSender:
         """
         return self._connection.cluster_id not in {"", self._cluster_id}
 
-    def _retry_s(self, error: errors.ShardCoordinatorError, failures: int) -> float:
-        """Return the retry delay: at most one heartbeat interval while a lease may be running."""
-        if error.reason == _CLUSTER_FULL:
-            backoff_s = full_jitter_s(failures, self._rng, base_s=2.0, cap_s=_FULL_RETRY_MAX_S)
-            return max(backoff_s, spread_s(error.retry_after_s or 0.0, self._rng))
-        wait_s = full_jitter_s(
-            failures, self._rng, base_s=self.interval_s / 8, cap_s=self.interval_s
-        )
-        requested_s = min(error.retry_after_s or 0.0, self.interval_s / 2)
-        return max(wait_s, self._rng.uniform(requested_s / 2, requested_s))
+
+def retry_delay_s(
+    error: errors.ShardCoordinatorError, failures: int, interval_s: float, rng: random.Random
+) -> float:
+    """Return the retry delay: at most one heartbeat interval while a lease may be running."""
+    if error.reason == _CLUSTER_FULL:
+        backoff_s = full_jitter_s(failures, rng, base_s=2.0, cap_s=_FULL_RETRY_MAX_S)
+        return max(backoff_s, spread_s(error.retry_after_s or 0.0, rng))
+    wait_s = full_jitter_s(failures, rng, base_s=interval_s / 8, cap_s=interval_s)
+    requested_s = min(error.retry_after_s or 0.0, interval_s / 2)
+    return max(wait_s, rng.uniform(requested_s / 2, requested_s))
 
 
 def _checked_cursor(renewal: HeartbeatAnswer, status: int, seen: Cursor | None) -> Cursor:
