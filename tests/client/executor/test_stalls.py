@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shard_coordinator import LeaseState
-from tests.client.fake_coordinator import FakeCoordinator, refusal
+from tests.client.fake_coordinator import INTERVAL_S, FakeCoordinator, refusal
 from tests.waiting import until
 
 LEASE_S = 0.3
@@ -106,11 +106,12 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
 @pytest.mark.parametrize("what", ["stop", "loads"])
 async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_time, what):
     log = Log(virtual_time.skip)
-    asked = []
 
-    def loads():
-        asked.append(log.states[-1])
+    # A plain function could have been passed to its thread before the stall, and run after it.
+    async def loads():
         log.lines.append(("loads", ""))
+        # Stall just before the next sample, so that it is the first thing to do afterwards.
+        asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.block)
         return {}
 
     async with executor(fake, log, loads=loads if what == "loads" else None) as one:
@@ -126,8 +127,6 @@ async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_t
                 log.block()
 
             keeper._perform = standing_still
-        else:
-            log.block()
         await until(lambda: log.woken_at is not None)
         await until(lambda: LeaseState.LOST in log.states)
         assert first_after_waking(log) == ("lease", "lost")
