@@ -41,7 +41,7 @@ def rows(results: Results) -> Iterator[Row]:
             if math.isfinite(level_s):
                 yield Row(f"{name}_{method}_level", level_s, "s")
             yield Row(f"{name}_{method}_moves", moves, "moves")
-            yield Row(f"{name}_{method}_unowned", unowned_s, "shard-s")
+            yield Row(f"{name}_{method}_vacant", unowned_s, "shard-s")
 
 
 def table(results: Results) -> Table:

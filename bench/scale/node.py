@@ -102,7 +102,7 @@ class SampledNode(Node):
 
     def _held(self) -> tuple[int, int]:
         spaces = self.store.state.namespaces.values()
-        return sum(len(one.executors) for one in spaces), sum(len(one.vacant) for one in spaces)
+        return sum(len(one.executors) for one in spaces), sum(len(one.placeable) for one in spaces)
 
     def _figures(self) -> dict[str, Any]:
         status = self.consensus.status()

@@ -211,7 +211,7 @@ class ClusterState:
 
     def _commit(self, txn: Transaction) -> None:
         if txn.loads is not None:
-            txn.base.loads = txn.loads
+            txn.base.saved_loads = txn.loads
         elif not txn.is_empty:
             txn.base.commit(txn, self._take_revision())
             self.next_epoch = txn.next_epoch
@@ -332,7 +332,7 @@ class ClusterState:
             if self.prepared.count <= command.shard_count:  # otherwise they are for a larger one
                 tables, self.prepared = self.prepared, tables
             tables.resize(command.shard_count)
-            created.shards, created.vacant = tables.shards, tables.vacant
+            created.shards, created.placeable = tables.shards, tables.placeable
         self.namespaces[command.namespace] = created
 
     def _begin_restore(self, command: BeginRestore) -> Outcome:

@@ -32,7 +32,7 @@ from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.types import CloseCause, ExecutorStatus
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.claims import chunk_claims, rejected_claims, unowned_keys
+from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.declarations import Declarations
@@ -189,8 +189,8 @@ class LeaderService:
         self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
     ) -> HeartbeatResult:
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
-        unowned = unowned_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
-        return _heartbeat_result(state, soft, heartbeat, term, unowned)
+        strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
+        return _heartbeat_result(state, soft, heartbeat, term, strays)
 
     def _count(self, outcome: str) -> None:
         self._loop.admission.heartbeats += 1
@@ -540,7 +540,7 @@ def _retry_later(heartbeat: Heartbeat) -> Refused:
 
 
 def _heartbeat_result(
-    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int, unowned: list[str]
+    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int, strays: list[str]
 ) -> HeartbeatResult:
     policy = state.info.policy
     return HeartbeatResult(
@@ -550,7 +550,7 @@ def _heartbeat_result(
         revision=state.revision,
         term=term,
         on_lease_loss=policy.on_lease_loss,
-        not_renewed=(*state.overdue_of(heartbeat.executor), *unowned),
+        not_renewed=(*state.overdue_of(heartbeat.executor), *strays),
         idle_shard_ttl_s=policy.idle_shard_ttl_s,
         report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
         release_timeout_s=policy.handoff.release_timeout_s,

@@ -17,7 +17,7 @@ from coordinator.core.queries.holds import HoldKind, list_holds
 from coordinator.core.queries.pools import pool_statuses, total_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.stats import unowned_count
+from coordinator.core.tracking.stats import vacant_count
 from coordinator.metrics.definitions import MetricFamilies
 
 NAMESPACES_MAX: Final = 100
@@ -68,7 +68,7 @@ def add_replicated_state(
     moving = dict.fromkeys((ShardState.PREPARING, ShardState.RELEASING), 0)
     for key in namespace.in_flight:
         moving[namespace.shards[key].state] += 1
-    vacant = unowned_count(namespace)
+    vacant = vacant_count(namespace)
     states = {
         ShardState.VACANT: vacant,
         ShardState.OWNED: owned - sum(moving.values()),
@@ -200,9 +200,9 @@ def _add_limits(
 def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now: float) -> None:
     """Add the statistics of the current leader term."""
     stats = soft.stats
-    since = stats.unowned_since
+    since = stats.vacant_since
     families.add("shards_unassigned_for_seconds", 0.0 if since is None else now - since, name)
-    families.add("shards_unowned_seconds", stats.unowned_shard_s, name)
+    families.add("shards_unowned_seconds", stats.vacant_shard_s, name)
     families.add("handoff_oldest_seconds", stats.oldest_handoff_s(now), name)
     families.add("lease_expirations", stats.expirations_total, name)
     families.add_by_label("moves", stats.moves_total, name)

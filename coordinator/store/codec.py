@@ -432,13 +432,13 @@ class _SnapshotBuilder:
             case "end":
                 self.is_complete = body.parts == self.parts
             case "loads":
-                self._namespace().loads = body.append_to(self._namespace().loads)
+                self._namespace().saved_loads = body.append_to(self._namespace().saved_loads)
             case "tenures":
                 self._namespace().tenures.load(map(self._ownership_record, body))
             case "past":
-                self._namespace().loads = self._namespace().loads.with_points(body)
+                self._namespace().saved_loads = self._namespace().saved_loads.with_points(body)
             case "shards":
-                self._namespace().load(map(self._shard, body))
+                self._namespace().load_shards(map(self._shard, body))
             case _:
                 _TABLE_LOADERS[tag](self._namespace(), body)
         self.parts += 1

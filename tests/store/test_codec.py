@@ -203,7 +203,7 @@ def test_recorded_loads_come_back_whole_and_coming_each_chunk_in_a_part_of_its_o
         assert isinstance(state.apply(record), c.Applied)
     parts = [*encode_snapshot(state.image())]
     assert max(map(len, parts)) < CHUNK_BYTES_MAX + 100
-    restored = decode_snapshot(parts).namespaces[NS].loads
+    restored = decode_snapshot(parts).namespaces[NS].saved_loads
     assert restored == SavedLoads(
         LoadCheckpoint(7, tuple(chunks[:2])), LoadCheckpoint(7, tuple(chunks[2:])), past=(point,)
     )

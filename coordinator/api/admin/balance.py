@@ -162,7 +162,8 @@ def _executor_shares(
             load=load,
             share=load / total if total > 0 else 0.0,
             utilisation=load / status.capacities[executor],
-            has_capacity=executor in namespace.executors and soft.has_capacity(namespace, executor),
+            has_capacity=executor in namespace.executors
+            and soft.has_known_capacity(namespace, executor),
             shards=len(namespace.owned(executor)),
         )
         for executor, load in status.loads.items()

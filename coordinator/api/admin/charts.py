@@ -80,7 +80,7 @@ async def show_series(ctx: RequestContext[None]) -> web.Response:
     """Show utilisation over the last 12 hours."""
     namespace, soft = ctx.namespace, soft_state_if_leader(ctx)
     since_ms = instant_ms(ctx.query["since"], "since") if "since" in ctx.query else -1
-    replicated = namespace.loads.past
+    replicated = namespace.saved_loads.past
     if soft is None:
         points = [point for point in replicated if point.at_ms > since_ms]
     else:
@@ -196,7 +196,7 @@ def _build_columns(
             may_receive=member.is_open,
             saturated=soft.is_saturated(namespace, name),
             backed_off=backoffs.get(name),
-            has_capacity=soft.has_capacity(namespace, name),
+            has_capacity=soft.has_known_capacity(namespace, name),
             cells=cells,
             rest=len(shards.keys) - len(cells),
             rest_load=max(0.0, shards.total - sum(load for _, load, _ in cells)),

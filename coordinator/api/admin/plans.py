@@ -210,7 +210,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     sizes = _parse_sizes(ctx.query.get("executors"), max(1, len(capacities)), scenario.shards)
     options = _simulation_options(namespace.info.policy, inputs)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
-    full = 1.0 if soft.has_capacities(namespace) else None
+    full = 1.0 if soft.has_known_capacities(namespace) else None
     needed = None if high_mark is None else executors_needed(scenario, high_mark)
     if namespace.has_limits:
         fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
@@ -229,7 +229,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
         demand=scenario.load,
         executors=len(capacities),
         capacity=sum(capacities),
-        has_capacity=soft.has_capacities(namespace),
+        has_capacity=soft.has_known_capacities(namespace),
         fair_share=fair_share,
         floor=max(fair_share, scenario.heaviest),
         heaviest_shard=scenario.heaviest,
@@ -299,7 +299,9 @@ async def show_decision(ctx: RequestContext[None]) -> web.Response:
 
 def _waiting_keys(namespace: NamespaceState) -> list[str]:
     """The unassigned shards, if limits can keep them waiting."""
-    return [*chain(namespace.vacant, *namespace.imported.values())] if namespace.has_limits else []
+    return (
+        [*chain(namespace.placeable, *namespace.imported.values())] if namespace.has_limits else []
+    )
 
 
 def _at_rest(scenario: Scenario, waiting: list[str]) -> Scenario:

@@ -39,7 +39,7 @@ async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> P
     remaining = HeadroomView(
         executors=headroom.executors,
         capacity=headroom.capacity,
-        has_capacity=soft.has_capacities(namespace),
+        has_capacity=soft.has_known_capacities(namespace),
         mean_before=headroom.mean_before,
         mean_after=headroom.mean_after,
         hottest_before=_find_hottest(before)[0],
@@ -61,7 +61,7 @@ async def preview_move(ctx: RequestContext[Any], target: str) -> PredictedEffect
     fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
     load = 0.0 if target == (shard.target or shard.executor) else soft.load_of(shard, fleet.mean)
     effect = PredictedEffect(shards=1, moved_load=load)
-    if soft.has_capacity(namespace, target):
+    if soft.has_known_capacity(namespace, target):
         effect["target_before"] = fleet.loads[target] / executor.profile.capacity
         effect["target_after"] = (fleet.loads[target] + load) / executor.profile.capacity
     return effect

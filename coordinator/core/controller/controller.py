@@ -55,7 +55,7 @@ from coordinator.core.model.types import CloseCause, Namespace
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.stats import unowned_count
+from coordinator.core.tracking.stats import vacant_count
 from coordinator.core.tracking.timers import ClusterTimers
 
 IDLE_S = 1.0
@@ -111,7 +111,7 @@ class Controller:
         wake_at = now + IDLE_S
         for name, namespace in sorted(state.namespaces.items()):
             soft = self._soft_states[name]
-            soft.stats.record_unowned(unowned_count(namespace), now)
+            soft.stats.record_vacant(vacant_count(namespace), now)
             if soft.checkpoint.reading is not None:
                 # Restore loads first: placement needs them.
                 soft.restore_loads(namespace, now, at_ms)
@@ -125,12 +125,13 @@ class Controller:
                 planned = self._plan(namespace, soft, now, at_ms)
                 planned += plan_memory(namespace, soft, now)
                 next_wake = now if planned else self._next_wake(namespace, soft, now)
-                soft.idle = (-1 if planned else namespace.revision, min(next_wake, now + IDLE_S))
+                soft.idle_revision = -1 if planned else namespace.revision
+                soft.idle_until = min(next_wake, now + IDLE_S)
             else:
                 # No other task can be due yet, and checking would cost as much as a slice.
                 planned = plan_balance(namespace, soft, now, at_ms)
             commands += planned
-            wake_at = min(wake_at, now if soft.has_running_work else soft.idle[1])
+            wake_at = min(wake_at, now if soft.has_running_work else soft.idle_until)
         return Step(tuple(commands), now if commands else wake_at)
 
     def _plan(
@@ -187,7 +188,7 @@ class Controller:
         ]
         if soft.starts.keys():  # poll: a confirmed start does not wake the leader
             times.append(now + namespace.info.policy.heartbeat_interval_s / 8)
-        if namespace.vacant or namespace.imported:
+        if namespace.placeable or namespace.imported:
             hold = hold_until(namespace, soft)
             times.append(hold if hold > now else soft.failures.next_retry(after=now))
         return min(at for at in times if at is not None)

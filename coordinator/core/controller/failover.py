@@ -55,7 +55,7 @@ def plan_failover(
     # When a partition heals, the first executor to return must not get the shards of all others.
     is_over = now - hold.since >= limit_s and now - hold.returned_at >= policy.lease_ttl_s
     replacements = _joined_capacity(soft, fleet, hold.since - 2.0 * policy.lease_ttl_s)
-    room = _spare_capacity(fleet) if soft.has_capacities(namespace) else inf
+    room = _spare_capacity(fleet) if soft.has_known_capacities(namespace) else inf
     room -= fsum(fleet.loads[name] for name in hold.released)
     for record in silent:
         load, is_replaced = fleet.loads[record.id], hold.released_capacity < replacements

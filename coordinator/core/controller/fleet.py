@@ -88,10 +88,10 @@ class Fleet:
 def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet:
     """Summarize the fleet as it will be when the open handoffs complete."""
     leaving = moving_out(namespace)
-    executors = soft.roster.of(namespace).executors
+    executors = soft.roster.refreshed(namespace).executors
     loads, counts, unmeasured = soft.totals.of_all(namespace, executors, leaving)
     mean = 0.0
-    if namespace.vacant or namespace.imported or any(unmeasured.values()):
+    if namespace.placeable or namespace.imported or any(unmeasured.values()):
         mean = soft.loads.mean()
         loads = {name: load + unmeasured[name] * mean for name, load in loads.items()}
     newest = _newest(namespace) if soft.rollout.is_mixed(namespace, now) else frozenset()
@@ -105,7 +105,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
         newest=newest,
         ramping=ramps,
         is_by_count=namespace.info.policy.balancer.by is BalanceBy.COUNT,
-        caps_preferences=bool(newest or ramps) and soft.has_capacities(namespace),
+        caps_preferences=bool(newest or ramps) and soft.has_known_capacities(namespace),
         room=current_room(namespace),
     )
 

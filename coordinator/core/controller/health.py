@@ -56,7 +56,9 @@ def open_names(namespace: NamespaceState, soft: SoftState, now: float) -> set[st
 def _eligible(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     return {
-        name for name, executor in soft.roster.of(namespace).executors.items() if executor.is_open
+        name
+        for name, executor in soft.roster.refreshed(namespace).executors.items()
+        if executor.is_open
     } - silent
 
 

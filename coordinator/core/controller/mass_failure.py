@@ -83,7 +83,7 @@ def summarize_liveness(
     `include_unseen` includes those that have not contacted this leader yet, since an outage
     may have begun before its term.
     """
-    roster = soft.roster.of(namespace)
+    roster = soft.roster.refreshed(namespace)
     counted = roster.expected.copy()
     for record in roster.given_up:
         if soft.mass_failure.is_given_up(record):
@@ -167,7 +167,10 @@ def _has_recovered(namespace: NamespaceState, soft: SoftState, now: float) -> bo
     """Whether enough executors respond, and each one cleared for failover is gone or back."""
     if soft.mass_failure.hold is not None and soft.mass_failure.hold.lacks_room:
         return False
-    if any(soft.mass_failure.is_given_up(record) for record in soft.roster.of(namespace).given_up):
+    if any(
+        soft.mass_failure.is_given_up(record)
+        for record in soft.roster.refreshed(namespace).given_up
+    ):
         return False
     return not summarize_liveness(namespace, soft, now, include_unseen=True).is_mass
 

@@ -203,7 +203,7 @@ def _grant_missing_leases(namespace: NamespaceState, soft: SoftState, now: float
     This happens if a join is committed but its heartbeat fails before the renewal. Without a
     lease, the incarnation would never expire.
     """
-    roster, is_known = soft.roster.of(namespace), soft.leases.names().__contains__
+    roster, is_known = soft.roster.refreshed(namespace), soft.leases.names().__contains__
     for executor, incarnation in filterfalse(is_known, chain(roster.present, roster.superseded)):
         if namespace.executors[executor].ending is None:  # a removal needs no lease
             soft.leases.renew(executor, incarnation, namespace.info.lease_bound_s, now)

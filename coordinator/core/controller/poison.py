@@ -112,7 +112,7 @@ def _top_suspects(namespace: NamespaceState) -> Iterator[Shard]:
     shards = (
         namespace.shards[key] for key in namespace.strikes.with_crashes(_max_crashes(namespace))
     )
-    return (shard for shard in shards if shard.key in namespace.vacant)
+    return (shard for shard in shards if shard.key in namespace.placeable)
 
 
 def _has_suspects(namespace: NamespaceState) -> bool:

@@ -60,7 +60,7 @@ def plan_assignments(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Assign the next batch of unassigned shards."""
-    has_work = (namespace.vacant or namespace.imported) and namespace.executors
+    has_work = (namespace.placeable or namespace.imported) and namespace.executors
     if not has_work or now < hold_until(namespace, soft):
         return []
     fleet = None
@@ -88,7 +88,7 @@ def _unassigned_batches(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Iterator[list[Shard]]:
     """Yield the unassigned shards in batches, except those that fit nowhere."""
-    shards, vacant = namespace.shards, namespace.vacant
+    shards, vacant = namespace.shards, namespace.placeable
     index, room = soft.limits.index, current_room(namespace)
     keys: Iterator[str]
     size = PLANNED_MAX
@@ -120,7 +120,7 @@ def _place(
         ]
     hashed = {placement.key for placement in by_hash}
     vacant = [shard for shard in vacant if shard.key not in hashed]
-    by_load = choose_executors(soft, fleet, vacant, backlog=len(namespace.vacant) - PLANNED_MAX)
+    by_load = choose_executors(soft, fleet, vacant, backlog=len(namespace.placeable) - PLANNED_MAX)
     return apart + by_hash + by_load
 
 
@@ -245,7 +245,7 @@ def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -
 
 def _shards_to_move(namespace: NamespaceState, soft: SoftState) -> Iterator[tuple[Shard, Cause]]:
     """Yield each owned shard that must move, with the cause."""
-    for record in soft.roster.of(namespace).draining:
+    for record in soft.roster.refreshed(namespace).draining:
         if record.predecessor is not None or record.evicted:
             continue
         is_leaving = record.profile.status is ExecutorStatus.LEAVING

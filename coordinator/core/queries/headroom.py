@@ -117,7 +117,7 @@ def _headroom(
     hottest = max(
         (fleet.loads[member.name] / member.capacity for member in fleet.executors), default=0.0
     )
-    is_absolute = hottest <= FULL and soft.has_capacities(namespace)
+    is_absolute = hottest <= FULL and soft.has_known_capacities(namespace)
     high_mark = namespace.info.policy.balancer.high_mark
     pins = namespace.pinned
     return Headroom(

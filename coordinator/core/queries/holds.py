@@ -192,7 +192,7 @@ def _failover(
         else max(hold.since + limit_s, hold.returned_at + policy.lease_ttl_s) - now
     )
     silent = soft.leases.silent(policy.lease_ttl_s, now)
-    executors = soft.roster.of(namespace).executors
+    executors = soft.roster.refreshed(namespace).executors
     has_target = any(
         executor.is_open and name not in silent for name, executor in executors.items()
     )

@@ -122,7 +122,7 @@ def _executor_stats(
         incoming_count=len(namespace.incoming(executor)),
         heartbeat_age_s=soft.leases.silent_for(executor, now),
         process=soft.loads.process(executor),
-        has_capacity=soft.has_capacity(namespace, executor),
+        has_capacity=soft.has_known_capacity(namespace, executor),
         is_silent=soft.leases.is_silent(executor, namespace.info.policy.lease_ttl_s, now),
         backoff=backoff,
     )

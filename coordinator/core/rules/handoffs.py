@@ -41,7 +41,7 @@ from coordinator.core.state.transaction import Transaction
 
 
 def assign(txn: Transaction, command: AssignShards) -> Outcome:
-    """Assign unowned shards, skipping placements that are no longer valid."""
+    """Assign vacant shards, skipping placements that are no longer valid."""
     assigned: list[tuple[Shard, str]] = []
     for placement in command.placements:
         shard = txn.shard(placement.key)

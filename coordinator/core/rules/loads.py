@@ -13,7 +13,7 @@ from coordinator.core.state.transaction import Transaction
 
 def record(txn: Transaction, command: RecordLoads) -> Outcome:
     """Append a chunk. Chunk 0 discards any incomplete checkpoint."""
-    saved, name = txn.base.loads, txn.base.info.name
+    saved, name = txn.base.saved_loads, txn.base.info.name
     if len(command.chunk) > CHUNK_BYTES_MAX:
         return Refused(Reason.INVALID, f"a chunk has at most {CHUNK_BYTES_MAX} bytes")
     chunks: tuple[bytes, ...] = ()

@@ -7,7 +7,7 @@ from coordinator.core.state.namespace import NamespaceState
 
 _INDEXES = (
     *("_owned", "_incoming", "_reserved", "imported"),
-    *("vacant", "in_flight", "pinned", "expiring", "strikes", "ending"),
+    *("placeable", "in_flight", "pinned", "expiring", "strikes", "ending"),
     *("memory", "temporary", "_with_ceiling"),
 )
 

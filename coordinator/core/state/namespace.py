@@ -89,18 +89,18 @@ class NamespaceState:
         "in_flight",
         "info",
         "key_order",
-        "loads",
         "memory",
         "pinned",
+        "placeable",
         "pools",
         "reservations",
         "revision",
         "ring",
+        "saved_loads",
         "shards",
         "strikes",
         "temporary",
         "tenures",
-        "vacant",
     )
 
     def __init__(self, info: Namespace, revision: int) -> None:
@@ -114,10 +114,10 @@ class NamespaceState:
         self.cordons: dict[Target, Cordon] = {}
         self.closed: dict[tuple[str, str], CloseCause] = {}
         self.reservations: dict[str, Reservation] = {}
-        self.vacant: Table[None] = Table()
-        """Keys of the unassigned shards, except reserved and imported ones."""
+        self.placeable: Table[None] = Table()
+        """Keys of the vacant shards, except reserved and imported ones."""
         self.imported: dict[str, dict[str, None]] = {}
-        """Keys of the unassigned shards with an imported owner, by preferred executor."""
+        """Keys of the vacant shards with an imported owner, by preferred executor."""
         self.in_flight: dict[str, None] = {}
         self.pinned: dict[str, None] = {}
         self.expiring: dict[str, None] = {}
@@ -129,7 +129,7 @@ class NamespaceState:
         self.assignment_log = AssignmentLog()
         self.events = EventRing()
         self.tenures = OwnershipHistory()
-        self.loads = SavedLoads()
+        self.saved_loads = SavedLoads()
         self.memory = ShardMemory()
         self.pools = PoolMap(info.policy.pools)
         self._with_ceiling: set[str] = set()
@@ -159,8 +159,8 @@ class NamespaceState:
 
     @property
     def unassigned_count(self) -> int:
-        """The number of unassigned shards, except reserved ones."""
-        return len(self.vacant) + sum(map(len, self.imported.values()))
+        """The number of vacant shards, except reserved ones."""
+        return len(self.placeable) + sum(map(len, self.imported.values()))
 
     @property
     def has_owners(self) -> bool:
@@ -285,7 +285,7 @@ class NamespaceState:
         nested = (self._owned, self._incoming, self._reserved, self.imported)
         per_executor = (keys for by_executor in nested for keys in by_executor.values())
         strikes = self.strikes.tables()
-        return [*self.shards.parts, *self.vacant.parts, *flat, *strikes, *per_executor]
+        return [*self.shards.parts, *self.placeable.parts, *flat, *strikes, *per_executor]
 
     def add_observer(self, observer: ShardObserver) -> None:
         """Notify the observer before each shard change. Only a weak reference is kept."""
@@ -397,7 +397,7 @@ class NamespaceState:
                 if shard.previous and (owner := shard.imported_owner):
                     index_add(self.imported, shard.pin or owner, key)
                 elif shard.marks.reserved is None:
-                    self.vacant[key] = None
+                    self.placeable[key] = None
             elif shard.state in HANDOFF_STATES:
                 self.in_flight[key] = None
         self._index_marks([shard for shard in shards if shard.marks is not UNMARKED])
@@ -421,7 +421,7 @@ class NamespaceState:
             if shard.executor is not None:
                 index_remove(self._owned, shard.executor, key)
             if shard.state is VACANT:
-                self.vacant.pop(key, None)
+                self.placeable.pop(key, None)
                 if shard.previous and (owner := shard.imported_owner):
                     index_remove(self.imported, shard.pin or owner, key)
             elif shard.state in HANDOFF_STATES:
@@ -461,7 +461,7 @@ class NamespaceState:
             events=self.events.kept(),
             forgotten=self.events.forgotten,
             reservations=tuple(self.reservations.values()),
-            loads=self.loads,
+            loads=self.saved_loads,
             memory=self.memory.frozen(),
             temporary=tuple(self.temporary),
             tenures=self.tenures.kept(),
@@ -472,7 +472,7 @@ class NamespaceState:
     def from_image(cls, image: NamespaceImage) -> "NamespaceState":
         """Restore a namespace and rebuild its indexes."""
         state = cls(image.info, image.revision)
-        state.events.forgotten, state.loads = image.forgotten, image.loads
+        state.events.forgotten, state.saved_loads = image.forgotten, image.loads
         state.tenures.forgotten_ms = image.forgotten_ms
         state.load_records(
             executors=image.executors,
@@ -483,7 +483,7 @@ class NamespaceState:
             events=image.events,
             tenures=image.tenures,
         )
-        state.load(image.shards)
+        state.load_shards(image.shards)
         state.load_memory(image.memory.items())
         state.load_temporary(image.temporary)
         return state
@@ -515,7 +515,7 @@ class NamespaceState:
         self.tenures.load(tenures)
         self.reservations.update((r.executor, r) for r in reservations)
 
-    def load(self, shards: Iterable[Shard]) -> None:
+    def load_shards(self, shards: Iterable[Shard]) -> None:
         """Add new shards. Use only before the namespace has readers."""
         added = [*shards]
         for shard in added:

@@ -19,7 +19,7 @@ class PreparedShards:
     def __init__(self) -> None:
         self.count = 0
         self.shards: Table[Shard] = Table()
-        self.vacant: Table[None] = Table()
+        self.placeable: Table[None] = Table()
 
     def step_toward(self, count: int) -> None:
         """Resize by at most two slices, so that a late node catches up."""
@@ -31,7 +31,7 @@ class PreparedShards:
         for key in map(str, range(self.count, count)):
             part = part_of(key)
             self.shards.parts[part][key] = Shard(key)
-            self.vacant.parts[part][key] = None
+            self.placeable.parts[part][key] = None
         for key in map(str, range(count, self.count)):
-            del self.shards[key], self.vacant[key]
+            del self.shards[key], self.placeable[key]
         self.count = count

@@ -187,10 +187,10 @@ def rejected_claims(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str
     Executors get no assignments during the window, so this is their only notice. Their right to
     run these shards ends with their previous lease.
     """
-    return [] if namespace.info.window is None else unowned_keys(namespace, heartbeat)
+    return [] if namespace.info.window is None else stray_keys(namespace, heartbeat)
 
 
-def unowned_keys(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str]:
+def stray_keys(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str]:
     """The keys that a registered incarnation reports but does not own."""
     is_waiting = namespace.executors[heartbeat.executor].predecessor is not None
     owned = () if is_waiting else namespace.owned(heartbeat.executor)

@@ -82,7 +82,7 @@ class PoolIndex:
         self.outside: dict[str, dict[str, None]] = {pool: {} for pool in self._pools.names}
         self._pool_by_executor: dict[str, str] = {}
         self._unread: list[Collection[str]] = [
-            *namespace.vacant.parts,
+            *namespace.placeable.parts,
             *namespace.imported.values(),
         ]
         self._reading: list[str] = []

@@ -50,7 +50,7 @@ class RolloutTracker:
         """
         has_owners = namespace.has_owners or bool(namespace.reservations)
         may_be_new = has_owners and namespace.info.window is None
-        present = self.roster.of(namespace).present
+        present = self.roster.refreshed(namespace).present
         if present == [*self.arrivals]:  # the common case
             return
         known, self.arrivals = self.arrivals, {}
@@ -89,6 +89,6 @@ class RolloutTracker:
 
     def _versions(self, namespace: NamespaceState, now: float) -> dict[str, float]:
         """When each declared version first appeared, counting executors that will return."""
-        versions = [*self.roster.of(namespace).versions]
+        versions = [*self.roster.refreshed(namespace).versions]
         versions += [reservation.version for reservation in namespace.reservations.values()]
         return {version: self.versions_since.get(version, now) for version in versions if version}

@@ -17,7 +17,7 @@ TARGETS_MAX: Final = 16
 
 
 class Roster:
-    """Cached lists of a namespace's executors, by ID. Call `of` to refresh them before reading."""
+    """Cached lists of a namespace's executors, by ID. Read them through `refreshed`."""
 
     def __init__(self) -> None:
         self._records: dict[str, Executor] = {}
@@ -38,7 +38,7 @@ class Roster:
         self.given_up: list[Executor] = []
         self.versions: dict[str, None] = {}
 
-    def of(self, namespace: NamespaceState) -> Self:
+    def refreshed(self, namespace: NamespaceState) -> Self:
         """Bring the cache up to date and return it. Unchanged records are detected by identity."""
         drains, cordons = {*namespace.drains}, {*namespace.cordons}
         targets = (drains ^ self._drains) | (cordons ^ self._cordons)

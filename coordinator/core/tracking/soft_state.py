@@ -59,8 +59,10 @@ class SoftState:
         policy = namespace.info.policy
         balancer = policy.balancer
         self.began_at = now
-        self.idle = (-1, -inf)
-        """The revision at which only balancing had work to do, and until when that holds."""
+        self.idle_revision = -1
+        """The revision at which only balancing had work to do."""
+        self.idle_until = -inf
+        """When another task may be due, even at that revision."""
         self.stats = LeaderStats()
 
         self.roster = Roster()
@@ -104,7 +106,7 @@ class SoftState:
         self.leases.begin_term(known, namespace.info.lease_bound_s, now)
         namespace.add_observer(self.starts)
 
-    def has_capacity(self, namespace: NamespaceState, executor: str) -> bool:
+    def has_known_capacity(self, namespace: NamespaceState, executor: str) -> bool:
         """Whether the executor's capacity is in the unit of its loads, not just the default 1."""
         return (
             (
@@ -115,9 +117,11 @@ class SoftState:
             or namespace.info.policy.balancer.high_mark is not None
         )
 
-    def has_capacities(self, namespace: NamespaceState) -> bool:
-        """Whether `has_capacity` holds for at least one executor and for all that report load."""
-        without = [name for name in namespace.executors if not self.has_capacity(namespace, name)]
+    def has_known_capacities(self, namespace: NamespaceState) -> bool:
+        """Whether capacity is known for at least one executor and for all that report load."""
+        without = [
+            name for name in namespace.executors if not self.has_known_capacity(namespace, name)
+        ]
         return len(without) < len(namespace.executors) and not any(map(self.loads.recent, without))
 
     def is_saturated(self, namespace: NamespaceState, executor: str) -> bool:
@@ -125,7 +129,7 @@ class SoftState:
         if self.loads.is_saturated(executor):
             return True
         recent = self.loads.recent(executor) if namespace.owned(executor) else None
-        if recent is None or not self.has_capacity(namespace, executor):
+        if recent is None or not self.has_known_capacity(namespace, executor):
             return False
         full = max(1.0, namespace.info.policy.balancer.high_mark or 0.0)
         return (
@@ -149,8 +153,7 @@ class SoftState:
 
     def is_idle(self, namespace: NamespaceState, now: float) -> bool:
         """Whether nothing has changed or become due since the last step that found no work."""
-        revision, until = self.idle
-        return revision == namespace.revision and now < until
+        return self.idle_revision == namespace.revision and now < self.idle_until
 
     def apply_policy(self, namespace: NamespaceState) -> None:
         """Apply a changed policy to the trackers."""

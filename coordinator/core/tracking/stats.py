@@ -45,9 +45,9 @@ class LeaderStats:
     """The plan weighs every shard as 1, so its figures are shard counts."""
     blocked: dict[str, int] = field(default_factory=dict)
     """Passes after which the hottest executor could not be relieved, by reason."""
-    unowned_shard_s: float = 0.0
+    vacant_shard_s: float = 0.0
     """Seconds without an owner, summed over all shards."""
-    unowned_since: float | None = None
+    vacant_since: float | None = None
     """When every shard last had an owner; None if all have one now."""
     moves_total: dict[str, int] = field(default_factory=dict)
     ended_total: dict[str, int] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class LeaderStats:
     )
     expirations_total: int = 0
     _opened: dict[HandoffId, tuple[float, str]] = field(default_factory=dict)
-    _unowned: int = 0
+    _vacant: int = 0
     _updated_at: float | None = None
     _pass_began_at: float = 0.0
 
@@ -91,15 +91,15 @@ class LeaderStats:
 
     # -- owners --------------------------------------------------------------------------
 
-    def record_unowned(self, count: int, now: float) -> None:
+    def record_vacant(self, count: int, now: float) -> None:
         """Record the current number of shards without an owner."""
         if self._updated_at is not None:
-            self.unowned_shard_s += self._unowned * (now - self._updated_at)
-        self._updated_at, self._unowned = now, count
+            self.vacant_shard_s += self._vacant * (now - self._updated_at)
+        self._updated_at, self._vacant = now, count
         if count == 0:
-            self.unowned_since = None
-        elif self.unowned_since is None:
-            self.unowned_since = now
+            self.vacant_since = None
+        elif self.vacant_since is None:
+            self.vacant_since = now
 
     # -- passes --------------------------------------------------------------------------
 
@@ -122,7 +122,7 @@ class LeaderStats:
             self.plan = None
 
 
-def unowned_count(namespace: NamespaceState) -> int:
+def vacant_count(namespace: NamespaceState) -> int:
     """The number of shards that wait for an owner, including reserved ones."""
     return namespace.unassigned_count + namespace.reserved_count
 

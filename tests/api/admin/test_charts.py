@@ -159,7 +159,7 @@ async def test_placement_of_an_empty_namespace(api: Caller):
 async def test_series_joins_replicated_and_recent_points(api: Caller, node: Node):
     ns = await uneven(api)
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
-    state.loads = SavedLoads(past=(BalancePoint(1_000, 3.0, 2.0, 1.0, 0.5, 4),))
+    state.saved_loads = SavedLoads(past=(BalancePoint(1_000, 3.0, 2.0, 1.0, 0.5, 4),))
     response = await until(lambda: two_points(api, ns))
     first, last = response["points"][0], response["points"][-1]
     assert first == {

@@ -45,7 +45,7 @@ async def test_announced_restart(cluster, monkeypatch, expected_format):
         )
         await cluster.nodes["n1"].store.execute(close)
         await api.join(ns, "e1")
-        await until(lambda: not namespace.vacant)
+        await until(lambda: not namespace.placeable)
         await api.beat(ns, "e1", 2, status="leaving", back_within_s=60)
         assert (await api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
         await until(lambda: namespace.reserved_count == 3_000)

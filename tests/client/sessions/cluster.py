@@ -178,7 +178,7 @@ class SessionCluster:
         records = served.executors.values()
         return (
             len({node.consensus.status().applied_index for node in self.nodes}) == 1
-            and self.leader.leader.current().soft_state(served, 0).idle[0] == served.revision
+            and self.leader.leader.current().soft_state(served, 0).idle_revision == served.revision
             and not served.in_flight
             and sum(not (record.evicted or record.predecessor) for record in records) == len(ZONES)
             and self.placement() == {name: set(served.owned(name)) for name in ZONES}

@@ -68,7 +68,7 @@ def test_the_successor_gets_every_shard_whenever_it_joins(steps):
 def test_cancelling_reassigns_every_shard(steps, command):
     state = run(leave(b.fleet(2, 24)), steps)
     b.applied(state, command)
-    assert not b.space(state).vacant
+    assert not b.space(state).placeable
     assert set(b.owners(run(state)).values()) == {"e2"}
 
 
@@ -90,4 +90,4 @@ def test_nothing_is_returned_during_a_claim_window():
     b.applied(
         state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)
     )
-    assert set(b.space(run(state)).vacant) == KEYS
+    assert set(b.space(run(state)).placeable) == KEYS

@@ -34,7 +34,7 @@ def unplaced(capacities, shards, policy=POLICY):
 
 def test_first_placement_follows_capacities_and_pins():
     state = unplaced([1.0, 3.0] * 25, 5_000)
-    pinned = next(iter(b.space(state).vacant))
+    pinned = next(iter(b.space(state).placeable))
     state.apply(b.pin(pinned, "e8"))
     assert len(targets_by_step(state, Controller(state, 0.0), 0.0)[0]) <= 17
     assert [len(b.space(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25

@@ -185,10 +185,10 @@ def test_a_loss_comes_first_and_none_of_its_shards_is_then_moved(after: int) -> 
         assert not {key for key, _ in moved(step)} & gone
         for command in step.commands:
             applied(large.state, command)
-        if large.soft.balancer.last_pass is not None and not large.space.vacant:
+        if large.soft.balancer.last_pass is not None and not large.space.placeable:
             break
     assert large.soft.balancer.running_pass is None
-    assert not large.space.vacant
+    assert not large.space.placeable
 
 
 def test_what_was_pinned_parked_or_moved_meanwhile_is_left_out_of_the_plan() -> None:

@@ -71,7 +71,7 @@ def test_many_expiries_are_spread_over_steps() -> None:
         revision = space(state).revision
     assert ended == 5
     assert max(passed_on) <= PLANNED_MAX
-    assert not space(state).vacant
+    assert not space(state).placeable
     assert [*space(state).executors] == ["e5"]
     assert len(space(state).owned("e5")) == len(KEYS)
 
@@ -128,7 +128,7 @@ def given_and_failed(state: ClusterState, keys: list[str]) -> None:
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
     state = large(1, placed=False)
     controller = Controller(state, 0.0)
-    resting = [key for part in space(state).vacant.parts[:8] for key in part]
+    resting = [key for part in space(state).placeable.parts[:8] for key in part]
     assert PLANNED_MAX < len(resting) < 2 * PLANNED_MAX
     given_and_failed(state, resting)
     run_step(state, controller, 1.0)
@@ -141,4 +141,4 @@ def test_nothing_is_placed_during_retry_delays() -> None:
     controller = Controller(state, 0.0)
     given_and_failed(state, KEYS)
     assert run_step(state, controller, 1.0) == []
-    assert len(space(state).vacant) == len(KEYS)
+    assert len(space(state).placeable) == len(KEYS)

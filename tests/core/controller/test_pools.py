@@ -129,7 +129,7 @@ def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     assert not world.run(5).sent(c.RecordMemory, since)
     world.members["e1"].die(world.now)
     world.elect()
-    assert list(world.run(15).space.vacant) == [large[0]]
+    assert list(world.run(15).space.placeable) == [large[0]]
     assert "has 60 of memory free" in stays(world, large[0])
     world.add("e3")
     assert settled(world).owners[large[0]] == "e3"

@@ -48,7 +48,7 @@ def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
 @pytest.mark.parametrize("small", [[40] * 4, [55, 55]], ids=["too full", "nothing fits"])
 def test_nothing_moves_if_that_would_not_be_enough(small):
     world = fragmented(80, small).run(30)
-    assert list(world.space.vacant) == ["large"]
+    assert list(world.space.placeable) == ["large"]
     assert repacked(world) == []
 
 
@@ -61,7 +61,7 @@ def test_pinned_shards_stay():
 
 def test_a_full_fleet_is_not_repacked():
     world = fragmented(80, [10] * 8, max_shards_per_executor=4).run(30)
-    assert (list(world.space.vacant), repacked(world)) == (["large"], [])
+    assert (list(world.space.placeable), repacked(world)) == (["large"], [])
 
 
 def test_the_balancer_leaves_the_room_free_during_slow_handoffs():

@@ -87,9 +87,9 @@ def test_history_survives_checkpoints_without_a_point() -> None:
     state = fleet()
     applied(state, record(0, point(1)))
     applied(state, record(0, None, is_last=False))
-    assert space(state).loads.past == (point(1),)
+    assert space(state).saved_loads.past == (point(1),)
     applied(state, record(1, point(2)))
-    assert space(state).loads == SavedLoads(
+    assert space(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
     )
 
@@ -115,13 +115,13 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
 
 def test_a_point_a_minute_is_in_the_state_and_a_new_leader_shows_it() -> None:
     busy = world().run(2 * PERIOD_S + 5)
-    past = busy.space.loads.past
+    past = busy.space.saved_loads.past
     assert len(past) == 2
     recent = soft_state(busy).samples.recent.merged_with((), 0)
     assert set(past) <= set(recent)
     busy.elect()
     assert soft_state(busy).samples.recent.newest is None
-    assert soft_state(busy).samples.recent.merged_with(busy.space.loads.past, 0) == list(past)
+    assert soft_state(busy).samples.recent.merged_with(busy.space.saved_loads.past, 0) == list(past)
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:

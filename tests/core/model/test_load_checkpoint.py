@@ -67,25 +67,25 @@ def record(
 def test_checkpoint_is_replaced_by_last_chunk() -> None:
     state = fleet()
     record(state, 0, b"a", is_last=True)
-    assert space(state).loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
+    assert space(state).saved_loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
     record(state, 0, b"b", sweep_ms=8)
     record(state, 1, b"c", sweep_ms=8)
-    assert space(state).loads == SavedLoads(
+    assert space(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"a",)), LoadCheckpoint(8, (b"b", b"c"))
     )
     record(state, 2, b"d", sweep_ms=8, is_last=True)
-    assert space(state).loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
+    assert space(state).saved_loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
 
 
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
     state = fleet()
     record(state, 0)
-    before = space(state).loads
+    before = space(state).saved_loads
     outcome = record(state, number, sweep_ms=sweep_ms)
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.CONFLICT
-    assert space(state).loads is before
+    assert space(state).saved_loads is before
 
 
 def test_chunks_are_bounded_in_size_and_number() -> None:

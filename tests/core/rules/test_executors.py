@@ -291,7 +291,7 @@ def test_shards_without_placement_are_freed() -> None:
     mine = [key for key, owner in owners(state).items() if owner == "e1"]
     applied(state, close("e1", (mine[0], "e2")))
     assert owners(state)[mine[0]] == "e2"
-    assert sorted(space(state).vacant) == [mine[1]]
+    assert sorted(space(state).placeable) == [mine[1]]
 
 
 def test_placement_on_ineligible_executor_frees_shard() -> None:
@@ -374,4 +374,4 @@ def test_release_to_waiting_successor_frees_shard() -> None:
     start(state, key, "e2")
     applied(state, join("e2", "e2-2"))
     assert release(state, key) == 1
-    assert sorted(space(state).vacant) == [key]
+    assert sorted(space(state).placeable) == [key]

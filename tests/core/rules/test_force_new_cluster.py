@@ -108,7 +108,7 @@ def test_reservations_are_cancelled() -> None:
     assert not space(state).reservations
     applied(state, join("e1", "e1-2"))
     assert not space(state).owned("e1")
-    (key,) = space(state).vacant
+    (key,) = space(state).placeable
     applied(state, claim("e2", key, epoch(state, key) + 7))
     assert space(state).shards[key].executor == "e2"
 
@@ -117,7 +117,7 @@ def test_leave_during_window_reserves_nothing() -> None:
     state = forced()
     go(state, "e1")
     assert not space(state).reservations
-    assert space(state).vacant
+    assert space(state).placeable
     close_window(state)
     go(state, "e2")
     assert list(space(state).reservations) == ["e2"]

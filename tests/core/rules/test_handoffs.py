@@ -143,7 +143,7 @@ def test_target_closed_during_release_frees_shard() -> None:
     state = handing_over()
     applied(state, cordon("e2"))
     release(state)
-    assert sorted(space(state).vacant) == ["0"]
+    assert sorted(space(state).placeable) == ["0"]
     assert shard(state).previous == "e1"
 
 
@@ -322,7 +322,7 @@ def test_unpark_during_release_frees_shard() -> None:
     assert applied(state, unpark("0")).count == 1
     assert held(state, "e1") == {"0": "release"}
     release(state)
-    assert sorted(space(state).vacant) == ["0"]
+    assert sorted(space(state).placeable) == ["0"]
 
 
 def test_handoff_ends_despite_drained_target() -> None:
@@ -330,7 +330,7 @@ def test_handoff_ends_despite_drained_target() -> None:
     applied(state, drain("e2"))
     assert space(state).status_of(space(state).executors["e2"]) == "draining"
     release(state)
-    assert sorted(space(state).vacant) == ["0"]
+    assert sorted(space(state).placeable) == ["0"]
     assert space(state).status_of(space(state).executors["e2"]) == "drained"
 
 

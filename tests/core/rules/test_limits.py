@@ -103,7 +103,7 @@ def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
     if is_announced:
         b.go(state, "e1")
     applied(state, b.join("e1", "e1-2", dead="e1-1", max_shards=2))
-    assert (len(space(state).owned("e1")), len(space(state).vacant)) == (2, 3)
+    assert (len(space(state).owned("e1")), len(space(state).placeable)) == (2, 3)
 
 
 @pytest.mark.parametrize("is_held", [False, True])

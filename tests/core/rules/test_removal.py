@@ -83,7 +83,7 @@ def test_large_loss_is_processed_in_batches() -> None:
     assert owners(state)["2"] == "e2"
     assert finish_removal(state) == 2
     assert "e1" not in space(state).executors
-    assert len(space(state).vacant) == SHARDS - 2
+    assert len(space(state).placeable) == SHARDS - 2
 
 
 def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
@@ -197,7 +197,7 @@ def test_eviction_during_transfer_frees_all_shards() -> None:
     applied(state, evict("e1"))
     finish_removal(state)
     assert "e1" not in space(state).executors
-    assert len(space(state).vacant) == SHARDS
+    assert len(space(state).placeable) == SHARDS
 
 
 def test_second_close_continues_removal() -> None:
@@ -206,7 +206,7 @@ def test_second_close_continues_removal() -> None:
     applied(state, evict("e1"))
     assert applied(state, close("e1", cause=CloseCause.EVICTED)).count == 2
     finish_removal(state)
-    assert len(space(state).vacant) == SHARDS
+    assert len(space(state).placeable) == SHARDS
 
 
 def test_crash_strikes_all_batches_equally() -> None:
@@ -227,7 +227,7 @@ def test_crash_strikes_all_batches_equally() -> None:
     strikes = {shard.strikes for shard in space(state).shards.values()}
     assert len(strikes) == 1
     assert len(strikes.pop()) == 1
-    assert len(space(state).vacant) == SHARDS  # All are withheld for the leader to place.
+    assert len(space(state).placeable) == SHARDS  # All are withheld for the leader to place.
 
 
 def test_later_batches_complete_handoffs_and_parks() -> None:

@@ -59,7 +59,7 @@ def test_announced_restart_reserves_shards() -> None:
     state = away()
     assert kept(state) == list(MINE)
     assert owners(state) == {"0": None, "1": "e2", "2": None, "3": "e2"}
-    assert not space(state).vacant
+    assert not space(state).placeable
     assert {shard(state, key).state for key in MINE} == {ShardState.VACANT}
     reservation = space(state).reservations["e1"]
     assert (reservation.incarnation, reservation.window_s) == ("e1-1", 30.0)
@@ -101,7 +101,7 @@ def test_unannounced_leave_reserves_nothing() -> None:
     applied(state, leaving("e1"))
     applied(state, close("e1", cause=CloseCause.LEFT, reserve_s=30.0))
     assert not space(state).reservations
-    assert sorted(space(state).vacant) == list(MINE)
+    assert sorted(space(state).placeable) == list(MINE)
 
 
 def test_drained_or_evicted_executor_reserves_nothing() -> None:
@@ -112,7 +112,7 @@ def test_drained_or_evicted_executor_reserves_nothing() -> None:
         cause = CloseCause.EVICTED if order == evict("e1") else CloseCause.LEFT
         applied(state, close("e1", cause=cause, reserve_s=30.0))
         assert not space(state).reservations
-        assert sorted(space(state).vacant) == list(MINE)
+        assert sorted(space(state).placeable) == list(MINE)
 
 
 def test_empty_executor_reserves_nothing() -> None:
@@ -138,7 +138,7 @@ def test_parked_or_pinned_elsewhere_shard_is_not_reserved() -> None:
     applied(state, pin("4", "e1"))
     go(state, "e1")
     assert kept(state) == ["4"]
-    assert sorted(space(state).vacant) == ["2"]
+    assert sorted(space(state).placeable) == ["2"]
     assert shard(state, "0").state is ShardState.PARKED
 
 
@@ -147,7 +147,7 @@ def test_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     state = away()
     go(state, "e2")
     assert list(space(state).reservations) == ["e1"]
-    assert sorted(space(state).vacant) == ["1", "3"]
+    assert sorted(space(state).placeable) == ["1", "3"]
 
 
 # -- used --------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
     applied(state, drain("h9", TargetKind.HOST))
     applied(state, join("e1", "e1-2", host="h9"))
     assert held(state, "e1", "e1-2") == {}
-    assert sorted(space(state).vacant) == list(MINE)
+    assert sorted(space(state).placeable) == list(MINE)
     assert not space(state).reservations
 
 
@@ -192,7 +192,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
 def test_expiry_frees_shards() -> None:
     state = away()
     assert applied(state, end_reservation("e1")).count == 2
-    assert sorted(space(state).vacant) == list(MINE)
+    assert sorted(space(state).placeable) == list(MINE)
     assert shard(state).previous == "e1"
     assign(state, ("0", "e2"))
     assert shard(state).executor == "e2"
@@ -222,7 +222,7 @@ def test_executor_action_cancels_reservation(order: c.Command) -> None:
     go(state, "e2")
     applied(state, order)
     assert list(space(state).reservations) == ["e2"]
-    assert sorted(space(state).vacant) == list(MINE)
+    assert sorted(space(state).placeable) == list(MINE)
 
 
 def test_drain_during_restart_applies_after_return() -> None:
@@ -241,7 +241,7 @@ def test_shard_action_unreserves_only_that_shard() -> None:
     assert kept(state) == ["2"]
     applied(state, pin("2", "e2"))
     assert kept(state) == []
-    assert sorted(space(state).vacant) == ["2"]
+    assert sorted(space(state).placeable) == ["2"]
 
 
 def test_park_and_retire_unreserve_shard() -> None:
@@ -250,7 +250,7 @@ def test_park_and_retire_unreserve_shard() -> None:
     applied(state, unpark("0"))
     applied(state, retire("2"))
     assert kept(state) == []
-    assert sorted(space(state).vacant) == ["0"]
+    assert sorted(space(state).placeable) == ["0"]
 
 
 def test_pin_to_restarting_executor_keeps_reservation() -> None:

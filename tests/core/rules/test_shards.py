@@ -41,7 +41,7 @@ def test_declare_is_idempotent() -> None:
     revision = space(state).revision
     assert applied(state, declare("b", "a")).count == 0
     assert space(state).revision == revision
-    assert sorted(space(state).vacant) == ["a", "b"]
+    assert sorted(space(state).placeable) == ["a", "b"]
 
 
 def test_fixed_namespace_refuses_new_keys() -> None:

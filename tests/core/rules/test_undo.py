@@ -300,7 +300,7 @@ def test_undo_without_effect_is_refused() -> None:
     event = apply_action(state, park("0"))
     release(state)
     space(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
-    space(state).vacant["0"] = None
+    space(state).placeable["0"] = None
     assert "is over" in refused(state, undo(event)).detail
 
 

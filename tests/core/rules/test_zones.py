@@ -76,9 +76,9 @@ def test_cordon_expires(state):
 
 def test_drain_frees_reserved_shards(state):
     go(state, "e1")
-    assert not space(state).vacant
+    assert not space(state).placeable
     applied(state, drain("eu", ZONE))
-    assert list(space(state).vacant) == ["0"]
+    assert list(space(state).placeable) == ["0"]
 
 
 @pytest.mark.parametrize("build", [drain, undrain, cordon, uncordon])

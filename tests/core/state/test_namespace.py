@@ -49,7 +49,7 @@ def test_indexes_follow_every_change() -> None:
     assert space(state).has_owners
     applied(state, close("e2"))
     assert not space(state).has_owners
-    assert sorted(space(state).vacant) == ["0", "1"]
+    assert sorted(space(state).placeable) == ["0", "1"]
 
 
 def test_executor_action_overrides_host_action() -> None:
@@ -175,8 +175,8 @@ def test_invariants_detect_duplicate_epoch() -> None:
 
 def test_invariants_detect_stale_index() -> None:
     state = fleet(1, 1)
-    space(state).vacant["9"] = None
-    assert check_namespace(space(state)) == ["index vacant disagrees with the tables"]
+    space(state).placeable["9"] = None
+    assert check_namespace(space(state)) == ["index placeable disagrees with the tables"]
 
 
 def test_invariants_detect_invalid_executor_and_lease_bound() -> None:

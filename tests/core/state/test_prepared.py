@@ -18,7 +18,7 @@ def test_creation_does_not_depend_on_preparation(counts, left):
     assert state.image() == bootstrapped().image()
     applied(state, create(NamespaceKind.FIXED, 300))
     assert state.image() == expected.image()
-    assert [*space(state).vacant] == [*space(expected).vacant]
+    assert [*space(state).placeable] == [*space(expected).placeable]
     assert len(state.prepared.shards) == left
 
 

@@ -135,7 +135,7 @@ def steps_after_a_loss(shards: int) -> int:
                 namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=0
             ),
         )
-    assert len(space(state).strikes) == len(space(state).vacant) == shards - 1
+    assert len(space(state).strikes) == len(space(state).placeable) == shards - 1
     controller, calls = Controller(state, 0.0), 0
 
     def count(_frame: FrameType, event: str, _argument: object) -> None:

@@ -57,14 +57,14 @@ def test_a_large_checkpoint_completes_within_its_period() -> None:
     loads.record_loads("e1", dict.fromkeys(keys, 1.0), keys, 0.0)
     record = LoadCheckpointer.begin(space(state), 0.0)
     now, sent = 0.0, []
-    while space(state).loads.complete is None:
+    while space(state).saved_loads.complete is None:
         for command in record.write(space(state), loads, now, 7):
             assert isinstance(command, c.RecordLoads)
             sent.append(now)
             applied(state, command)
             record.record_outcome(command, now, is_applied=True)
         now += 0.1
-    sweep = space(state).loads.complete
+    sweep = space(state).saved_loads.complete
     assert len(sweep.chunks) > 3
     assert all(len(chunk) <= CHUNK_BYTES for chunk in sweep.chunks)
     result = [key for chunk in sweep.chunks for key, _, _ in unpack_chunk(chunk)]
@@ -100,7 +100,7 @@ def test_a_new_leader_restores_loads_and_tunes_early() -> None:
 
 def test_a_short_saved_sample_does_not_shorten_the_wait() -> None:
     cold = world().run(PERIOD_S + 10)
-    assert cold.space.loads.complete is not None
+    assert cold.space.saved_loads.complete is not None
     cold.elect()
     cold.run(1.0)
     assert cold.controller is not None
@@ -127,12 +127,12 @@ def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
     troubled.controller.record_outcome(command, None, troubled.state, troubled.now + PERIOD_S)
     assert soft.checkpoint.writing is None
     troubled.run(3 * PERIOD_S)
-    assert troubled.space.loads.complete is not None
+    assert troubled.space.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
     odd = world(3)
-    odd.space.loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
+    odd.space.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
     odd.elect()
     odd.run(20.0)
     assert odd.is_settled()

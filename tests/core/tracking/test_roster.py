@@ -32,7 +32,7 @@ def test_the_cached_roster_matches_a_fresh_one() -> None:
 
     def looked(now: float = 1.0) -> dict[str, tuple[bool, bool, float, int]]:
         seen = build_fleet(space(state), soft, now).executors
-        assert vars(soft.roster) == vars(Roster().of(space(state)))
+        assert vars(soft.roster) == vars(Roster().refreshed(space(state)))
         assert seen == run_to_completion(build_planner_input(space(state), soft, now)).executors
         return {one.name: (one.is_open, one.is_source, one.capacity, one.in_flight) for one in seen}
 

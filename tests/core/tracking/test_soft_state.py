@@ -566,7 +566,7 @@ def test_vacant_shards_beyond_one_command_follow_in_further_ones() -> None:
     assert len(step.commands) > 1
     for command in step.commands:
         applied(state, command)
-    assert not space(state).vacant
+    assert not space(state).placeable
 
 
 # -- losses ------------------------------------------------------------------------------------

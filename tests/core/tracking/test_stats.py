@@ -11,7 +11,7 @@ from coordinator.core.histogram import LONG_S, SHORT_S, Histogram
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
-from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, unowned_count
+from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
 from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, space
 from tests.core.controller_world import World, quick, settled
 from tests.core.planner.fleets import tune
@@ -75,17 +75,17 @@ def test_a_handoff_that_was_refused_is_none_and_one_whose_target_is_lost_did_not
 
 def test_seconds_without_an_owner_are_those_of_every_shard() -> None:
     stats = LeaderStats()
-    stats.record_unowned(0, 10.0)
-    assert stats.unowned_since is None
-    stats.record_unowned(3, 12.0)  # nobody was without one until now
-    stats.record_unowned(1, 14.0)
-    stats.record_unowned(0, 15.5)
-    stats.record_unowned(0, 99.0)
-    assert stats.unowned_shard_s == 3 * 2.0 + 1 * 1.5
-    assert stats.unowned_since is None
-    stats.record_unowned(2, 100.0)
-    stats.record_unowned(5, 101.0)
-    assert stats.unowned_since == 100.0
+    stats.record_vacant(0, 10.0)
+    assert stats.vacant_since is None
+    stats.record_vacant(3, 12.0)  # nobody was without one until now
+    stats.record_vacant(1, 14.0)
+    stats.record_vacant(0, 15.5)
+    stats.record_vacant(0, 99.0)
+    assert stats.vacant_shard_s == 3 * 2.0 + 1 * 1.5
+    assert stats.vacant_since is None
+    stats.record_vacant(2, 100.0)
+    stats.record_vacant(5, 101.0)
+    assert stats.vacant_since == 100.0
 
 
 LEVEL = tune((PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9)
@@ -134,7 +134,7 @@ def test_a_leader_times_every_handoff_of_a_drain_and_the_gap_a_loss_leaves() -> 
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= before > 0
     assert 0.0 < stats.handoffs.total_s < before * 5.0
     assert stats.outcomes
-    unowned_s = stats.unowned_shard_s
+    unowned_s = stats.vacant_shard_s
     lost = len(world.space.owned("e2"))
     world.members["e2"].die(world.now)
     world.run_until(lambda w: "e2" not in w.space.executors, 60.0)
@@ -142,5 +142,5 @@ def test_a_leader_times_every_handoff_of_a_drain_and_the_gap_a_loss_leaves() -> 
     world.run(1.5)
     assert lost > 0
     # A lease that ran out leaves its shards to others in the same commit: nobody waited.
-    assert stats.unowned_shard_s - unowned_s <= lost * 1.0
-    assert unowned_count(world.space) == 0
+    assert stats.vacant_shard_s - unowned_s <= lost * 1.0
+    assert vacant_count(world.space) == 0

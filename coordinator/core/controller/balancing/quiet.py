@@ -20,7 +20,7 @@ def quiet_mark(
     if balancer.quiet_mark is not None:
         return balancer.quiet_mark
     is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
-    if by_count or is_requested or not soft.has_capacities(namespace):
+    if by_count or is_requested or not soft.has_known_capacities(namespace):
         return None
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
 

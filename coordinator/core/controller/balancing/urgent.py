@@ -199,7 +199,7 @@ def urgent_inputs(
         evens_counts=trigger in (None, UrgencyTrigger.FLEET_CHANGE)
         and balancer.by is not BalanceBy.LOAD,
     )
-    draining = {record.id for record in soft.roster.of(namespace).draining}
+    draining = {record.id for record in soft.roster.refreshed(namespace).draining}
     executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
     holds = {
         key: hold

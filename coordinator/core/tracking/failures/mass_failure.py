@@ -54,7 +54,7 @@ class MassFailureTracker:
         if namespace.info.mass_failure is None:
             self.given_up.clear()
             return
-        for record in self.roster.of(namespace).given_up:
+        for record in self.roster.refreshed(namespace).given_up:
             name = (record.id, record.incarnation)
             self.given_up.setdefault(name, self.sequences.get(name))
 

@@ -83,6 +83,6 @@ class ParkRetries:
             namespace.shards[key]
             for kind in StrikeKind
             for key in self.on_trial(kind, now)
-            if key in namespace.vacant
+            if key in namespace.placeable
             and any(strike.kind is kind for strike in namespace.shards[key].strikes)
         ]

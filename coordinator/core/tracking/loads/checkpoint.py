@@ -57,7 +57,7 @@ class LoadCheckpointer:
     @classmethod
     def begin(cls, namespace: NamespaceState, now: float) -> "LoadCheckpointer":
         """Create the state for a new term."""
-        checkpoint = namespace.loads.complete or LoadCheckpoint(0, ())
+        checkpoint = namespace.saved_loads.complete or LoadCheckpoint(0, ())
         return cls(
             reading=iter(checkpoint.chunks) if checkpoint.chunks else None,
             read_ms=checkpoint.at_ms,
