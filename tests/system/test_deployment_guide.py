@@ -27,11 +27,12 @@ from tests.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "deployment.md").read_text()
+UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
 
 
-def block(section: str, holds: str) -> str:
+def block(section: str, holds: str, page: str = GUIDE) -> str:
     """Return the section's first bash block that contains `holds`."""
-    text = GUIDE.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    text = page.split(f"\n## {section}\n")[1].split("\n## ")[0]
     return next(one for one in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if holds in one)
 
 
@@ -141,7 +142,7 @@ async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_vali
     authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, 1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
     assert "key usage" in await typed(f"! {verify} 2>&1", tmp_path)
-    await typed(block("TLS and tokens", "-new -key api-ca.key"), tmp_path)
+    await typed(block("From 0.1.0", "-new -key api-ca.key", UPGRADE), tmp_path)
     assert await typed(verify, tmp_path) == "api.pem: OK\n"
 
 
