@@ -14,12 +14,13 @@ from urllib.parse import urlsplit
 NO_RESPONSE: Final = 0
 """The status of a request whose connection failed or timed out."""
 CONNECT_S: Final = 2.5
+_UNAVAILABLE: Final = (429, 503)
 _LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
 _LEADER: Final = re.compile(rb"\r\nX-Leader: (\S+)")
 
 
 class Client:
-    """Sends one request at a time to one of the servers. Picks a server anew after a failure."""
+    """Sends one request at a time to one server. Like the kit, moves to the next on failure."""
 
     def __init__(
         self,
@@ -31,7 +32,6 @@ class Client:
     ) -> None:
         """`source` is the address to connect from. A node limits the connections per address."""
         self._urls = urls
-        self._rng = rng
         self._source = source
         self._follows_leader = follows_leader
         self._url = rng.choice(urls)
@@ -50,12 +50,14 @@ class Client:
         except OSError:
             response = b""
         if not response:
-            self._switch_to(self._rng.choice(self._urls))
+            self._move_on()
             return NO_RESPONSE, b""
         head, _, content = response.partition(b"\r\n\r\n")
         leader = _LEADER.search(head) if self._follows_leader else None
         if leader is not None and leader[1].decode() != self._url:
             self._switch_to(leader[1].decode())
+        elif int(head[9:12]) in _UNAVAILABLE and leader is None:
+            self._move_on()
         return int(head[9:12]), content
 
     def close(self) -> None:
@@ -63,6 +65,10 @@ class Client:
         if self._connection is not None:
             self._connection.transport.close()
             self._connection = None
+
+    def _move_on(self) -> None:
+        at = self._urls.index(self._url) if self._url in self._urls else -1
+        self._switch_to(self._urls[(at + 1) % len(self._urls)])
 
     def _switch_to(self, url: str) -> None:
         self.close()

@@ -1,7 +1,8 @@
 """Executors that send the kit's requests but run no shards.
 
 10,000 executors built on the kit need about ten cores; these share one. They join, renew their
-leases, report constant loads and poll for assignments. They never acknowledge a release.
+leases, report constant loads and poll for assignments, with the kit's schedules and retry delays
+under the namespace's policy. They never acknowledge a release, nor rejoin after an expiry.
 
 Use `simulate` in a running event loop, or start this module as a `Driver` with a `Group`. The
 process then answers each query with its `Counts`.
@@ -21,14 +22,25 @@ from typing import Final
 import msgspec
 import uvloop
 
-from shard_coordinator._support.retry import DEFAULT_LEASE_S, poll_limits_s, poll_wait_s
+from shard_coordinator._support.retry import (
+    CAP_S,
+    DEFAULT_LEASE_S,
+    full_jitter_s,
+    poll_limits_s,
+    poll_wait_s,
+    spread_s,
+)
+from shard_coordinator.connection import error_of
+from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.executor.assignments import POLL_WAIT_S, PREFER
+from shard_coordinator.executor.heartbeats import retry_delay_s
+from shard_coordinator.executor.report_schedule import NEARLY_FULL_RATIO, Report, ReportSchedule
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
+from shard_coordinator.transport import Response
 from tests.rig.raw_http import Client
 
 TIMEOUT_S: Final = 2.5
-RETRY_S: Final = 1.0
-REFUSED_RETRY_S: Final = 10.0
+"""The kit's timeout for a heartbeat, if the lease is at least 10 s."""
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -43,6 +55,10 @@ class Group(msgspec.Struct, frozen=True):
     """The load of every shard. Each executor has a capacity of 1."""
     join_s: float = 4.0
     """Joins are spread over this time, and with them the heartbeats."""
+    prefix: str = "executor"
+    """The start of each name. Groups that share a namespace need different ones."""
+    heartbeat_urls: list[str] = []
+    """If set, heartbeats go only to these nodes, as if the leader's address were unreachable."""
 
 
 class Counts(msgspec.Struct):
@@ -60,7 +76,7 @@ class SimulatedExecutor:
     """One executor, with one connection for heartbeats and one for long polls."""
 
     def __init__(self, group: Group, number: int) -> None:
-        self.name = f"executor-{number}"
+        self.name = f"{group.prefix}-{number}"
         self.epochs: dict[str, int] = {}
         """The epoch of each assigned shard."""
         self.deadline = math.inf
@@ -70,13 +86,19 @@ class SimulatedExecutor:
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
         self._rng = random.Random(self._path)
-        self._heartbeats = Client(group.urls, self._rng, source=group.source, follows_leader=True)
+        self._heartbeats = Client(
+            group.heartbeat_urls or group.urls,
+            self._rng,
+            source=group.source,
+            follows_leader=not group.heartbeat_urls,
+        )
         self._polls = Client(group.urls, self._rng, source=group.source)
         self._tasks: list[asyncio.Task[None]] = []
         self._joined = asyncio.Event()
         self._sequence = 0
         self._report: msgspec.Raw | None = None
-        self._reported_at = -math.inf
+        self._renewal = HeartbeatAnswer(DEFAULT_LEASE_S, 2.0, cursor="")
+        self._error = ShardCoordinatorError("no heartbeat has failed")
 
     def start(self) -> None:
         """Start sending heartbeats and polling."""
@@ -100,9 +122,10 @@ class SimulatedExecutor:
         )
         self.has_lapsed |= time.monotonic() > self.deadline
         if status != 200:
-            self.is_refused |= b"cluster_full" in content
+            self._error = error_of(Response(status, body=content))
+            self.is_refused |= self._error.reason == "cluster_full"
             return None
-        renewal = decoded(content, HeartbeatAnswer)
+        renewal = self._renewal = decoded(content, HeartbeatAnswer)
         self.deadline, self.is_refused = sent_at + 0.99 * renewal.lease_ttl_s, False
         self._joined.set()
         return renewal
@@ -117,6 +140,8 @@ class SimulatedExecutor:
             "capacity": 1.0,
             "process": {"cpu_cores": 0.5, "event_loop_lag_s": 0.001},
         }
+        if self._joined.is_set():
+            fields["lease_ttl_s"] = self._renewal.lease_ttl_s
         if has_report:
             if self._report is None:
                 load = self._group.shard_load
@@ -127,27 +152,34 @@ class SimulatedExecutor:
 
     async def _renew(self) -> None:
         await asyncio.sleep(self._rng.uniform(0.0, self._group.join_s))
-        report_after_s = 0.0
+        schedule, failures = ReportSchedule(), 0
         while True:
-            sent_at = time.monotonic()
-            has_report = sent_at > self._reported_at + report_after_s
-            if has_report:
-                self._reported_at = sent_at
+            sent_at, report = time.monotonic(), self._summarize_report()
+            has_report = schedule.is_due(report, sent_at, self._renewal.heartbeat_interval_s)
             renewal = await self.heartbeat(has_report=has_report)
+            schedule.set_interval(0.0 if renewal is None else renewal.report_interval_s)
+            interval_s = self._renewal.heartbeat_interval_s
             if renewal is None:
-                report_after_s, retry_s = 0.0, REFUSED_RETRY_S if self.is_refused else RETRY_S
-                await asyncio.sleep(retry_s * self._rng.uniform(0.5, 1.0))
+                failures += 1
+                await asyncio.sleep(retry_delay_s(self._error, failures, interval_s, self._rng))
                 continue
-            report_after_s = renewal.report_interval_s - renewal.heartbeat_interval_s
+            failures = 0
+            if has_report:
+                schedule.record_sent(report, sent_at)
             if has_report or renewal.report_interval_s:  # else the leader wants a report now
-                pause_s = renewal.heartbeat_interval_s * self._rng.uniform(0.9, 1.0)
+                pause_s = interval_s * self._rng.uniform(0.9, 1.0)
                 await asyncio.sleep(sent_at + pause_s - time.monotonic())
+
+    def _summarize_report(self) -> Report:
+        count = len(self.epochs)
+        load = count * self._group.shard_load
+        return Report(self.epochs.copy(), {}, (), count, load, load >= NEARLY_FULL_RATIO)
 
     async def _poll(self) -> None:
         await self._joined.wait()
-        longest_s, slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
-        cursor = ""
+        cursor, failures = "", 0
         while True:
+            longest_s, slack_s = poll_limits_s(self._renewal.lease_ttl_s, POLL_WAIT_S)
             wait_s = poll_wait_s(longest_s, self._rng)
             after = f"&after={cursor}&wait={wait_s * 1e3:.0f}ms" if cursor else ""
             status, content = await self._polls.request(
@@ -156,12 +188,20 @@ class SimulatedExecutor:
                 timeout_s=wait_s + slack_s,
                 headers=f"Prefer: {PREFER}\r\n",
             )
+            failures = 0 if status in {200, 304} else failures + 1
             if status == 200:
                 response = decoded(content, AssignmentsAnswer)
                 self._apply(response)
                 cursor = response.cursor
-            elif status != 304:
-                await asyncio.sleep(RETRY_S * self._rng.uniform(1.0, 2.0))
+            elif failures:
+                await asyncio.sleep(self._poll_retry_s(Response(status, body=content), failures))
+
+    def _poll_retry_s(self, response: Response, failures: int) -> float:
+        error = error_of(response)
+        requested_s = spread_s(error.retry_after_s or 0.0, self._rng, cap_s=CAP_S)
+        if requested_s and error.reason == "recovering":
+            return requested_s
+        return max(requested_s, full_jitter_s(failures, self._rng))
 
     def _apply(self, response: AssignmentsAnswer) -> None:
         if response.removed is None:
@@ -169,7 +209,7 @@ class SimulatedExecutor:
         for key in response.removed or ():
             self.epochs.pop(key, None)
         self.epochs.update((one.key, one.epoch) for one in response.assignments)
-        self._report, self._reported_at = None, -math.inf
+        self._report = None
 
 
 def count(executors: Sequence[SimulatedExecutor]) -> Counts:
@@ -197,6 +237,7 @@ async def simulate(group: Group) -> AsyncIterator[list[SimulatedExecutor]]:
 async def _serve(group: Group) -> None:
     async with simulate(group) as executors:
         gc.freeze()
+        gc.set_threshold(100_000)  # a real executor does not scan the objects of thousands more
         while await asyncio.to_thread(sys.stdin.readline):
             print(msgspec.json.encode(count(executors)).decode(), flush=True)
 
