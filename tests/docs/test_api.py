@@ -1,11 +1,10 @@
 """Generates the reference in docs/api.md and checks it is current. `make rewrite` updates it."""
 
 import os
+import re
 from collections import defaultdict
 
-import msgspec
-
-from coordinator.api.dispatch.parameters import CONSISTENCY, DRY_RUN, NS
+from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
@@ -18,55 +17,32 @@ SERVED_BY = {
     LeaderForwarding.PREFERRED: "leader if any",
     LeaderForwarding.REQUIRED: "leader",
 }
-SECTIONS = {
-    "Executor and router protocol": ("executor", "router"),
-    "Namespaces": ("namespaces", "events", "mass_failure"),
-    "Executors and hosts": ("executors", "drains"),
-    "Shards": ("shards", "shard_actions"),
-    "Balancing": ("balance", "plans", "charts"),
-    "Cluster and nodes": ("cluster", "service", "dashboard"),
-}
-"""The audiences, or modules of operator routes, under each heading."""
 
 
-def section_of(route):
-    module = route.handler.__module__.rpartition(".")[2]
-    group = module if route.audience == "operator" else route.audience
-    return next((title for title, groups in SECTIONS.items() if group in groups), group)
-
-
-def format_inputs(route):
-    if route.operation_id == "executors.heartbeat":
-        return "See [heartbeats](protocol.md#heartbeats)"
-    fields = msgspec.structs.fields(route.body) if route.body else ()
-    inputs = {field.name: field.required for field in fields} | {
-        f"?{parameter.name}": parameter.is_required
-        for parameter in route.parameters
-        if parameter not in (CONSISTENCY, DRY_RUN)
-    }
-    return " ".join(
-        f"**`{name}`**" if required else f"`{name}`" for name, required in inputs.items()
-    )
-
-
-def format_table(heading, columns, rows):
+def format_table(columns, rows):
     lines = [f"| {' | '.join(row)} |\n" for row in (columns, ["---"] * len(columns), *rows)]
-    return f"\n{heading}\n\n{''.join(lines)}"
+    return "\n" + "".join(lines)
+
+
+def route_rows():
+    """One row per route, except that an action on executors, hosts and zones shares one."""
+    for route in ROUTES:
+        path = route.path.replace(NS, "…")
+        path = re.sub(r"\w+/\{(executor|host|zone)\}(?=/(un)?(drain|cordon)$)", "TARGET", path)
+        yield f"`{route.method} {path}`", route.summary, SERVED_BY[route.leader]
+
+
+def error_rows():
+    reasons = defaultdict(list)
+    for reason, kind in sorted(PROBLEMS.items()):
+        reasons[str(kind.status), "yes" if kind.retry_after_s else "no"].append(f"`{reason}`")
+    return [(status, ", ".join(names), retry) for (status, retry), names in sorted(reasons.items())]
 
 
 def render_reference():
-    sections = defaultdict(list)
-    for route in ROUTES:
-        request = f"`{route.method} {route.path.replace(NS, '…')}`"
-        row = (request, route.summary, format_inputs(route), SERVED_BY[route.leader])
-        sections[section_of(route)].append(row)
-    for title, rows in sections.items():
-        yield format_table(f"### {title}", ("Request", "Purpose", "Inputs", "Served by"), rows)
-    errors = sorted(
-        (str(kind.status), f"`{reason}`", kind.title, "yes" if kind.retry_after_s else "no")
-        for reason, kind in PROBLEMS.items()
-    )
-    yield format_table("## Error reasons", ("Status", "Reason", "Meaning", "Retry"), errors)
+    yield format_table(("Request", "Purpose", "Served by"), dict.fromkeys(route_rows()))
+    yield "\n## Error reasons\n"
+    yield format_table(("Status", "Reasons", "Retry"), error_rows())
 
 
 def test_api_reference_is_current():
