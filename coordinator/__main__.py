@@ -15,10 +15,11 @@ from typing import Final
 import uvloop
 from msgspec.structs import replace
 
-from coordinator import __version__, cert_command, dev, init_command, token_command
+from coordinator import __version__
+from coordinator.command import cert, dev, init, token
+from coordinator.command.healthcheck import is_alive
 from coordinator.config.environment import misspelled_variables
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
-from coordinator.healthcheck import is_alive
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
 from coordinator.validation import validate
@@ -50,11 +51,11 @@ def _demo(argv: Sequence[str]) -> int:
 
 
 _COMMANDS: Final[dict[str, Callable[[Sequence[str]], int]]] = {
-    "cert": cert_command.main,
+    "cert": cert.main,
     "demo": _demo,
     "dev": dev.main,
-    "init": init_command.main,
-    "token": token_command.main,
+    "init": init.main,
+    "token": token.main,
 }
 
 

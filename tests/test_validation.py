@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from coordinator import __main__ as program
-from coordinator import init_command
 from coordinator.api.auth import credentials
+from coordinator.command import init
 from coordinator.config.settings import load_settings
 from coordinator.consensus.transport import pool
 from coordinator.consensus.transport import tls as raft_tls
@@ -38,7 +38,7 @@ def clusters(tmp_path_factory):
     folder = tmp_path_factory.mktemp("clusters")
     for name in ("own", "other"):
         options = ["--config-dir", "n1", "--data-dir", "journal", "--out", str(folder / name)]
-        assert init_command.main(["localhost", *options]) == 0
+        assert init.main(["localhost", *options]) == 0
     return folder
 
 

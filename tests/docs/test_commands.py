@@ -10,10 +10,10 @@ import re
 import click
 import pytest
 
-from coordinator import cert_command, dev, init_command
 from coordinator.__main__ import _parser as node_parser
+from coordinator.command import cert, dev, init
+from coordinator.command.token import _parser as token_parser
 from coordinator.demo import command as demo
-from coordinator.token_command import _parser as token_parser
 from shard_coordinator.cli.commands.root import shardctl
 from tests.docs.pages import PAGES, SOURCES, find_files, markdown_nodes, relative
 
@@ -47,7 +47,7 @@ def to_click(parser):
 
 
 PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(node_parser())}
-SUBCOMMANDS = [one._parser() for one in (cert_command, dev, demo, init_command)] + [token_parser()]
+SUBCOMMANDS = [one._parser() for one in (cert, dev, demo, init)] + [token_parser()]
 for subcommand in SUBCOMMANDS:
     PROGRAMS["shard-coordinator"].add_command(to_click(subcommand), subcommand.prog.split()[1])
 

@@ -47,7 +47,7 @@ class Servers:
             with socket.socket() as probe, contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", candidate + 1))
                 port = candidate
-        await self.start("dev", port, "coordinator.command", "dev", "--port", str(port))
+        await self.start("dev", port, "coordinator", "dev", "--port", str(port))
         self.endpoints = self.urls["dev"]
         async with Operator(self.endpoints, timeout_s=WAIT_S) as operator:
             await operator.create_namespace("ready", kind="open")  # waits for the election

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from coordinator import init_command
+from coordinator.command import init
 from coordinator.config.settings import load_settings
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Fate
@@ -68,7 +68,7 @@ class SessionCluster:
         self.raft = dict(zip(("n1", "n2", "n3", "n4"), addresses[3:], strict=False))
         self.free_addresses = addresses[6:]
         hosts = [f"127.0.0.1:{port}" for port in (7070, 7080, 7090)]
-        assert init_command.main([*hosts, "--config-dir", "/N", "--data-dir", "/N/journal"]) == 0
+        assert init.main([*hosts, "--config-dir", "/N", "--data-dir", "/N/journal"]) == 0
         for number in range(3):
             file = Path(f"cluster/n{number + 1}/node.toml").absolute()
             text = file.read_text().replace('"/N/', f'"{file.parent}/')

@@ -1,4 +1,4 @@
-"""Console entry point of `shard-coordinator`. Works without the `server` extra installed."""
+"""The subcommands of `shard-coordinator`, and an entry point that needs no `server` extra."""
 
 import importlib
 import sys
@@ -25,7 +25,3 @@ def main() -> None:
         )
         sys.exit(2)
     node.main()
-
-
-if __name__ == "__main__":
-    main()

@@ -19,6 +19,7 @@ from typing import Any, Final
 import uvloop
 
 from coordinator.api import APP_CONTEXT, Acceptor
+from coordinator.command.dev import LIMITS, POLICY, OnDemandNamespaces
 from coordinator.config.settings import (
     ApiSettings,
     LogLevel,
@@ -28,7 +29,6 @@ from coordinator.config.settings import (
     StorageSettings,
 )
 from coordinator.consensus import ConsensusConfig, ConsensusNode
-from coordinator.dev import LIMITS, POLICY, OnDemandNamespaces
 from coordinator.node import Node
 from coordinator.process import StartOptions, run
 from shard_coordinator._support import local_folder

@@ -248,7 +248,9 @@ async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, lo
 async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monkeypatch):
     from shard_coordinator import local_node
 
-    program = "import coordinator.local as node; node.UNUSED_S = 2.0\n" + local_node._PROGRAM
+    program = (
+        "import coordinator.command.local as node; node.UNUSED_S = 2.0\n" + local_node._PROGRAM
+    )
     monkeypatch.setattr(local_node, "_PROGRAM", program)
     first = await cluster_id()
     pid = node_pid(folder)

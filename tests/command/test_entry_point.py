@@ -10,7 +10,7 @@ import pytest
 from coordinator import command
 from shard_coordinator._support.extras import install_advice
 
-PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
 def started_without(package: str) -> subprocess.CompletedProcess[str]:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from coordinator import dev
+from coordinator.command import dev
 from coordinator.node import Node
 from shard_coordinator import Executor, Operator, Router, errors
 from tests.ports import free_ports

@@ -7,20 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from coordinator import init_command
-from coordinator.cert_command import main
+from coordinator.command import init
+from coordinator.command.cert import main
 from coordinator.config.settings import load_settings
 from coordinator.provision.authority import names_in, verify
 from coordinator.validation import validate
 
-SCRIPT = Path(__file__).parents[1] / "configs" / "certs.sh"
+SCRIPT = Path(__file__).parents[2] / "configs" / "certs.sh"
 
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory):
     out = tmp_path_factory.mktemp("init") / "cluster"
     hosts = ["a.example", "192.0.2.2", "[2001:db8::3]:8000", "--name", "LB.example"]
-    assert init_command.main([*hosts, "--config-dir", ".", "--out", str(out)]) == 0
+    assert init.main([*hosts, "--config-dir", ".", "--out", str(out)]) == 0
     return out
 
 
@@ -143,7 +143,7 @@ def test_settings_in_another_layout_are_not_rewritten(capsys):
 
 def test_a_kubernetes_folder_is_renewed(capsys):
     shutil.rmtree("cluster")
-    assert init_command.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
+    assert init.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
     before, names = files(), names_in(Path("cluster/tls/api.pem"))
     assert main(["renew"]) == 0
     assert changed(before) == {n for n in before if n.startswith("tls/") and "ca.pem" not in n}

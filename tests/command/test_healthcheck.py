@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.command.healthcheck import is_alive
 from coordinator.config.settings import Settings, parse_settings
-from coordinator.healthcheck import is_alive
 from tests.api.auth.test_tls import secured
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of

@@ -13,9 +13,9 @@ import pytest
 from coordinator import __main__ as program
 from coordinator.api.auth.permissions import Role
 from coordinator.api.auth.tokens import PREFIX, parse_tokens, read_tokens
-from coordinator.token_command import main
+from coordinator.command.token import main
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 NOW = datetime(2026, 11, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)
 

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
+from coordinator.command.init import main
 from coordinator.config.settings import load_settings
 from coordinator.demo.processes import Processes
-from coordinator.init_command import main
 from shard_coordinator import Operator, errors
 from tests.ports import free_ports
 
