@@ -8,7 +8,6 @@ from typing import Final
 
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks that need no data, and update docs/benchmarks.md"),
-    "asgi": ("bench.asgi.command", "the cost of the ASGI middleware"),
     "balance": ("bench.balance.command", "balance quality on load snapshots"),
     "capacity": ("bench.capacity.command", "the largest fleet that keeps its leases"),
     "ceilings": ("bench.ceilings", "balance quality under a memory ceiling"),
@@ -22,6 +21,7 @@ COMMANDS: Final = {
     "replay": ("bench.replay.command", "balance quality under changing load"),
     "scale": ("bench.scale.command", "time, memory and stalls with up to a million shards"),
     "soak": ("bench.soak.command", "memory growth under churn"),
+    "web": ("bench.web.command", "the README's counter beside the same application on Redis"),
     "writes": ("bench.writes", "HTTP writes beside etcd"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""

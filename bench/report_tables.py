@@ -118,18 +118,5 @@ TABLES: Final = {
             "Cancel a reservation of 50,000 shards": "cancel_reservation",
         },
     ),
-    "asgi": _grid(
-        "FastAPI under uvicorn",
-        {"With the middleware": "asgi:{}", "Without": "asgi:{}:peer"},
-        {
-            "Local requests per CPU second": "local_per_core_s",
-            "Forwarded, both workers counted": "forwarded_per_core_s",
-            "From starting uvicorn to the first response": "first_request",
-            "Longest stall during a reload": "reload_stall",
-            "Skewed tenants, vs nginx's hash: hottest worker": "skew_hottest",
-            "The same: p50": "skew_p50",
-            "The same: p99": "skew_p99",
-        },
-    ),
 }
 """Table layouts by section name. The fleet benchmark supplies its own table."""

@@ -29,7 +29,7 @@ RUNS: Final[dict[str, tuple[str, ...]]] = {
     "failover-silent": ("--silent",),
     "moves": (),
     "fleet": ("--compare", "--patience", "900"),
-    "asgi": (),
+    "web": (),
     "scale": (),
     "scale-recovery": ("--recovery",),
     "scale-fixed": ("--kind", "fixed"),
@@ -47,7 +47,7 @@ QUICK: Final[dict[str, tuple[str, ...]]] = {
     "moves": ("--moves", "20"),
     "fleet": ("scale_out", "--size", "4", "--patience", "0"),
     "scale": ("--shards", "2000", "--executors", "50", "--quick"),
-    "asgi": ("--rounds", "1", "--settle", "2", "--seconds", "2"),
+    "web": ("--quick",),
     "soak": ("--minutes", "1"),
 }
 """Overrides for `--quick`, by benchmark."""

@@ -1,1 +1,0 @@
-"""Measures the ASGI middleware under real uvicorn servers."""

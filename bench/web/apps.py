@@ -1,0 +1,111 @@
+"""The applications under test, as factories for uvicorn.
+
+`response_model=None` keeps FastAPI from validating responses, as in the untyped README.
+"""
+
+import os
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+from fastapi import FastAPI, Request
+
+from shard_coordinator import Shard
+from shard_coordinator.asgi import ShardMiddleware
+
+
+def sql(query: str, *values: object) -> Any:
+    """The README's stand-in for a database."""
+    with closing(sqlite3.connect("counts.db", timeout=30)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count)")
+        return database.execute(query, values).fetchone()
+
+
+def load(key: str) -> int:
+    """Return a key's saved count."""
+    row = sql("SELECT count FROM counts WHERE key = ?", key)
+    return int(row[0]) if row else 0
+
+
+def save(key: str, count: int) -> None:
+    """Store a key's count."""
+    sql("REPLACE INTO counts VALUES (?, ?)", key, count)
+
+
+def sharded() -> FastAPI:
+    """The README's counter."""
+
+    def counting(shard: Shard) -> Iterator[dict[str, int]]:
+        counter = {"count": load(shard.key)}
+        yield counter
+        save(shard.key, counter["count"])
+
+    app = FastAPI()
+    app.add_middleware(ShardMiddleware, namespace="counts", key="/count/{name}", state=counting)
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str, request: Request) -> object:
+        counter = request.state.shard_state
+        counter["count"] += 1
+        return {"name": name, "count": counter["count"], "worker": os.getpid()}
+
+    return _with_worker_route(app)
+
+
+def redis() -> FastAPI:
+    """The same counter in Redis, through one connection pool per worker."""
+    from redis.asyncio import Redis
+
+    app, store = FastAPI(), Redis(host="127.0.0.1", port=int(os.environ["REDIS_PORT"]))
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str) -> object:
+        return {"name": name, "count": await store.incr(name), "worker": os.getpid()}
+
+    return _with_worker_route(app)
+
+
+def bare() -> FastAPI:
+    """The upper bound: each worker counts by itself, so the counts are wrong."""
+    app, counts = FastAPI(), Counter[str]()
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str) -> object:
+        counts[name] += 1
+        return {"name": name, "count": counts[name], "worker": os.getpid()}
+
+    return _with_worker_route(app)
+
+
+def tenants() -> FastAPI:
+    """A handler that uses as much CPU time as it is asked to."""
+    app = FastAPI()
+
+    @app.get("/tenants/{_tenant}")
+    async def compute(_tenant: str, cpu_s: float = 0.0) -> int:
+        ends_at = time.thread_time() + cpu_s
+        while time.thread_time() < ends_at:
+            pass
+        return os.getpid()
+
+    return app
+
+
+def sharded_tenants() -> FastAPI:
+    """The same behind the middleware."""
+    app = tenants()
+    app.add_middleware(ShardMiddleware, namespace="tenants", key="/tenants/{tenant}")
+    return app
+
+
+def _with_worker_route(app: FastAPI) -> FastAPI:
+    """Add a route without a key, which tells a caller which worker has its connection."""
+
+    @app.post("/worker")
+    async def worker() -> dict[str, int]:
+        return {"worker": os.getpid()}
+
+    return app

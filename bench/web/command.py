@@ -1,0 +1,76 @@
+"""Measures the README's counter under uvicorn, with `local://` and default options.
+
+Its rounds alternate with those of the same application on Redis, and of the bare application. A
+wrong count ends the run with an error.
+"""
+
+import dataclasses
+import functools
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import uvloop
+
+from bench.cli import Result, make_parser, run_benchmark
+from bench.samples import Samples
+from bench.web import crash, handoff, keys, skew
+from bench.web.plan import QUICK, Measurements, Sizes
+from bench.web.servers import REDIS
+from tests.rig.results import progress
+from tests.rig.web_servers import Servers, run_servers
+
+PARTS: Final[dict[str, Callable[[Servers, Sizes], Measurements]]] = {
+    "crash": crash.crash,
+    "first": keys.first_request,
+    "new": keys.new_keys,
+    "warm": functools.partial(keys.warm_keys, workers=2),
+    "warm8": functools.partial(keys.warm_keys, workers=8),
+    "handoff": handoff.handoff,
+    "skew": skew.skew,
+}
+COLUMNS: Final = {
+    "sharded": "Middleware",
+    "redis": "Counts in Redis",
+    "bare": "Bare application",
+    "nginx": "nginx's hash",
+}
+
+
+async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
+    """Run the parts in turn."""
+    counter, skewed = Samples(), Samples()
+    async with run_servers(folder) as servers:
+        servers.endpoints = "local://"
+        for part in parts:
+            progress(part)
+            samples = skewed if part == "skew" else counter
+            async for figure, app, value, unit in PARTS[part](servers, sizes):
+                samples.add(figure, COLUMNS[app], value, unit)
+    tables = {"web": counter.table("The README's counter"), "skew": skewed.table("Skewed tenants")}
+    return Result(tables={name: table for name, table in tables.items() if table.lines})
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("web", __doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)}")
+    parser.add_argument("--quick", action="store_true", help="one small round")
+    parser.add_argument("--rounds", type=int, help=f"default: {Sizes().rounds}")
+    args = parser.parse_args(argv)
+    parts, sizes = args.parts or list(PARTS), QUICK if args.quick else Sizes()
+    if unknown := set(parts) - set(PARTS):
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
+    if args.rounds is not None:
+        if args.rounds < 1:
+            parser.error("--rounds must be at least 1")
+        sizes = dataclasses.replace(sizes, rounds=args.rounds)
+    if set(parts) - {"handoff", "skew"} and not shutil.which(REDIS):
+        parser.error("redis-server is missing; install it, or run only `handoff` and `skew`")
+    if "skew" in parts and not shutil.which(skew.NGINX):
+        parser.error("nginx is missing; install it, or name the parts other than `skew`")
+    return run_benchmark(
+        lambda folder: measure(folder, parts, sizes),
+        as_json=args.json,
+        loop_factory=uvloop.new_event_loop,
+    )

@@ -1,0 +1,86 @@
+"""Kills one of two workers, and times how long its keys are not served."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from typing import Final
+
+from bench.web.callers import Caller, Response, StatusError, check_counts
+from bench.web.plan import Measurement, Measurements, Sizes
+from bench.web.servers import Server, serve
+from tests.rig.web_servers import WAIT_S, Servers
+
+KEYS: Final = [f"crash-{index}" for index in range(20)]
+_STARTED: Final = "Started server process"  # logged after the imports, before the lifespan
+_RETRY_S: Final = 0.01
+
+
+async def crash(servers: Servers, sizes: Sizes) -> Measurements:
+    """Each kill gets a new server, because repeated crashes make the coordinator back off."""
+    for _ in range(sizes.rounds):
+        async with serve(servers, "sharded") as server:
+            killed_at, victim, before = await _kill_a_worker(server)
+            served_at, started_at = await asyncio.gather(
+                _serve_keys(server, victim, before), _replacement_started(servers, server)
+            )
+        yield Measurement(
+            "`kill -9` of a worker, until its keys are served",
+            server.app,
+            served_at - killed_at,
+            "s",
+        )
+        yield Measurement("Until the replacement starts", server.app, started_at - killed_at, "s")
+        yield Measurement(
+            "From that start until served (0 if earlier)",
+            server.app,
+            max(0.0, served_at - started_at),
+            "s",
+        )
+        for app in ("sharded", "redis"):
+            async with serve(servers, app) as server:
+                servers.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
+                killed_at, victim, before = await _kill_a_worker(server)
+                served_at = await _serve_keys(server, victim, before)
+            yield Measurement(
+                "`kill -9` without a replacement, until served", app, served_at - killed_at, "s"
+            )
+
+
+async def _kill_a_worker(server: Server) -> tuple[float, int, list[Response]]:
+    """Count each key once, and kill the worker that served the first. Return when and which."""
+    async with server.callers(2) as callers:
+        before = [
+            await callers[index % 2].count(f"{server.name}-{key}") for index, key in enumerate(KEYS)
+        ]
+    check_counts(before)
+    victim, killed_at = before[0].worker, time.monotonic()
+    os.kill(victim, signal.SIGKILL)
+    return killed_at, victim, before
+
+
+async def _replacement_started(servers: Servers, server: Server) -> float:
+    await servers.wait_for_log(server.name, _STARTED, server.workers + 1)
+    return time.monotonic()
+
+
+async def _serve_keys(server: Server, victim: int, before: list[Response]) -> float:
+    """Return when every key had been served again, and check the counts."""
+    async with asyncio.timeout(WAIT_S):
+        after = await asyncio.gather(*(_count_with_retries(server, old.name) for old in before))
+    served_at = time.monotonic()
+    # The README's counter saves only when a key stops, so the victim's counts start again.
+    kept = [old for old in before if server.app == "redis" or old.worker != victim]
+    check_counts(kept + after)
+    return served_at
+
+
+async def _count_with_retries(server: Server, key: str) -> Response:
+    while True:
+        with (
+            contextlib.suppress(ConnectionError, asyncio.IncompleteReadError, StatusError),
+            contextlib.closing(await Caller.connect(server.port)) as caller,
+        ):
+            return await caller.count(key)
+        await asyncio.sleep(_RETRY_S)

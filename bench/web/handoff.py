@@ -1,0 +1,79 @@
+"""Moves a busy key back and forth between two workers, and times how long requests wait."""
+
+import asyncio
+import contextlib
+import os
+import statistics
+import time
+from typing import Final
+from unittest import mock
+
+from bench.web import apps
+from bench.web.callers import Caller, Response, check_counts
+from bench.web.plan import Measurement, Measurements, Sizes
+from bench.web.servers import serve
+from shard_coordinator import Operator
+from tests.rig.results import percentile
+from tests.rig.web_servers import WAIT_S, Servers
+
+NAMESPACE: Final = "counts"
+KEY: Final = "busy"
+_BETWEEN_REQUESTS_S: Final = 0.001
+
+
+async def handoff(servers: Servers, sizes: Sizes) -> Measurements:
+    """A move's pause is its slowest request, of those from one caller on each worker."""
+    async with serve(servers, "sharded") as server:
+        with mock.patch.dict(os.environ, SHARDCTL_LOCAL_DIR=str(server.node_folder)):
+            operator = Operator("local://")
+        async with operator, server.callers(2) as callers:
+            responses = [await callers[0].count(KEY)]
+            for _ in range(sizes.rounds):
+                pauses_s = [await _move(operator, callers, responses) for _ in range(sizes.moves)]
+                check_counts(responses)
+                pauses_s.sort()
+                yield Measurement(
+                    "Pause of a busy key in a handoff, p50",
+                    server.app,
+                    percentile(pauses_s, 0.5),
+                    "s",
+                )
+                yield Measurement(
+                    "Pause of a busy key in a handoff, p99",
+                    server.app,
+                    percentile(pauses_s, 0.99),
+                    "s",
+                )
+                with contextlib.chdir(servers.folder):
+                    storage_s = statistics.median(map(_time_save_and_load, range(20)))
+                yield Measurement(
+                    "One save and one load, by themselves", server.app, storage_s, "s"
+                )
+
+
+async def _move(operator: Operator, callers: list[Caller], responses: list[Response]) -> float:
+    """Move the key to the other worker, and return the pause. Appends to `responses`."""
+    old_worker = responses[-1].worker
+
+    async def call_until_moved(caller: Caller) -> float:
+        slowest_s, worker = 0.0, old_worker
+        while worker == old_worker:
+            await asyncio.sleep(_BETWEEN_REQUESTS_S)
+            began_at = time.monotonic()
+            responses.append(await caller.count(KEY))
+            slowest_s, worker = max(slowest_s, time.monotonic() - began_at), responses[-1].worker
+        return slowest_s
+
+    owner = (await operator.shard(NAMESPACE, KEY)).executor
+    (target,) = {executor.executor for executor in await operator.executors(NAMESPACE)} - {owner}
+    async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as tasks:
+        calls = [tasks.create_task(call_until_moved(caller)) for caller in callers]
+        await operator.move_shard(NAMESPACE, KEY, str(target), reason="benchmark")
+    return max(call.result() for call in calls)
+
+
+def _time_save_and_load(count: int) -> float:
+    began_at = time.monotonic()
+    apps.save("timed", count)
+    apps.load("timed")
+    return time.monotonic() - began_at

@@ -1,0 +1,122 @@
+"""Times requests for keys that are new, and for keys that are already running."""
+
+import asyncio
+import random
+import statistics
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from bench.web.callers import Caller, Response, check_counts
+from bench.web.plan import Measurement, Measurements, Sizes
+from bench.web.servers import Server, serve_all
+from tests.rig.cpu import cpu_s
+from tests.rig.web_servers import Servers
+
+CALLERS: Final = 32
+WARM_KEYS: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """The outcome of `_send`."""
+
+    responses: list[Response]
+    per_s: float
+    forwarded_share: float
+    worker_cpu_s: float
+    """Per request, in all workers together."""
+
+
+async def first_request(servers: Servers, sizes: Sizes) -> Measurements:
+    """One request at a time, each for a new key, to the two workers in turn."""
+    async with serve_all(servers) as running:
+        for number in range(sizes.rounds):
+            for server in running:
+                responses, times_s = [], []
+                async with server.callers(2) as callers:
+                    for index in range(sizes.first_requests):
+                        began_at = time.monotonic()
+                        responses.append(await callers[index % 2].count(f"first-{number}-{index}"))
+                        times_s.append(time.monotonic() - began_at)
+                _check(server, responses)
+                yield Measurement(
+                    "First request for a new key", server.app, statistics.median(times_s), "s"
+                )
+
+
+async def new_keys(servers: Servers, sizes: Sizes) -> Measurements:
+    """Many callers, each request for a new key."""
+    async with serve_all(servers) as running:
+        for number in range(sizes.rounds):
+            keys = [f"new-{number}-{index}" for index in range(sizes.new_keys)]
+            loads = {}
+            for server in running:
+                async with server.callers(CALLERS) as callers:
+                    loads[server.app] = await _send(callers, keys)
+                    again = await _send(callers, keys)
+                _check(server, loads[server.app].responses + again.responses)
+            for measurement in _rates("New keys", loads):
+                yield measurement
+
+
+async def warm_keys(servers: Servers, sizes: Sizes, *, workers: int) -> Measurements:
+    """Many callers, each request for a random one of the running keys."""
+    figure = f"Warm keys, {workers} workers"
+    keys = [f"warm-{workers}-{index}" for index in range(WARM_KEYS)]
+    async with serve_all(servers, workers) as running:
+        responses = {}
+        for server in running:
+            async with server.callers(CALLERS) as callers:
+                responses[server] = (await _send(callers, keys * 5)).responses
+        for _ in range(2 * sizes.rounds - 1):  # throughput varies more than the other figures
+            loads = {}
+            for server in running:
+                async with server.callers(CALLERS) as callers:
+                    loads[server.app] = await _send(callers, _random_keys(keys, sizes.warm_s))
+                responses[server] += loads[server.app].responses
+                _check(server, responses[server])
+            for measurement in _rates(figure, loads):
+                yield measurement
+            for app, load in loads.items():
+                yield Measurement(f"{figure}: their CPU per request", app, load.worker_cpu_s, "s")
+            share = loads["sharded"].forwarded_share
+            yield Measurement(f"{figure}: forwarded", "sharded", 100 * share, "%")
+
+
+def _random_keys(keys: list[str], seconds: float) -> Iterator[str]:
+    rng, ends_at = random.Random(0), time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        yield rng.choice(keys)
+
+
+async def _send(callers: list[Caller], keys: Iterable[str]) -> Load:
+    """Send one request per key, each from the next caller that is free."""
+    unsent, responses, forwarded = iter(keys), [], 0
+
+    async def call(caller: Caller) -> None:
+        nonlocal forwarded
+        for key in unsent:
+            response = await caller.count(key)
+            responses.append(response)
+            forwarded += response.worker != caller.worker
+
+    workers = {caller.worker for caller in callers}
+    began_at, before_s = time.monotonic(), cpu_s(workers)
+    await asyncio.gather(*map(call, callers))
+    took_s, used_s, count = time.monotonic() - began_at, cpu_s(workers) - before_s, len(responses)
+    return Load(responses, count / took_s, forwarded / count, used_s / count)
+
+
+def _rates(figure: str, loads: dict[str, Load]) -> Iterator[Measurement]:
+    for app, load in loads.items():
+        yield Measurement(figure, app, load.per_s, "/s")
+        if app != "redis":
+            ratio = load.per_s / loads["redis"].per_s
+            yield Measurement(f"{figure}, relative to Redis", app, ratio, "")
+
+
+def _check(server: Server, responses: list[Response]) -> None:
+    if server.app != "bare":
+        check_counts(responses)
