@@ -79,7 +79,10 @@ async def pid(request):
     return JSONResponse(os.getpid())
 
 
-routes = [Route(f"/k/{{key}}/{one.__name__}", one) for one in (count, stream, poll, background)]
+routes = [
+    Route(f"/k/{{key}}/{handler.__name__}", handler)
+    for handler in (count, stream, poll, background)
+]
 routes += [WebSocketRoute("/k/{key}/websocket", websocket), Route("/pid", pid)]
 
 

@@ -39,4 +39,4 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
                 if [worker.shards for worker in workers] == [12, 12] and "quiet" in holds:
                     break
                 await asyncio.sleep(0.5)
-    assert [(one.capacity, one.utilisation < 0.25) for one in workers] == [(1.0, True)] * 2
+    assert [(worker.capacity, worker.utilisation < 0.25) for worker in workers] == [(1.0, True)] * 2

@@ -187,7 +187,7 @@ async def listen(http, url):
     try:
         async with http.ws_connect(url) as socket:
             messages = [await socket.receive() for _ in range(3)]
-            return 101, repr([(one.data, one.extra) for one in messages])
+            return 101, repr([(message.data, message.extra) for message in messages])
     except aiohttp.WSServerHandshakeError as error:
         return error.status, ""
 
@@ -255,7 +255,10 @@ async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix,
         assert forwarded == local, path
         assert local[0][0] == status, path
         assert text in local[0][1], path
-    assert [one.executor for one in await fleet.operator.executors(NAMESPACE)] == ["a-0", "b-0"]
+    assert [executor.executor for executor in await fleet.operator.executors(NAMESPACE)] == [
+        "a-0",
+        "b-0",
+    ]
 
 
 async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet):

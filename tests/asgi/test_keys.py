@@ -88,7 +88,7 @@ async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via
     assert (await fleet.get(via)).status == 404
     tenants.add("x")
     states = await asyncio.gather(*(fleet.json(via) for _ in range(5)))
-    assert {one["state"] for one in states} == {"X"}
+    assert {state["state"] for state in states} == {"X"}
     await asyncio.sleep(1.5)
     assert saved == []  # it is an ordinary shard now
     await fleet.stop("a")

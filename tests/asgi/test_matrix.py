@@ -113,13 +113,13 @@ class Service:
 
     async def find_workers(self):
         """Wait until two workers have joined and respond."""
-        found = set()
+        pids = set()
         async with asyncio.timeout(WAIT_S):
-            while len(found) < 2:
-                found |= set(await asyncio.gather(self.get_pid(), self.get_pid()))
-                found.discard(None)
+            while len(pids) < 2:
+                pids |= set(await asyncio.gather(self.get_pid(), self.get_pid()))
+                pids.discard(None)
                 await asyncio.sleep(0.3)  # few requests, because they count towards recycling
-        return found
+        return pids
 
     async def count(self, key):
         async with self.http.get(self.url(f"/k/{key}/count")) as response:
@@ -192,7 +192,7 @@ class Service:
         processes = self.servers.processes.running.values()
         for process in processes:
             os.killpg(process.pid, signal.SIGINT)
-        await until(lambda: all(one.returncode is not None for one in processes), WAIT_S)
+        await until(lambda: all(process.returncode is not None for process in processes), WAIT_S)
 
     async def reload(self):
         self.servers.processes.send("web-0", signal.SIGHUP)

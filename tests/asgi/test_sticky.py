@@ -29,7 +29,7 @@ async def exchange(sticky, request, response=(), scheme="http"):
     headers = [(name.encode(), text.encode()) for name, text in response]
     await session.tagging(sent.put)({"type": "http.response.start", "headers": headers})
     both = scope["headers"], sent.get_nowait()["headers"]
-    return session.tags, *([text.decode() for _, text in one] for one in both)
+    return session.tags, *([text.decode() for _, text in headers] for headers in both)
 
 
 @pytest.mark.parametrize("value", ["abc", '"a b"', "a=b==", f"w{OTHER}~abc", "é"])
@@ -45,8 +45,8 @@ async def test_the_application_gets_its_own_id_back(value):
 @pytest.mark.parametrize("deletion", ["sid=; Max-Age=0", 'sid=""; Max-Age=0'])
 async def test_a_deleted_cookie_names_no_worker(deletion):
     request = [("cookie", f"sid=w{TAG}~1; sid-worker=w{TAG}~2")]
-    _, seen, sent = await exchange(COOKIE, request, [("set-cookie", deletion)])
-    assert seen == ["sid=1"]
+    _, cookies, sent = await exchange(COOKIE, request, [("set-cookie", deletion)])
+    assert cookies == ["sid=1"]
     assert sent == [deletion, "sid-worker=; Max-Age=0; Path=/; HttpOnly; SameSite=Lax"]
 
 
@@ -100,8 +100,8 @@ async def begin(fleet, via):
 
 async def begin_on(fleet, worker):
     async def attempt():
-        found, headers = await begin(fleet, worker)
-        return found == worker and headers
+        served_by, headers = await begin(fleet, worker)
+        return served_by == worker and headers
 
     return await until(attempt)
 
@@ -120,8 +120,8 @@ async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two):
     assert min(collections.Counter(worker for worker, _ in sessions)[name] for name in "ab") >= 6
     await start(two, "c")
     for (worker, headers), via in itertools.product(sessions, "abc"):
-        seen = await two.json(via, "/session", headers=headers)
-        assert (seen["worker"], seen["is_known"]) == (worker, True)
+        body = await two.json(via, "/session", headers=headers)
+        assert (body["worker"], body["is_known"]) == (worker, True)
     assert (await begin(two, "c"))[0] == "c"
     assert two.worker("a").router.owners() == {}
 
@@ -174,8 +174,8 @@ async def test_a_browser_follows_a_rotated_cookie(fleet):
         (worker,) = {await fleet.json(via, "/plain") for via in "abab"}
         await fleet.json("a", "/session")
         for number, via in enumerate("abab"):
-            seen = await fleet.json(via, "/session?rotate=1")
-            assert seen == {"worker": worker, "id": f"{worker}{number}", "is_known": True}
+            body = await fleet.json(via, "/session?rotate=1")
+            assert body == {"worker": worker, "id": f"{worker}{number}", "is_known": True}
 
 
 @pytest.mark.long

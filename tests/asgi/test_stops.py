@@ -134,9 +134,9 @@ def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatc
     ):
         client.connect(server.getsockname())
         with server.accept()[0]:
-            found = find_listeners({"server": None if is_unix else server.getsockname()})
-        (listener,) = [one for one in found if one.descriptor == server.fileno()]
-        assert (found, listener.is_closed) == ([listener], False)
+            listeners = find_listeners({"server": None if is_unix else server.getsockname()})
+        (listener,) = [listener for listener in listeners if listener.descriptor == server.fileno()]
+        assert (listeners, listener.is_closed) == ([listener], False)
         server.close()
         with socket.socket():  # reuses the descriptor
             assert listener.is_closed
@@ -147,7 +147,9 @@ def handled():
     """The signals that have reached the server's handler."""
     received = []
     numbers = (signal.SIGTERM, signal.SIGINT)
-    originals = [signal.signal(one, lambda number, _: received.append(number)) for one in numbers]
+    originals = [
+        signal.signal(signum, lambda number, _: received.append(number)) for signum in numbers
+    ]
     yield received
     for number, original in zip(numbers, originals, strict=True):
         signal.signal(number, original)

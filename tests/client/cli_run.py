@@ -37,10 +37,10 @@ def run(*arguments):
 
 def commands(group=root.shardctl, path=()):
     """Every command by its words."""
-    found = {}
-    for name, one in group.commands.items():
-        if isinstance(one, click.Group):
-            found |= commands(one, (*path, name))
+    by_path = {}
+    for name, command in group.commands.items():
+        if isinstance(command, click.Group):
+            by_path |= commands(command, (*path, name))
         else:
-            found[" ".join((*path, name))] = one
-    return found
+            by_path[" ".join((*path, name))] = command
+    return by_path

@@ -98,10 +98,10 @@ def node_fixture(**options: Any) -> Any:
 @node_fixture(scope="session")
 async def cluster() -> AsyncIterator[Cluster]:
     """One node for all tests that need a real one; each takes a namespace of its own."""
-    one = Cluster(1)
-    await one.start()
-    yield one
-    await one.stop()
+    started = Cluster(1)
+    await started.start()
+    yield started
+    await started.stop()
 
 
 @pytest.fixture
@@ -115,8 +115,8 @@ async def three_nodes() -> AsyncIterator[Cluster]:
 
 @node_fixture()
 async def operator(cluster: Cluster) -> AsyncIterator[Operator]:
-    async with Operator(cluster.endpoints) as one:
-        yield one
+    async with Operator(cluster.endpoints) as client:
+        yield client
 
 
 @node_fixture()
@@ -130,7 +130,7 @@ async def namespace(cluster: Cluster, operator: Operator) -> AsyncIterator[str]:
 
 
 @pytest.fixture
-def diary():
+def callback_log():
     return CallbackLog()
 
 

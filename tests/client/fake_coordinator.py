@@ -31,7 +31,7 @@ class Clock:
         self._skipped_s += seconds
 
 
-def refusal(status: int, reason: str, **extra: Any) -> Response:
+def error_response(status: int, reason: str, **extra: Any) -> Response:
     body = {"reason": reason, "status": status, "detail": reason, **extra}
     return Response(status, {}, json.dumps(body).encode())
 
@@ -48,17 +48,17 @@ class FakeCoordinator:
         self.cluster = CLUSTER
         self.is_down = False  # refuse connections
         self.not_renewed: list[str] = []
-        self.beats: list[dict[str, Any]] = []
+        self.heartbeats: list[dict[str, Any]] = []
         self.acks: list[dict[str, Any]] = []
         self.polls: list[str] = []
         self.left: list[str] = []
-        self.refuse_beats: Response | None = None
-        self.refuse_acks = 0
-        self.answer_acks: Response | None = None
-        self.refuse_polls: Response | None = None
+        self.heartbeat_error: Response | None = None
+        self.acks_to_drop = 0
+        self.ack_response: Response | None = None
+        self.poll_error: Response | None = None
         self.polls_behind = 0  # number of polls that get a revision older than the lease
-        self.answer_after_s = 0.0  # heartbeat response delay
-        self.on_beat: Callable[[], object] = lambda: None
+        self.response_delay_s = 0.0  # heartbeat response delay
+        self.on_heartbeat: Callable[[], object] = lambda: None
         self.changed = asyncio.Event()
 
     def assign(self, **entries: tuple[int, str]) -> None:
@@ -72,32 +72,32 @@ class FakeCoordinator:
         del headers, timeout_s
         if self.is_down:
             raise TransportFailed("nobody there", was_sent=False)
-        what = url.split("?", maxsplit=1)[0].rsplit("/", maxsplit=1)[-1]
+        route = url.split("?", maxsplit=1)[0].rsplit("/", maxsplit=1)[-1]
         if method == "DELETE":
             self.left.append(url)
             return Response(204)
-        if what == "assignments":
+        if route == "assignments":
             return await self._poll(url)
         payload = json.loads(body or b"{}")
-        if what == "acks":
+        if route == "acks":
             self.acks.append(payload)
-            if self.refuse_acks:
-                self.refuse_acks -= 1
+            if self.acks_to_drop:
+                self.acks_to_drop -= 1
                 raise TransportFailed("lost", was_sent=True)
-            return self.answer_acks or self._ok({"cursor": self._cursor})
-        self.beats.append(payload)
-        self.on_beat()
-        await asyncio.sleep(self.answer_after_s)
-        if self.refuse_beats is not None:
-            return self.refuse_beats
-        answer = {
+            return self.ack_response or self._ok({"cursor": self._cursor})
+        self.heartbeats.append(payload)
+        self.on_heartbeat()
+        await asyncio.sleep(self.response_delay_s)
+        if self.heartbeat_error is not None:
+            return self.heartbeat_error
+        response = {
             "lease_ttl_s": self.ttl_s,
             "heartbeat_interval_s": INTERVAL_S,
             "cursor": self._cursor,
             "on_lease_loss": self.on_lease_loss,
             "not_renewed": self.not_renewed,
         }
-        return self._ok(answer)
+        return self._ok(response)
 
     async def close(self) -> None:
         pass
@@ -108,8 +108,8 @@ class FakeCoordinator:
 
     async def _poll(self, url: str) -> Response:
         self.polls.append(url)
-        if self.refuse_polls is not None:
-            return self.refuse_polls
+        if self.poll_error is not None:
+            return self.poll_error
         if len(self.polls) <= self.polls_behind:
             return self._ok({"cursor": f"{self.cluster}:0", "assignments": []})
         if f"after={self.cluster}%3A{self.revision}&" in url:
@@ -131,10 +131,10 @@ class FakeCoordinator:
     def _ok(body: Any) -> Response:
         return Response(200, {}, json.dumps(body).encode())
 
-    def executor(self, diary: CallbackLog | None = None, **options: Any) -> Executor:
+    def executor(self, callback_log: CallbackLog | None = None, **options: Any) -> Executor:
         """Create an executor that uses this transport and clock."""
         name = options.pop("name", "e1")
-        diary = diary or CallbackLog()
-        return diary.executor(
+        callback_log = callback_log or CallbackLog()
+        return callback_log.executor(
             ["http://fake"], "jobs", name, transport=self, clock=self.clock, **options
         )

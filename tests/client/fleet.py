@@ -38,24 +38,24 @@ class CallbackLog:
         self.shards: dict[tuple[str, str], Shard] = {}  # latest handle by executor and key
         self.threads: set[str] = set()
 
-    def note(self, executor: str, what: str, shard: Shard) -> None:
-        line = (executor, what, shard.key)
+    def record(self, executor: str, event: str, shard: Shard) -> None:
+        line = (executor, event, shard.key)
         self.lines.append(line)
         self.at[line] = time.monotonic()
         self.shards[executor, shard.key] = shard
         self.threads.add(threading.current_thread().name)
 
     def of(self, key: str) -> list[tuple[str, str]]:
-        return [(executor, what) for executor, what, found in self.lines if found == key]
+        return [(executor, event) for executor, event, shard_key in self.lines if shard_key == key]
 
     def executor(self, endpoints: list[str], namespace: str, name: str, **options: Any) -> Executor:
         """Create an executor that records its callbacks here."""
 
         async def start(shard: Shard) -> None:
-            self.note(name, "start", shard)
+            self.record(name, "start", shard)
 
         async def stop(shard: Shard) -> None:
-            self.note(name, "stop", shard)
+            self.record(name, "stop", shard)
 
         options.setdefault("host", f"host-{name}")
         options.setdefault("address", f"{name}:80")

@@ -15,13 +15,13 @@ class Service:
         self.running = {}
         self.epochs = {}
         """The epoch of each key's latest run."""
-        self.rebirths = 0
+        self.restarts = 0
         self.errors = []
 
     async def start(self, shard):
         if shard.key in self.running or shard.epoch <= self.epochs.get(shard.key, 0):
             self.errors.append(f"{shard} runs twice, or its epoch did not rise")
-        self.rebirths += shard.key in self.epochs
+        self.restarts += shard.key in self.epochs
         self.running[shard.key], self.epochs[shard.key] = shard, shard.epoch
 
     async def stop(self, shard):

@@ -8,7 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
-Answer = Callable[[web.Request], web.StreamResponse] | web.Response
+Handler = Callable[[web.Request], web.StreamResponse] | web.Response
 
 
 def ok(body: Any, **headers: str) -> Callable[[web.Request], web.Response]:
@@ -37,27 +37,27 @@ def problem(
 class ScriptedServer:
     """Returns its responses in order, repeats the last, and records the requests."""
 
-    answers: list[Callable[[web.Request], Any]]
+    handlers: list[Callable[[web.Request], Any]]
     url: str = ""
-    seen: list[web.Request] = field(default_factory=list)
+    requests: list[web.Request] = field(default_factory=list)
     bodies: list[bytes] = field(default_factory=list)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         self.bodies.append(await request.read())
-        self.seen.append(request)
-        turn = min(len(self.seen), len(self.answers)) - 1
-        result = self.answers[turn](request)
+        self.requests.append(request)
+        turn = min(len(self.requests), len(self.handlers)) - 1
+        result = self.handlers[turn](request)
         return await result if hasattr(result, "__await__") else result
 
     def header(self, name: str) -> list[str | None]:
         """This header of every request so far."""
-        return [request.headers.get(name) for request in self.seen]
+        return [request.headers.get(name) for request in self.requests]
 
 
 @asynccontextmanager
-async def serving(*answers: Callable[[web.Request], Any]) -> AsyncIterator[ScriptedServer]:
+async def serving(*responses: Callable[[web.Request], Any]) -> AsyncIterator[ScriptedServer]:
     """A scripted server on a free port of loopback."""
-    script = ScriptedServer(list(answers))
+    script = ScriptedServer(list(responses))
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", script.handle)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)

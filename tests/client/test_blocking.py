@@ -157,7 +157,7 @@ async def run(program, *arguments):
 
 
 async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(cluster):
-    told = await run(
+    output = await run(
         """
         import os, sys
         from shard_coordinator import blocking
@@ -190,12 +190,12 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
         """,
         cluster.endpoints[0],
     )
-    assert told[0].startswith("child: created in process")
-    assert told[1:4] == ["refused: True", "own: True", "parent: True"]
+    assert output[0].startswith("child: created in process")
+    assert output[1:4] == ["refused: True", "own: True", "parent: True"]
 
 
 async def test_a_signal_ends_the_body_of_a_worker_which_then_hands_over(cluster, namespace):
-    told = await run(
+    output = await run(
         """
         import os, signal, sys, threading
         from shard_coordinator import blocking
@@ -209,11 +209,11 @@ async def test_a_signal_ends_the_body_of_a_worker_which_then_hands_over(cluster,
         cluster.endpoints[0],
         namespace,
     )
-    assert told[:2] == ["SIGTERM", "left"]
+    assert output[:2] == ["SIGTERM", "left"]
 
 
 async def test_an_interrupted_wait_cancels_its_coroutine():
-    told = await run(
+    output = await run(
         f"""
         import os, signal, threading, time
         from shard_coordinator import blocking
@@ -227,7 +227,7 @@ async def test_an_interrupted_wait_cancels_its_coroutine():
             print("interrupted", time.monotonic() - began < 10)
         """
     )
-    assert told[0] == "interrupted True"
+    assert output[0] == "interrupted True"
 
 
 async def test_waiting_for_a_signal_without_entering_prints_a_warning(cluster):

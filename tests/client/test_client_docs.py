@@ -21,10 +21,10 @@ PYTHON = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 
-def block(name, **given):
+def block(name, **variables):
     """Execute a code block and return its globals."""
-    exec(compile(PYTHON[name], f"client.md:{name}", "exec"), given)  # noqa: S102 - our own page
-    return given
+    exec(compile(PYTHON[name], f"client.md:{name}", "exec"), variables)  # noqa: S102 - our own page
+    return variables
 
 
 def test_every_block_is_one_of_those_that_are_run():
@@ -78,7 +78,7 @@ async def test_the_executor_works_what_it_is_given_and_leaves_by_signal():
         assert cluster.owners() == {}
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
@@ -88,8 +88,8 @@ def executor(cluster, name):
         namespace=cluster.namespace,
         name=name,
         address=f"{name}:80",
-        on_start=nothing,
-        on_stop=nothing,
+        on_start=noop,
+        on_stop=noop,
     )
 
 
@@ -164,7 +164,7 @@ class Service:
 
     def __init__(self, endpoints, name):
         self._executor = Executor(
-            endpoints, namespace="test", name=name, on_start=nothing, on_stop=nothing
+            endpoints, namespace="test", name=name, on_start=noop, on_stop=noop
         )
 
     async def __aenter__(self):
@@ -183,7 +183,9 @@ class Service:
 
 async def test_the_example_test_passes():
     (test,) = [
-        found for name, found in block("test", Service=Service).items() if name.startswith("test_")
+        function
+        for name, function in block("test", Service=Service).items()
+        if name.startswith("test_")
     ]
     cluster = LocalCluster()
     try:
@@ -195,9 +197,9 @@ async def test_the_example_test_passes():
 async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
     fleet = {name: f"{name}:80" for name in ("a", "b", "c")}
     # Replace the page's folder with a temporary one.
-    made = PYTHON["fallback"].replace("/var/lib/tenants", str(tmp_path))
+    source = PYTHON["fallback"].replace("/var/lib/tenants", str(tmp_path))
     page = {}
-    exec(compile(made, "client.md:fallback", "exec"), page)  # noqa: S102
+    exec(compile(source, "client.md:fallback", "exec"), page)  # noqa: S102
     policy = {"initial_placement": "hash", "initial_hold_s": 60, "balancer": {"mode": "dry_run"}}
     keys = [f"tenant-{number}" for number in range(30)]
     async with contextlib.AsyncExitStack() as stack:
@@ -229,9 +231,9 @@ async def shell(cluster):
         for line in (
             SHELL[name].replace("\\\n", "").replace("$API", cluster.endpoints[0]).splitlines()
         ):
-            command, *words = shlex.split(line, comments=True)
+            command, *args = shlex.split(line, comments=True)
             assert command == "shardctl"
-            done = await asyncio.to_thread(cli_run.run, *words)
+            done = await asyncio.to_thread(cli_run.run, *args)
             assert done.status == 0, done.err
             printed += done.out
         return printed
@@ -249,7 +251,7 @@ async def test_the_commands_do_what_the_guide_says(shell, operator, tmp_path, mo
     await shell("first-day")
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "dry_run"
-    assert [one.executor for one in await operator.export_shards("tenants")] == ["worker-1"]
+    assert [shard.executor for shard in await operator.export_shards("tenants")] == ["worker-1"]
     assert "spread" in (await shell("look")).lower()
     await shell("switch-on")
     policy = (await operator.namespace("tenants")).policy

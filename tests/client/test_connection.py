@@ -41,10 +41,10 @@ class FirstEndpoint(random.Random):
 
 def connect(*urls, **options):
     waits = FakeSleep()
-    made = Connection(
+    connection = Connection(
         list(urls), "secret", rng=FirstEndpoint(7), sleep=waits, monotonic=waits.now, **options
     )
-    return made, waits
+    return connection, waits
 
 
 def dead_url():
@@ -54,8 +54,8 @@ def dead_url():
 async def test_an_answer_is_decoded_and_fields_that_are_not_known_are_ignored():
     body = {"namespaces": [{"namespace": "jobs", "invented": 1}], "more": True}
     async with serving(ok(body)) as node, connect(node.url)[0] as connection:
-        found = await connection.send(READ, timeout_s=5)
-    assert [view.namespace for view in found.namespaces] == ["jobs"]
+        result = await connection.send(READ, timeout_s=5)
+    assert [view.namespace for view in result.namespaces] == ["jobs"]
     assert node.header("Authorization") == ["Bearer secret"]
 
 
@@ -77,8 +77,8 @@ async def test_changes_go_straight_to_the_leader_once_it_is_named():
     ):
         await connection.send(calls.cluster(), timeout_s=5)
         await connection.send(CHANGE, timeout_s=5)
-    assert [request.method for request in leader.seen] == ["GET", "DELETE"]  # a probe first
-    assert [request.method for request in follower.seen] == ["GET"]
+    assert [request.method for request in leader.requests] == ["GET", "DELETE"]  # a probe first
+    assert [request.method for request in follower.requests] == ["GET"]
 
 
 async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
@@ -140,15 +140,15 @@ async def test_a_rejection_raises_immediately_with_its_details(status, reason, k
         serving(problem(status, reason, errors=wrong)) as node,
         connect(node.url)[0] as connection,
     ):
-        with pytest.raises(kind) as refused:
+        with pytest.raises(kind) as raised:
             await connection.send(CHANGE, timeout_s=30)
-    error = refused.value
+    error = raised.value
     assert type(error) is kind
     assert (error.reason, error.status, error.request_id) == (reason, status, "r-1")
     assert error.detail == f"because {reason}"
     assert error.errors == (("a.b", "no"),)
     assert "a.b: no" in str(error)
-    assert len(node.seen) == 1
+    assert len(node.requests) == 1
 
 
 async def test_a_closed_incarnation_is_raised_with_its_cause():
@@ -176,7 +176,7 @@ async def test_a_retry_after_beyond_the_deadline_ends_the_tries():
     ):
         with pytest.raises(errors.NoLeader):
             await connection.send(READ, timeout_s=5)
-    assert len(node.seen) == 1
+    assert len(node.requests) == 1
 
 
 async def test_retries_end_at_the_deadline_with_the_last_error():
@@ -185,7 +185,7 @@ async def test_retries_end_at_the_deadline_with_the_last_error():
         async with connection:
             with pytest.raises(errors.Unassigned):
                 await connection.send(calls.owner("jobs", "a"), timeout_s=2)
-    assert 2 <= len(node.seen) <= 11
+    assert 2 <= len(node.requests) <= 11
     assert sum(waits.taken) < 2
 
 
@@ -214,7 +214,7 @@ async def test_a_node_that_hangs_is_left_after_the_time_of_one_try():
         connection, _ = connect(slow.url, node.url, attempt_timeout_s=0.2)
         async with connection:
             await connection.send(READ, timeout_s=10)
-    assert len(slow.seen) == 1
+    assert len(slow.requests) == 1
 
 
 async def test_a_change_whose_answer_was_lost_is_an_unknown_outcome():
@@ -264,7 +264,7 @@ async def test_redirects_are_not_followed_so_that_the_token_stays_here():
         ):
             with pytest.raises(errors.ShardCoordinatorError):
                 await connection.send(READ, timeout_s=5)
-    assert elsewhere.seen == []
+    assert elsewhere.requests == []
 
 
 async def test_an_answer_that_is_too_large_is_given_up(monkeypatch):
@@ -282,9 +282,9 @@ async def test_any_shard_key_arrives_as_it_is(key):
     async with serving(problem(404, "shard_not_found")) as node, connect(node.url)[0] as connection:
         with pytest.raises(errors.NotFound):
             await connection.send(calls.shard("jobs", key), timeout_s=5)
-    segments = node.seen[0].rel_url.raw_parts
+    segments = node.requests[0].rel_url.raw_parts
     assert len(segments) == 6
-    assert node.seen[0].match_info["path"] == f"v1/namespaces/jobs/shards/{key}"
+    assert node.requests[0].match_info["path"] == f"v1/namespaces/jobs/shards/{key}"
 
 
 async def test_any_object_with_request_and_close_can_carry_the_client():

@@ -65,7 +65,7 @@ async def services(cluster, module, count, folder, *, ends_well=False):
 @node_fixture()
 async def make_namespace(cluster):
     """Create the examples' namespaces with their claim windows closed."""
-    made = []
+    created = []
     async with Operator(cluster.endpoints) as operator:
 
         async def make(name, *, shard_count=None, **policy):
@@ -76,12 +76,12 @@ async def make_namespace(cluster):
                 # An expired lease discards unreported load and the state of a shard.
                 policy={**POLICY, "lease_ttl_s": 20, **policy},
             )
-            made.append(name)
+            created.append(name)
             await cluster.close_window(name)
             return operator
 
         yield make
-        for name in made:
+        for name in created:
             await operator.delete_namespace(name, force=True)
 
 
@@ -95,8 +95,8 @@ async def test_callers_are_limited_wherever_they_ask(cluster, make_namespace, tm
 
         async def take(caller):
             url = urls["ab"[next_one() % 2]]
-            async with http.post(f"{url}/take/{caller}") as answer:
-                return answer.status
+            async with http.post(f"{url}/take/{caller}") as response:
+                return response.status
 
         turns = iter(range(10_000))
         next_one = turns.__next__
@@ -107,7 +107,7 @@ async def test_callers_are_limited_wherever_they_ask(cluster, make_namespace, tm
             assert 10 <= statuses.count(200) <= 13
         view = await operator.executors("limits")
         assert len(view) == 2
-        assert sum(one.shards for one in view) == 64
+        assert sum(executor.shards for executor in view) == 64
 
 
 @on_nodes_loop
@@ -120,21 +120,21 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         services(cluster, "task_lists", 2, tmp_path) as urls,
         aiohttp.ClientSession() as http,
     ):
-        added, taken = set(), []
+        added, taken_ids = set(), []
 
         async def add(at, number):
             url, task = urls["ab"[number % 2]], f"{names[at]}/{number}"
             while True:
-                async with http.post(f"{url}/lists/{names[at]}", data=task) as answer:
-                    if answer.status == 201:
+                async with http.post(f"{url}/lists/{names[at]}", data=task) as response:
+                    if response.status == 201:
                         return added.add(task)
                 await asyncio.sleep(0.05)
 
         async def work(at):
             while True:
-                async with http.get(f"{urls['ba'[at % 2]]}/lists/{names[at]}") as answer:
-                    if answer.status == 200:
-                        taken.append((await answer.text()).strip())
+                async with http.get(f"{urls['ba'[at % 2]]}/lists/{names[at]}") as response:
+                    if response.status == 200:
+                        taken_ids.append((await response.text()).strip())
                     else:
                         await asyncio.sleep(0.05)
 
@@ -145,8 +145,8 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
                 key = names[number % len(names)]
                 owner = (await operator.shard("lists", key)).executor
                 await operator.move_shard("lists", key, "ab"[owner == "a"], reason="test")
-        assert await until(lambda: _true(len(taken) >= len(added)))
-        assert sorted(taken) == sorted(added)
+        assert await until(lambda: _true(len(taken_ids) >= len(added)))
+        assert sorted(taken_ids) == sorted(added)
         assert len(added) == 48
         for worker in workers:
             worker.cancel()
@@ -173,25 +173,25 @@ async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
         assert not list(tmp_path.glob("*/*.job"))
 
         async def loads():
-            found = {one.key: one.load async for one in operator.shards("tenants")}
+            found = {shard.key: shard.load async for shard in operator.shards("tenants")}
             return found if len(found) == 4 and (found["acme"] or 0) > 0 else None
 
-        found = await until(loads)
-        assert max(found, key=lambda key: found[key] or 0.0) == "acme"
+        measured = await until(loads)
+        assert max(measured, key=lambda key: measured[key] or 0.0) == "acme"
 
 
 @on_nodes_loop
 async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_path):
     operator = await make_namespace("shell", lease_ttl_s=10, heartbeat_interval_s=2)
-    told = tmp_path / "told"
+    log_file = tmp_path / "told"
     work = tmp_path / "work.sh"
-    work.write_text(f'#!/bin/sh\necho "$(basename "$0") $*" >> {told}\n')
+    work.write_text(f'#!/bin/sh\necho "$(basename "$0") $*" >> {log_file}\n')
     work.chmod(0o755)
     await operator.declare_shards("shell", ["orders", "a shard/with more"])
     script = FOLDER / "executor.sh"
 
     def lines():
-        return told.read_text().splitlines() if told.exists() else []
+        return log_file.read_text().splitlines() if log_file.exists() else []
 
     async with running("sh", script, cluster.endpoints[0], "shell", "sh-1", work):
         await until(lambda: _true(len(lines()) == 2))
@@ -220,10 +220,10 @@ async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
 ):
     operator = await make_namespace("signal", lease_ttl_s=10, heartbeat_interval_s=2)
     await operator.declare_shards("signal", ["orders"])
-    told = tmp_path / "told"
+    log_file = tmp_path / "told"
     programs = {
-        "work": f'echo "$1 $2" >> {told}',
-        "curl": f'[ ! -e {told} ] || kill $PPID; exec {shutil.which("curl")} "$@"',
+        "work": f'echo "$1 $2" >> {log_file}',
+        "curl": f'[ ! -e {log_file} ] || kill $PPID; exec {shutil.which("curl")} "$@"',
     }
     for name, text in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
@@ -236,11 +236,11 @@ async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-    assert (process.returncode, told.read_text()) == (0, "start orders\nstop orders\n")
+    assert (process.returncode, log_file.read_text()) == (0, "start orders\nstop orders\n")
 
 
 async def _true_of(operator, namespace, name):
-    return any(one.executor == name for one in await operator.executors(namespace))
+    return any(executor.executor == name for executor in await operator.executors(namespace))
 
 
 def test_every_example_is_listed_and_says_how_it_is_started():

@@ -25,7 +25,7 @@ async def test_every_client_finds_the_shard(key):
         async with executor, Router(cluster.endpoints, namespace=namespace) as router:
             await cluster.place({key: "a", "other": "a"})
             await cluster.until(lambda: executor.owned(str(key)) and router.owner(str(key)))
-            found = [
+            items = [
                 executor.owned(key),
                 router.owner(key),
                 await router.lookup(key),
@@ -33,7 +33,7 @@ async def test_every_client_finds_the_shard(key):
                 await Switchboard(executor, router).owned(key),
                 await operator.shard(namespace, key),
             ]
-            assert {item.key for item in found} == {str(key)}
+            assert {item.key for item in items} == {str(key)}
             assert (executor.owned(None), router.owner(None)) == (None, None)
             assert (await operator.declare_shards(namespace, [key])).existing == 1
             await operator.drain_shard(namespace, key, reason="test")

@@ -44,26 +44,26 @@ def test_shares_add_up_to_what_the_process_used_and_follow_the_time_that_section
     opened = [0] * 6
     walls = [0.0] * 6
     used = looked_at = 0.0
-    for what, shard, wall_s, cpu_s in [*steps, ("look", 0, 1.0, 3.0)]:
+    for event, shard, wall_s, cpu_s in [*steps, ("look", 0, 1.0, 3.0)]:
         clocks.work(wall_s, cpu_s)
         used += cpu_s
-        for one, count in enumerate(opened):
-            walls[one] += count * wall_s
-        if what == "open":
+        for index, count in enumerate(opened):
+            walls[index] += count * wall_s
+        if event == "open":
             clocks.recorder.busy(f"s{shard}").__enter__()
             opened[shard] += 1
-        elif what == "close" and opened[shard]:
+        elif event == "close" and opened[shard]:
             clocks.recorder.busy(f"s{shard}").__exit__(None, None, None)
             opened[shard] -= 1
-        elif what == "look":
+        elif event == "look":
             window = clocks.recorder.window()
             total = sum(walls)
             assert math.isclose(window.cpu_s, used, abs_tol=1e-9)
             assert abs(sum(window.shares.values()) + window.unattributed_s - used) <= 1e-9 * (
                 1.0 + used
             )
-            for one, wall_s_of in enumerate(walls):
-                share = window.shares.get(("", f"s{one}"), 0.0)
+            for index, wall_s_of in enumerate(walls):
+                share = window.shares.get(("", f"s{index}"), 0.0)
                 expected = used * wall_s_of / total if total else 0.0
                 assert math.isclose(share, expected, rel_tol=1e-6, abs_tol=1e-9)
             used, walls = 0.0, [0.0] * 6

@@ -11,7 +11,7 @@ import pytest
 from shard_coordinator import Executor, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
-from tests.client.fake_coordinator import refusal
+from tests.client.fake_coordinator import error_response
 
 POLICY = {"lease_ttl_s": 10, "heartbeat_interval_s": 2}
 OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]
@@ -137,13 +137,13 @@ async def web_server(*_, **__):
 async def other_tokens(_method, target, **_):
     if target in ("/livez", "/readyz"):
         return Response(200, {"x-cluster-hash": "other"}, b"ok\n")
-    return refusal(401, "unauthenticated")
+    return error_response(401, "unauthenticated")
 
 
 async def other_cluster(method, target, **options):
     response = await other_tokens(method, target, **options)
     hints = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
-    missing = Response(404, hints, refusal(404, "namespace_not_found").body)
+    missing = Response(404, hints, error_response(404, "namespace_not_found").body)
     return response if response.status == 200 else missing
 
 
@@ -196,7 +196,7 @@ async def test_a_rebuilt_cluster_is_accepted_once_the_former_has_no_leader(has_f
         async def leaderless(_method, target, **_):
             if target in ("/livez", "/readyz"):
                 return Response(200 if target == "/livez" else 503, health)
-            return Response(503, {"x-cluster-id": former_id}, refusal(503, "no_leader").body)
+            return Response(503, {"x-cluster-id": former_id}, error_response(503, "no_leader").body)
 
         hosts.others = dict.fromkeys(OLD, leaderless if has_former_node else other_cluster)
         hosts.others["service"] = other_cluster

@@ -9,7 +9,7 @@ import pytest
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
-from tests.client.fake_coordinator import refusal
+from tests.client.fake_coordinator import error_response
 from tests.waiting import until
 
 LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
@@ -114,7 +114,7 @@ class Script:
 
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_client_with_a_certificate_follows_the_leader_without_a_probe():
-    redirect = Response(503, {"x-leader": LEADER}, refusal(503, "no_leader").body)
+    redirect = Response(503, {"x-leader": LEADER}, error_response(503, "no_leader").body)
     script = Script(redirect, Response(200, {}, b"{}"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     await Operator(FOLLOWER, transport=script, tls=tls).transfer_leadership()

@@ -15,9 +15,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_namespace_is_made_found_changed_and_deleted(operator, namespace):
-    made = await operator.create_namespace("grid", kind="fixed", shard_count=16)
-    assert (made.kind, made.shard_count) == ("fixed", 16)
-    assert await operator.create_namespace("grid", kind="fixed", shard_count=16) == made
+    created = await operator.create_namespace("grid", kind="fixed", shard_count=16)
+    assert (created.kind, created.shard_count) == ("fixed", 16)
+    assert await operator.create_namespace("grid", kind="fixed", shard_count=16) == created
     assert {"grid", namespace} <= {view.namespace for view in await operator.namespaces()}
     changed = await operator.change_policy("grid", {"balancer": {"mode": "off"}})
     assert changed.policy.balancer.mode == "off"
@@ -105,14 +105,14 @@ async def test_events_are_read_filtered_and_watched(operator, namespace):
         await operator.drain_shard(namespace, "good", reason="poison")
 
     ordering = asyncio.ensure_future(orders())
-    seen = []
+    events = []
     kinds = ("shard_parked", "shard_unparked")
     async for later in operator.watch_events(namespace, after=page.cursor, kinds=kinds):
-        seen += [(event.kind, event.shard) for event in later.events]
-        if len(seen) >= 2:
+        events += [(event.kind, event.shard) for event in later.events]
+        if len(events) >= 2:
             break
     await ordering
-    assert seen == [("shard_unparked", "bad"), ("shard_parked", "good")]
+    assert events == [("shard_unparked", "bad"), ("shard_parked", "good")]
 
 
 async def test_watch_starts_with_retained_events_and_retries():
@@ -131,8 +131,8 @@ async def test_watch_starts_with_retained_events_and_retries():
     assert first == second
     assert first.missed
     assert len(waits) == 2
-    assert node.seen[0].query_string == "kind=executor_lost"
-    for request in node.seen[2:]:
+    assert node.requests[0].query_string == "kind=executor_lost"
+    for request in node.requests[2:]:
         assert re.fullmatch(r"after=c:9&wait=[0-9.]+s&kind=executor_lost", request.query_string)
 
 
@@ -143,15 +143,15 @@ async def test_undo_and_past_owner(cluster, operator, namespace):
         await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
         pinned = await operator.shard(namespace, "a")
         assert (pinned.pin_reason, pinned.pinned_until is not None) == ("oops", True)
-        (order,) = (await operator.events(namespace, orders=True, shard="a")).events
-        undone = await operator.undo(namespace, order.id, reason="wrong shard")
-        assert (undone.undoes, undone.kind) == (order.id, "shard_unpinned")
+        (action,) = (await operator.events(namespace, orders=True, shard="a")).events
+        undone = await operator.undo(namespace, action.id, reason="wrong shard")
+        assert (undone.undoes, undone.kind) == (action.id, "shard_unpinned")
         with pytest.raises(Conflict):
-            await operator.undo(namespace, order.id)
+            await operator.undo(namespace, action.id)
         with pytest.raises(NotFound) as missing:
             await operator.undo(namespace, 1)
         assert missing.value.reason == "event_not_found"
-        now = await operator.shard(namespace, "a", at=order.at)
+        now = await operator.shard(namespace, "a", at=action.at)
         assert (now.pinned, now.then.executor, now.then.epoch) == (None, "e1", now.epoch)
         cordoned = await operator.cordon_executor(
             namespace, "e1", reason="sick", expires_in_s=600.0
@@ -191,16 +191,16 @@ async def test_unknown_targets_raise_not_found(operator, namespace):
 
 
 async def test_executor_host_and_shard_actions(cluster, operator, namespace):
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     await operator.declare_shards(namespace, ["a"])
-    first = diary.executor(cluster.endpoints, namespace, "e1")
-    async with first, diary.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
         assert (await operator.cordon_executor(namespace, "e1")).status == "cordoned"
         assert (await operator.uncordon_executor(namespace, "e1")).status == "active"
         assert (await operator.cordon_host(namespace, "host-e1")).status == "cordoned"
-        found = await operator.executors(namespace, host="host-e1", status="cordoned")
-        assert [view.executor for view in found] == ["e1"]
+        result = await operator.executors(namespace, host="host-e1", status="cordoned")
+        assert [view.executor for view in result] == ["e1"]
         assert (await operator.uncordon_host(namespace, "host-e1")).executors == ["e1"]
         await operator.move_shard(namespace, "a", "e1", reason="test")
         await until(first.running)
@@ -212,9 +212,9 @@ async def test_executor_host_and_shard_actions(cluster, operator, namespace):
 
 
 async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, namespace):
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as first:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
         await until(first.running)
         with pytest.raises(Conflict, match="would_overload"):
             await operator.drain_executor(namespace, "e1", reason="test")
@@ -222,12 +222,12 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
         assert [view.id for view in await operator.drains(namespace)] == [drain.id]
         with pytest.raises(TimedOut, match="1 shards left, blocked"):
             await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
-        seen = []
-        async with diary.executor(cluster.endpoints, namespace, "e2") as second:
+        events = []
+        async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
             done = await operator.wait_drained(
-                namespace, drain.id, timeout_s=10, on_progress=seen.append
+                namespace, drain.id, timeout_s=10, on_progress=events.append
             )
-            assert (done.state, done.shards_left, seen[-1]) == ("drained", 0, done)
+            assert (done.state, done.shards_left, events[-1]) == ("drained", 0, done)
             assert first.running() == {}
             await until(second.running)
             view = await operator.undrain_executor(namespace, "e1")
@@ -241,8 +241,8 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
 async def test_waiting_for_a_drain_lives_through_an_outage():
     done = {"id": "d-1", "state": "drained"}
     going = {"id": "d-1", "state": "draining", "shards_left": 2}
-    answers = (ok(going), problem(500, "internal"), problem(503, "no_leader"), ok(done))
-    async with serving(*answers) as node, Operator([node.url]) as operator:
+    responses = (ok(going), problem(500, "internal"), problem(503, "no_leader"), ok(done))
+    async with serving(*responses) as node, Operator([node.url]) as operator:
         view = await operator.wait_drained("jobs", "d-1", timeout_s=20)
     assert view.state == "drained"
 

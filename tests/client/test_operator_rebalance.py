@@ -102,7 +102,7 @@ async def test_a_silent_executor_is_marked():
     async with uneven() as (cluster, operator):
         cluster.cut("b")
         await cluster.advance(7)
-        assert [one.silent for one in await operator.executors(NS)] == [False, True]
+        assert [executor.silent for executor in await operator.executors(NS)] == [False, True]
         cluster.heal("b")
 
 

@@ -17,25 +17,25 @@ HERD_MAX = 3.0
 """Limit on the request rate after an election, relative to the steady rate."""
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
 async def fleet(stack, cluster, executors, routers):
     """Start a fleet with its joins spread over one poll interval."""
-    made = [
-        cluster.executor(f"e{number}", on_start=nothing, on_stop=nothing, leave_timeout_s=0.1)
+    members = [
+        cluster.executor(f"e{number}", on_start=noop, on_stop=noop, leave_timeout_s=0.1)
         for number in range(executors)
     ]
-    for one in made:
-        await stack.enter_async_context(one)
+    for executor in members:
+        await stack.enter_async_context(executor)
         await cluster.advance(5.0 / executors)
-    asking = [cluster.router() for _ in range(routers)]
-    for router in asking:
+    clients = [cluster.router() for _ in range(routers)]
+    for router in clients:
         await stack.enter_async_context(router)
         await cluster.advance(5.0 / routers)
-    await cluster.until(lambda: all(router.is_ready for router in asking))
-    return made, asking
+    await cluster.until(lambda: all(router.is_ready for router in clients))
+    return members, clients
 
 
 @pytest.mark.parametrize("on_lease_loss", ["stop", "continue"])
@@ -53,19 +53,19 @@ async def test_ten_minutes_without_a_coordinator(on_lease_loss):
             await cluster.advance(OUTAGE_S / 20)
             for router in routers:
                 assert {key: router.owner(key).executor for key in keys} == owners
-        acting = sum(one.owned(key) is not None for one in executors for key in keys)
+        acting = sum(executor.owned(key) is not None for executor in executors for key in keys)
         if on_lease_loss == "stop":
-            assert {one.lease_state for one in executors} == {LeaseState.LOST}
+            assert {executor.lease_state for executor in executors} == {LeaseState.LOST}
             assert acting == 0
-            assert not any(one.running() for one in executors)
+            assert not any(executor.running() for executor in executors)
         else:
-            assert {one.lease_state for one in executors} == {LeaseState.CONTINUED}
+            assert {executor.lease_state for executor in executors} == {LeaseState.CONTINUED}
             assert acting == len(keys)
         cluster.up()
         await cluster.advance(25)
-        assert {one.lease_state for one in executors} == {LeaseState.CONNECTED}
+        assert {executor.lease_state for executor in executors} == {LeaseState.CONNECTED}
         assert cluster.owners() == owners
-        assert sum(len(one.running()) for one in executors) == len(keys)
+        assert sum(len(executor.running()) for executor in executors) == len(keys)
         assert not any(router.is_stale for router in routers)
 
 
@@ -83,10 +83,10 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         await cluster.declare(*(f"tenant-{number}" for number in range(executors)))
         by_second, refused = Counter(), Counter()
 
-        def observe(_what, answer):
+        def observe(_what, response):
             by_second[int(cluster.now())] += 1
-            if answer is not None and answer.status >= 500:
-                refused[json.loads(answer.body)["reason"]] += 1
+            if response is not None and response.status >= 500:
+                refused[json.loads(response.body)["reason"]] += 1
 
         cluster.wire.observe = observe
         await cluster.advance(STEADY_S)

@@ -155,10 +155,12 @@ async def test_calls_around_the_moment_of_retirement_are_all_served(stop_s):
         async def visit(number):
             await a.call(f"room-{number}")
             await asyncio.sleep(TTL_S + number * 0.01)
-            await asyncio.gather(*(one.call(f"room-{number}", work_s=0.1) for one in (a, b)))
+            await asyncio.gather(
+                *(process.call(f"room-{number}", work_s=0.1) for process in (a, b))
+            )
 
         await asyncio.gather(*map(visit, range(80)))
-        assert 0 < service.rebirths < 80
+        assert 0 < service.restarts < 80
 
 
 async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
@@ -192,7 +194,7 @@ async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards)
             await cluster.advance(rng.uniform(1.0, 1.5))  # around the time at which they end
         await cluster.until(lambda: not cluster.owners() and not len(a.router))
         assert (len(service.epochs), max(sizes)) == (keys, max_shards)
-        assert service.rebirths > keys // 50
+        assert service.restarts > keys // 50
         events = cluster._node.state.namespaces["test"].events
         ended = [event.count for event in events if event.kind == "shards_ended"]
         assert sum(ended) > 3 * len(ended)

@@ -21,19 +21,19 @@ def router(cluster, namespace, **options):
     return Router(cluster.endpoints, namespace=namespace, **options)
 
 
-async def test_the_table_follows_every_move(cluster, namespace, operator, diary):
+async def test_the_table_follows_every_move(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a", "b"])
     changes = []
     async with router(cluster, namespace, on_change=lambda: changes.append(1)) as routes:
         await routes.ready(timeout_s=5)
         assert routes.is_ready
         assert routes.owner("a") is None
-        async with diary.executor(cluster.endpoints, namespace, "e1") as first:
+        async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
             await until(lambda: len(routes) == 2)
             owner = routes.owner("a")
             assert (owner.executor, owner.address, owner.host) == ("e1", "e1:80", "host-e1")
             await until(lambda: owner.epoch == first.running().get("a"))
-            async with diary.executor(cluster.endpoints, namespace, "e2"):
+            async with callback_log.executor(cluster.endpoints, namespace, "e2"):
                 await operator.move_shard(namespace, "a", "e2", reason="test")
                 await until(lambda: routes.owner("a").executor == "e2")
                 assert routes.owner("a").epoch > owner.epoch
@@ -43,11 +43,11 @@ async def test_the_table_follows_every_move(cluster, namespace, operator, diary)
         assert len(changes) >= 3
 
 
-async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, operator, diary):
+async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a"])
     async with (
         router(cluster, namespace) as routes,
-        diary.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: routes.owner("a"))
         await operator.drain_shard(namespace, "a", reason="poison")
@@ -58,10 +58,10 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
         await until(lambda: routes.owner("a"))
 
 
-async def test_a_lookup_makes_the_shard_in_an_open_namespace(cluster, namespace, diary):
+async def test_a_lookup_makes_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
     async with (
         router(cluster, namespace) as routes,
-        diary.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         owners = await asyncio.gather(*(routes.lookup("new/1") for _ in range(5)))
         assert {owner.executor for owner in owners} == {"e1"}
@@ -69,10 +69,10 @@ async def test_a_lookup_makes_the_shard_in_an_open_namespace(cluster, namespace,
         await until(lambda: routes.owner("new/1") is not None)
 
 
-async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, diary):
+async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, callback_log):
     async with (
         router(cluster, namespace) as routes,
-        diary.executor(cluster.endpoints, namespace, "e1", zone="eu"),
+        callback_log.executor(cluster.endpoints, namespace, "e1", zone="eu"),
     ):
         await routes.lookup("a")
         known = await until(lambda: routes.owner("a"))
@@ -118,13 +118,13 @@ async def test_lookup_and_ready_report_an_unknown_namespace(cluster):
 
 
 async def test_during_an_outage_the_last_table_is_served_and_marked(
-    cluster, namespace, operator, diary
+    cluster, namespace, operator, callback_log
 ):
     await operator.declare_shards(namespace, ["a"])
     cable = DisconnectableTransport()
     async with (
         router(cluster, namespace, transport=cable) as routes,
-        diary.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: routes.owner("a"))
         assert not routes.is_stale
@@ -183,7 +183,7 @@ async def test_an_older_table_never_replaces_a_newer_one():
         Router([node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
-        assert len(node.seen) >= 3
+        assert len(node.requests) >= 3
 
 
 async def test_the_table_of_a_new_cluster_replaces_the_old_one():
@@ -193,8 +193,8 @@ async def test_the_table_of_a_new_cluster_replaces_the_old_one():
     ):
         await until(lambda: routes.cursor and routes.cursor.cluster_id == "c2")
         assert routes.owner("a").epoch == 9
-        await until(lambda: len(node.seen) == 3)
-    assert node.seen[2].query["after"] == "c2:1"
+        await until(lambda: len(node.requests) == 3)
+    assert node.requests[2].query["after"] == "c2:1"
 
 
 async def test_a_node_that_lost_its_leader_is_left():
@@ -232,14 +232,14 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.seen) == 2)
+        await until(lambda: len(first.requests) == 2)
         set_endpoints(routes, first.url, second.url)
         owners = await asyncio.gather(*(routes.misdirected("a", 5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
-        assert len(second.seen) == 1
+        assert len(second.requests) == 1
         # The table is newer than the rejected epoch, so no request is sent.
         assert (await routes.misdirected("a", 5)).epoch == 7
-        assert len(second.seen) == 1
+        assert len(second.requests) == 1
 
 
 async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
@@ -249,14 +249,14 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.seen) == 2)
+        await until(lambda: len(first.requests) == 2)
         set_endpoints(routes, second.url)
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         for _ in range(4):
             await routes.misdirected("a", 5)
-        assert loop.time() - began >= 3 * REFRESH_EVERY_S - 0.05
-        assert len(second.seen) == 4
+        assert loop.time() - started_at >= 3 * REFRESH_EVERY_S - 0.05
+        assert len(second.requests) == 4
 
 
 async def test_misdirected_returns_the_handoff_target_without_a_request():
@@ -265,17 +265,17 @@ async def test_misdirected_returns_the_handoff_target_without_a_request():
         Router([node.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(node.seen) == 2)
+        await until(lambda: len(node.requests) == 2)
         owner = await routes.misdirected("a", 5)
         assert (owner.epoch, owner.moving_to, owner.moving_to_address) == (5, "e2", "e2:80")
-        assert len(node.seen) == 2
+        assert len(node.requests) == 2
 
 
 async def test_misdirected_returns_as_soon_as_the_table_changes():
-    told = asyncio.Event()
+    notified = asyncio.Event()
 
     async def polled(request):
-        await told.wait()
+        await notified.wait()
         return table(6, 7)(request)
 
     async with (
@@ -284,13 +284,13 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.seen) == 2)
+        await until(lambda: len(first.requests) == 2)
         set_endpoints(routes, first.url, second.url)
-        asking = asyncio.create_task(routes.misdirected("a", 5))
-        await until(lambda: len(second.seen) == 1)  # the refresh hangs at the other node
-        assert not asking.done()
-        told.set()
-        assert (await asyncio.wait_for(asking, 1.0)).epoch == 7
+        task = asyncio.create_task(routes.misdirected("a", 5))
+        await until(lambda: len(second.requests) == 1)  # the refresh hangs at the other node
+        assert not task.done()
+        notified.set()
+        assert (await asyncio.wait_for(task, 1.0)).epoch == 7
 
 
 async def test_a_refresh_that_fails_leaves_the_last_table():
@@ -298,7 +298,7 @@ async def test_a_refresh_that_fails_leaves_the_last_table():
         serving(table(5, 5), idle, problem(503, "no_leader")) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
-        await until(lambda: len(node.seen) == 2)
+        await until(lambda: len(node.requests) == 2)
         assert (await routes.misdirected("a", 5)).epoch == 5
 
 
@@ -316,23 +316,23 @@ async def test_a_fault_in_on_change_does_not_end_the_routing(fault):
 
 async def test_a_flood_of_answers_is_slowed():
     def newer(request):
-        return table(1_000 + len(node.seen), 5)(request)
+        return table(1_000 + len(node.requests), 5)(request)
 
     async with serving(newer) as node, Router([node.url], namespace="jobs"):
         await asyncio.sleep(0.6)
-        assert len(node.seen) < 60
+        assert len(node.requests) < 60
 
 
 async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
     owner = {"namespace": "jobs", "key": "k", "executor": "e1", "epoch": 1, "cursor": "c1:1"}
-    found = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
+    response = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
     async with (
-        serving(found) as leader,
-        serving(table(1, 1, X_Leader=leader.url), idle, found) as follower,
+        serving(response) as leader,
+        serving(table(1, 1, X_Leader=leader.url), idle, response) as follower,
         Router([follower.url], namespace="jobs") as routes,
     ):
-        await until(lambda: len(follower.seen) == 2)
+        await until(lambda: len(follower.requests) == 2)
         await routes.lookup("a")
         await routes.lookup("new")
-    assert [r.path.split("/")[-2] for r in follower.seen if r.path.endswith("/owner")] == ["a"]
-    assert [r.path.split("/")[-2] for r in leader.seen if r.path.endswith("/owner")] == ["new"]
+    assert [r.path.split("/")[-2] for r in follower.requests if r.path.endswith("/owner")] == ["a"]
+    assert [r.path.split("/")[-2] for r in leader.requests if r.path.endswith("/owner")] == ["new"]

@@ -20,9 +20,9 @@ class Clock:
 def granted(now=0.0):
     clock, lease = Clock(now), Lease()
     lease.renew(now, 10.0, 2.0)
-    tenure = HandleState("a", 5, lease, now)
-    tenure.is_granted = True
-    return Shard("jobs", tenure, clock), tenure, clock
+    handle = HandleState("a", 5, lease, now)
+    handle.is_granted = True
+    return Shard("jobs", handle, clock), handle, clock
 
 
 def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
@@ -46,34 +46,34 @@ def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
 
 
 def test_a_shard_that_is_being_stopped_may_not_be_acted_on_but_knows_its_time_left():
-    shard, tenure, clock = granted()
-    tenure.is_granted = False
+    shard, handle, clock = granted()
+    handle.is_granted = False
     clock.now = 4.9
     assert not shard.may_act()
     assert shard.lease_left_s == pytest.approx(5.0)
 
 
 def test_a_handle_shows_the_current_epoch():
-    shard, tenure, _ = granted()
+    shard, handle, _ = granted()
     assert (shard.namespace, shard.key, shard.epoch) == ("jobs", "a", 5)
-    tenure.epoch = 9
+    handle.epoch = 9
     assert shard.epoch == 9
     assert repr(shard) == "<Shard jobs/a epoch=9>"
 
 
 def test_counted_load_is_reported_as_its_mean_per_second():
-    shard, tenure, _ = granted()
+    shard, handle, _ = granted()
     shard.add_load(3.0)
     shard.add_load()
-    assert tenure.meter.report(2.0, 1.0) == pytest.approx(2.0)
+    assert handle.meter.report(2.0, 1.0) == pytest.approx(2.0)
 
 
 def test_a_gauge_is_time_weighted():
-    shard, tenure, clock = granted()
+    shard, handle, clock = granted()
     shard.set_load(1.0)
     clock.now = 3.0
     shard.set_load(0.0)
-    assert tenure.meter.report(4.0, 1.0) == pytest.approx(0.75)
+    assert handle.meter.report(4.0, 1.0) == pytest.approx(0.75)
 
 
 def test_a_level_that_is_first_known_late_does_not_count_from_before():

@@ -63,7 +63,7 @@ class Process:
         peer = self.peers[owner.address]
         return await peer.here(await peer.switchboard.owned(owner.key))
 
-    async def ask(self, key, **options):
+    async def call(self, key, **options):
         return await self.switchboard.call(key, self.here, self.there, **options)
 
 
@@ -79,19 +79,19 @@ async def test_a_request_is_handled_locally_or_forwarded(peers):
         Process(cluster, "b", peers) as b,
     ):
         await cluster.place({"orders": "a", "mail": "b"})
-        assert (await a.ask("orders"))[0] == (await b.ask("orders"))[0] == "a"
-        assert (await a.ask("mail"))[0] == (await b.ask("mail"))[0] == "b"
+        assert (await a.call("orders"))[0] == (await b.call("orders"))[0] == "a"
+        assert (await a.call("mail"))[0] == (await b.call("mail"))[0] == "b"
         assert (a.resent, b.resent) == (1, 1)
         assert isinstance(a.switchboard.find("orders"), Shard)
-        theirs = a.switchboard.find("mail")
-        assert isinstance(theirs, Owner)
-        assert theirs.address == "b:80"
+        remote_owner = a.switchboard.find("mail")
+        assert isinstance(remote_owner, Owner)
+        assert remote_owner.address == "b:80"
         assert a.switchboard.find("new") is None
 
 
 async def test_an_unknown_shard_is_created(peers):
     async with LocalCluster() as cluster, Process(cluster, "a", peers) as a:
-        assert (await a.ask("new"))[0] == "a"
+        assert (await a.call("new"))[0] == "a"
 
 
 async def test_no_call_is_lost_while_shards_move(peers):
@@ -104,22 +104,22 @@ async def test_no_call_is_lost_while_shards_move(peers):
     ):
         cluster.wire.latency_s = 0.002
         await cluster.place({"orders": "a"})
-        answers = []
+        responses = []
 
         async def keep_asking(process):
             for _ in range(100):
-                answers.append(await process.ask("orders"))
+                responses.append(await process.call("orders"))
                 await asyncio.sleep(0.01)
 
-        asking = [asyncio.create_task(keep_asking(one)) for one in (a, b, c)]
+        tasks = [asyncio.create_task(keep_asking(process)) for process in (a, b, c)]
         for to in ("b", "a", "b"):
             await asyncio.sleep(0.2)
             await cluster.move("orders", to)
-        await asyncio.gather(*asking)
-        assert len(answers) == 300
-        epochs = [epoch for _, epoch in answers]
+        await asyncio.gather(*tasks)
+        assert len(responses) == 300
+        epochs = [epoch for _, epoch in responses]
         assert epochs == sorted(epochs)
-        assert len({name for name, _ in answers}) == 2
+        assert len({name for name, _ in responses}) == 2
 
 
 async def test_a_call_outlives_the_loss_of_its_owner(peers):
@@ -131,7 +131,7 @@ async def test_a_call_outlives_the_loss_of_its_owner(peers):
         await cluster.place({"orders": "a"})
         lost = asyncio.create_task(cluster.expire("a"))
         await cluster.until(lambda: not a.executor.owned("orders"))
-        assert (await b.ask("orders", timeout_s=20))[0] == "b"
+        assert (await b.call("orders", timeout_s=20))[0] == "b"
         await lost
 
 
@@ -146,7 +146,7 @@ async def test_a_request_for_an_unserved_shard_times_out(peers):
         await cluster.until(lambda: not a.executor.owned("orders"))
         began_at = cluster.now()
         with pytest.raises((TimedOut, Misdirected)):
-            await b.ask("orders", timeout_s=0.5)
+            await b.call("orders", timeout_s=0.5)
         assert cluster.now() - began_at < 2
         assert b.resent < 40
         cluster.heal("a")
@@ -177,7 +177,7 @@ async def test_a_shard_is_not_served_before_its_start_has_ended(peers):
         assert a.executor.owned("orders") is None
         assert a.switchboard.find("orders") is None
         began_at = cluster.now()
-        assert (await a.ask("orders"))[0] == "a"
+        assert (await a.call("orders"))[0] == "a"
         assert 0.4 < cluster.now() - began_at < 0.8
 
 
@@ -226,12 +226,12 @@ async def test_a_timeout_says_whether_the_owner_or_the_coordinator_failed(peers)
         await cluster.advance(20)
         for key in ("local", "remote"):
             with pytest.raises(TimedOut, match="1 s: the coordinator is unreachable"):
-                await a.ask(key, timeout_s=1)
+                await a.call(key, timeout_s=1)
         with pytest.raises(Unreachable, match=f"coordinator {cluster.url}"):
-            await a.ask("unknown", timeout_s=1)
+            await a.call("unknown", timeout_s=1)
 
 
 async def test_a_timeout_during_a_slow_local_start_says_so(peers):
     async with LocalCluster() as cluster, Process(cluster, "a", peers, start_s=3) as a:
         with pytest.raises(TimedOut, match="1 s: it is assigned to this executor"):
-            await a.ask("orders", timeout_s=1)
+            await a.call("orders", timeout_s=1)

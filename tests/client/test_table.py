@@ -14,15 +14,17 @@ E1 = RoutedExecutor("10.0.0.1:1", "h1", "z1")
 E2 = RoutedExecutor("10.0.0.2:1", "h2", "z2")
 
 
-def answer(kind, revision, cluster="c1", **parts):
+def routing_response(kind, revision, cluster="c1", **parts):
     parts.setdefault("executors", {"e1": E1, "e2": E2})
     return RoutingAnswer(kind=kind, cursor=f"{cluster}:{revision}", **parts)
 
 
 def table():
-    made = RoutingTable()
-    made.apply(answer("snapshot", 5, owners={"a": ("e1", 1), "b": ("e2", 2)}, parked=["p"]))
-    return made
+    routing_table = RoutingTable()
+    routing_table.apply(
+        routing_response("snapshot", 5, owners={"a": ("e1", 1), "b": ("e2", 2)}, parked=["p"])
+    )
+    return routing_table
 
 
 def test_an_owner_comes_with_its_address():
@@ -34,27 +36,27 @@ def test_an_owner_comes_with_its_address():
 
 def test_a_delta_changes_what_it_names_and_nothing_else():
     routes = table()
-    assert routes.apply(answer("delta", 6, owners={"a": ("e2", 3)}))
+    assert routes.apply(routing_response("delta", 6, owners={"a": ("e2", 3)}))
     assert routes.owner("a") == Owner("a", "e2", 3, "10.0.0.2:1", "h2", "z2")
     assert routes.owner("b").epoch == 2
 
 
 def test_a_move_shows_where_the_shard_goes_until_it_is_there():
     routes = table()
-    routes.apply(answer("delta", 6, owners={"a": ("e1", 1)}, moving={"a": "e2"}))
+    routes.apply(routing_response("delta", 6, owners={"a": ("e1", 1)}, moving={"a": "e2"}))
     assert (routes.owner("a").moving_to, routes.owner("a").moving_to_address) == ("e2", E2.address)
-    routes.apply(answer("delta", 7, owners={"a": ("e2", 3)}))
+    routes.apply(routing_response("delta", 7, owners={"a": ("e2", 3)}))
     assert routes.owner("a").moving_to is None
 
 
 def test_removed_and_parked_shards_have_no_owner():
     routes = table()
-    routes.apply(answer("delta", 6, removed=["a"], parked=["b"]))
+    routes.apply(routing_response("delta", 6, removed=["a"], parked=["b"]))
     assert routes.owner("a") is None
     assert routes.owner("b") is None
     assert routes.is_parked("b")
     assert routes.is_parked("p")
-    routes.apply(answer("delta", 7, owners={"b": ("e1", 9)}, removed=["p"]))
+    routes.apply(routing_response("delta", 7, owners={"b": ("e1", 9)}, removed=["p"]))
     assert not routes.is_parked("b")
     assert not routes.is_parked("p")
 
@@ -62,35 +64,35 @@ def test_removed_and_parked_shards_have_no_owner():
 def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards():
     routes = table()
     assert routes.owner("a").address == "10.0.0.1:1"
-    routes.apply(answer("delta", 6, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
+    routes.apply(routing_response("delta", 6, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
     assert routes.owner("a").address == "10.0.0.9:1"
     assert routes.owner("b").address == "10.0.0.2:1"
 
 
 def test_an_older_answer_of_the_same_cluster_is_dropped():
     routes = table()
-    assert not routes.apply(answer("snapshot", 4, owners={}))
-    assert not routes.apply(answer("delta", 4, owners={"a": ("e2", 0)}))
+    assert not routes.apply(routing_response("snapshot", 4, owners={}))
+    assert not routes.apply(routing_response("delta", 4, owners={"a": ("e2", 0)}))
     assert routes.owner("a").executor == "e1"
 
 
 def test_a_snapshot_of_another_cluster_replaces_the_table_and_a_delta_does_not():
     routes = table()
-    assert not routes.apply(answer("delta", 1, "c2", owners={"a": ("e2", 9)}))
-    assert routes.apply(answer("snapshot", 1, "c2", owners={"a": ("e2", 9)}))
+    assert not routes.apply(routing_response("delta", 1, "c2", owners={"a": ("e2", 9)}))
+    assert routes.apply(routing_response("snapshot", 1, "c2", owners={"a": ("e2", 9)}))
     assert routes.owners() == {"a": Owner("a", "e2", 9, "10.0.0.2:1", "h2", "z2")}
 
 
 def test_a_delta_before_the_first_snapshot_is_ignored():
-    assert not RoutingTable().apply(answer("delta", 1, owners={"a": ("e1", 1)}))
+    assert not RoutingTable().apply(routing_response("delta", 1, owners={"a": ("e1", 1)}))
 
 
 def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard():
     routes = table()
-    routes.apply(answer("delta", 6, owners={"b": ("e1", 3)}, moving={"b": "e2"}))
+    routes.apply(routing_response("delta", 6, owners={"b": ("e1", 3)}, moving={"b": "e2"}))
     routes.prune()
     assert set(routes._executors) == {"e1", "e2"}
-    routes.apply(answer("delta", 7, executors={}, owners={"b": ("e1", 3)}))
+    routes.apply(routing_response("delta", 7, executors={}, owners={"b": ("e1", 3)}))
     routes.prune()
     assert set(routes._executors) == {"e1"}
     assert routes.owner("b").address == "10.0.0.1:1"
@@ -123,7 +125,7 @@ def test_any_sequence_of_deltas_gives_what_a_snapshot_would(changes, data):
         base = None if after is None else history[after]
         changed = {k: r for k, r in rows.items() if base is None or base.get(k) != r}
         owned = {k: r for k, r in changed.items() if r[0] == "owned"}
-        return answer(
+        return routing_response(
             "snapshot" if base is None else "delta",
             revision,
             owners={k: (r[1], r[3]) for k, r in owned.items()},
@@ -140,20 +142,26 @@ def test_any_sequence_of_deltas_gives_what_a_snapshot_would(changes, data):
         assert routes.apply(reads[-1])
         at = revision
         routes.apply(data.draw(st.sampled_from(reads)))
-    whole = RoutingTable()
-    whole.apply(read(None, len(history) - 1))
-    assert routes.owners() == whole.owners()
-    assert [k for k in "abcd" if routes.is_parked(k)] == [k for k in "abcd" if whole.is_parked(k)]
+    from_snapshot = RoutingTable()
+    from_snapshot.apply(read(None, len(history) - 1))
+    assert routes.owners() == from_snapshot.owners()
+    assert [k for k in "abcd" if routes.is_parked(k)] == [
+        k for k in "abcd" if from_snapshot.is_parked(k)
+    ]
 
 
 def test_owners_are_listed_on_one_thread_while_answers_come_on_another():
-    made = RoutingTable()
-    made.apply(answer("snapshot", 1, owners={str(key): ("e1", 1) for key in range(200)}))
+    routing_table = RoutingTable()
+    routing_table.apply(
+        routing_response("snapshot", 1, owners={str(key): ("e1", 1) for key in range(200)})
+    )
     is_over = threading.Event()
 
     def answers():
         for revision in range(2, 400):
-            made.apply(answer("delta", revision, owners={f"new-{revision}": ("e2", revision)}))
+            routing_table.apply(
+                routing_response("delta", revision, owners={f"new-{revision}": ("e2", revision)})
+            )
         is_over.set()
 
     coming = threading.Thread(target=answers)
@@ -162,7 +170,7 @@ def test_owners_are_listed_on_one_thread_while_answers_come_on_another():
     try:
         coming.start()
         while not is_over.is_set():
-            assert len(made.owners()) >= 200
+            assert len(routing_table.owners()) >= 200
     finally:
         sys.setswitchinterval(before)
         coming.join()

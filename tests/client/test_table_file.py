@@ -30,9 +30,9 @@ FLEET = {"e1": "10.0.0.1:1", "e2": "10.0.0.2:1", "e3": "10.0.0.3:1"}
 
 
 def table(**options):
-    made = RoutingTable(**options)
-    made.apply(TABLE)
-    return made
+    routing_table = RoutingTable(**options)
+    routing_table.apply(TABLE)
+    return routing_table
 
 
 def test_a_table_round_trips(tmp_path):
@@ -92,9 +92,9 @@ def test_a_write_that_fails_leaves_the_older_table_and_no_other_file(tmp_path):
 def test_only_unknown_keys_fall_back_to_hashing():
     routes = table(fallback_fleet=FLEET)
     assert (routes.owner("a").executor, routes.owner("a").epoch) == ("e1", 5)
-    found = routes.owner("unknown")
+    owner = routes.owner("unknown")
     expected = hashed("unknown", sorted(FLEET))
-    assert (found.executor, found.epoch, found.address) == (expected, 0, FLEET[expected])
+    assert (owner.executor, owner.epoch, owner.address) == (expected, 0, FLEET[expected])
     assert routes.owner("bad") is None  # parked shards have no fallback
 
 
@@ -124,10 +124,10 @@ def test_an_empty_fleet_is_refused():
 async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     cluster, namespace, operator, tmp_path
 ):
-    diary, path = CallbackLog(), tmp_path / "routes"
+    callback_log, path = CallbackLog(), tmp_path / "routes"
     await operator.declare_shards(namespace, ["a", "b"])
     async with (
-        diary.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.executor(cluster.endpoints, namespace, "e1"),
         Router(cluster.endpoints, namespace=namespace, table_file=path) as routes,
     ):
         await until(lambda: len(routes) == 2)
@@ -154,7 +154,7 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
         LocalCluster() as cluster,
         cluster.router(table_file=path),
         cluster.router(table_file=tmp_path / "no" / "such") as unkept,
-        cluster.executor("e1", on_start=nothing, on_stop=nothing, leave_timeout_s=0.5),
+        cluster.executor("e1", on_start=noop, on_stop=noop, leave_timeout_s=0.5),
     ):
         await cluster.declare("a")
         await cluster.until(lambda: unkept.owner("a"))
@@ -163,5 +163,5 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
         assert unkept.owner("a")
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass

@@ -33,7 +33,7 @@ class Server:
         """Replace the cluster with an empty one, whose revisions start again."""
         self._clusters += 1
         self._take(begun())
-        self.behind, self.answers = self._copy(), []
+        self.behind, self.handlers = self._copy(), []
         self._history = walk(self._seed * 1000 + self._clusters, self.state, STEPS)
 
     def restart(self) -> None:
@@ -51,25 +51,25 @@ class Server:
         """One node falls behind from here on."""
         self.behind = self._copy()
 
-    async def answer(self, cursor: str | None, *, is_behind: bool = False) -> bytes:
+    async def respond(self, cursor: str | None, *, is_behind: bool = False) -> bytes:
         """Return the response body for a reader at this cursor."""
         cluster_id, _, revision = (cursor or "").partition(":")
         own = f"c{self._clusters}"
         namespace = space(self.behind if is_behind else self.state)
         after = int(revision) if cluster_id == own else None
         table = await RoutingCache().get(namespace, own, RoutingCacheKey(after, False, False))
-        self.answers.append(table.body)
+        self.handlers.append(table.body)
         return table.body
 
     def sees(self) -> object:
         """The whole table, as the state has it."""
         now = space(self.state)
-        found = changes_after(now, None)
+        changes = changes_after(now, None)
         owners = {
-            key: (executor, epoch, found.moving.get(key), now.executors[executor].profile.address)
-            for key, (executor, epoch) in found.owners.items()
+            key: (executor, epoch, changes.moving.get(key), now.executors[executor].profile.address)
+            for key, (executor, epoch) in changes.owners.items()
         }
-        return owners, sorted(found.parked)
+        return owners, sorted(changes.parked)
 
     def _copy(self) -> ClusterState:
         return decode_snapshot([*encode_snapshot(self.state.image())])
@@ -80,13 +80,13 @@ class Server:
 
 
 def seen_by(table: RoutingTable) -> object:
-    whole = table.snapshot()
-    assert whole is not None
+    snapshot = table.snapshot()
+    assert snapshot is not None
     owners = {
-        key: (one.executor, one.epoch, one.moving_to, one.address)
-        for key, one in table.owners().items()
+        key: (owner.executor, owner.epoch, owner.moving_to, owner.address)
+        for key, owner in table.owners().items()
     }
-    return owners, whole.parked
+    return owners, snapshot.parked
 
 
 def taken(table: RoutingTable, body: bytes) -> bool:
@@ -107,29 +107,29 @@ async def test_a_routers_table_is_the_servers_whatever_came_in_between() -> None
                     server.change()
                 case "read":
                     cursor = None if table.cursor is None else str(table.cursor)
-                    body = await server.answer(cursor)
+                    body = await server.respond(cursor)
                     kinds[msgspec.json.decode(body, type=RoutingAnswer).kind] += 1
                     assert taken(table, body)
                     assert seen_by(table) == server.sees()
                     table.prune()
                     assert seen_by(table) == server.sees()
-                case "late" if server.answers:
+                case "late" if server.handlers:
                     before = table.cursor
-                    taken(table, rng.choice(server.answers))
+                    taken(table, rng.choice(server.handlers))
                     assert before is None or not _has_gone_back(before, table)
                 case "lag":
                     server.lag()
                 case "behind":
                     before = table.cursor
-                    await server.answer(None if before is None else str(before), is_behind=True)
-                    taken(table, server.answers[-1])
+                    await server.respond(None if before is None else str(before), is_behind=True)
+                    taken(table, server.handlers[-1])
                     assert before is None or not _has_gone_back(before, table)
                 case "restart":
                     server.restart()
                 case "forget":
                     server.forget()
         cursor = None if table.cursor is None else str(table.cursor)
-        assert taken(table, await server.answer(cursor))
+        assert taken(table, await server.respond(cursor))
         assert seen_by(table) == server.sees()
     assert kinds["delta"] > SEEDS
     assert kinds["snapshot"] > 2 * SEEDS  # gaps, restarts and clusters, not only the first of each

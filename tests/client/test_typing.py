@@ -24,7 +24,7 @@ WRONG = {
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
-def strictly(*files):
+def run_mypy(*files):
     """Run mypy on the files, ignoring errors in the modules that they import."""
     return subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", *files],
@@ -37,7 +37,7 @@ def strictly(*files):
 
 
 def test_user_code_is_strictly_typed():
-    done = strictly(HERE / "user_code.py", HERE / "testing" / "user_tests.py")
+    done = run_mypy(HERE / "user_code.py", HERE / "testing" / "user_tests.py")
     assert done.returncode == 0, done.stdout
 
 
@@ -48,6 +48,6 @@ def test_type_errors_are_reported(tmp_path):
     ]
     wrong = tmp_path / "wrong.py"
     wrong.write_text("\n".join([*head, *(f"    {line}" for line in WRONG.values()), ""]))
-    told = strictly(wrong).stdout.splitlines()
-    found = {int(line.split(":")[1]) for line in told if ": error:" in line}
-    assert found == {len(head) + 1 + at for at in range(len(WRONG))}, told
+    output = run_mypy(wrong).stdout.splitlines()
+    error_lines = {int(line.split(":")[1]) for line in output if ": error:" in line}
+    assert error_lines == {len(head) + 1 + at for at in range(len(WRONG))}, output

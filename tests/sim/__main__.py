@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.sim.runner import OtherSource, Request, repeat_command, run
+from tests.sim.runner import Request, SourceMismatch, repeat_command, run
 from tests.sim.scopes import CONSENSUS, SCOPES
 from tests.sim.shrink import shrink
 
@@ -75,24 +75,22 @@ def main(arguments: list[str] | None = None) -> int:
         metavar="S",
         help="seconds to spend minimizing the first failing script",
     )
-    asked = parser.parse_args(arguments)
-    if asked.only is not None and (len(asked.seeds) > 1 or asked.resume is not None):
+    args = parser.parse_args(arguments)
+    if args.only is not None and (len(args.seeds) > 1 or args.resume is not None):
         parser.error("--only is for one seed, and for none that is kept")
-    named = (name for names in asked.without for name in names.split(",") if name)
+    named = (name for names in args.without for name in names.split(",") if name)
     without = tuple(dict.fromkeys(named))
-    if (unknown := _unknown(without, SCOPES[asked.scope].rules)) is not None:
+    if (unknown := _unknown(without, SCOPES[args.scope].rules)) is not None:
         parser.error(f"--without: {unknown}")
-    request = Request(
-        asked.seeds, without, asked.jobs, asked.resume, only=asked.only, scope=asked.scope
-    )
+    request = Request(args.seeds, without, args.jobs, args.resume, only=args.only, scope=args.scope)
     try:
         summary = run(request, sys.stderr)
-    except OtherSource as error:
+    except SourceMismatch as error:
         print(error, file=sys.stderr)
         return 2
-    if asked.shrink and summary["first_failure"] is not None:
-        _shrink(summary["first_failure"], request, asked.shrink)
-    print(json.dumps(summary) if asked.json else _told(summary), flush=True)
+    if args.shrink and summary["first_failure"] is not None:
+        _shrink(summary["first_failure"], request, args.shrink)
+    print(json.dumps(summary) if args.json else _format_summary(summary), flush=True)
     return 1 if summary["failed"] else 0
 
 
@@ -113,14 +111,14 @@ def _shrink(failure: Any, request: Request, seconds: float) -> None:
     repeat = repeat_command(seed, request.without, short.numbers, scope=request.scope)
     failure["repeat"] = repeat
     print(
-        f"seed {seed} shrunk from {short.former} faults to {len(short.events)}:\n"
+        f"seed {seed} shrunk from {short.original_length} faults to {len(short.events)}:\n"
         + "".join(f"  {event}\n" for event in short.events)
-        + f"  {short.what}\n  repeat: {repeat}",
+        + f"  {short.violation}\n  repeat: {repeat}",
         file=sys.stderr,
     )
 
 
-def _told(summary: dict[str, object]) -> str:
+def _format_summary(summary: dict[str, object]) -> str:
     return "  ".join(f"{key}: {value}" for key, value in summary.items())
 
 

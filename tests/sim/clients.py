@@ -22,22 +22,22 @@ from coordinator.core.model.types import (
     TargetKind,
 )
 from tests.sim import registers
+from tests.sim.checker import Violation
 from tests.sim.cluster import SimCluster
-from tests.sim.ledger import Violation
 from tests.sim.linearizable import UNKNOWN, Operation, Undecided, explain
-from tests.sim.machine import Books
+from tests.sim.machine import SimStateMachine
 from tests.sim.node import SimNode
 from tests.store.encoding import encode_entry
 
-SPACE: Final = "s"
+NAMESPACE: Final = "s"
 OWNERS: Final = ("e1", "e2", "e3")
 DRAINED: Final = ("d1", "d2")
 PINNED: Final = ("0", "1")
 MOVED: Final = ("2", "3")
 CLIENTS: Final = 4
-ANSWER_S: Final = 0.8
+REQUEST_TIMEOUT_S: Final = 0.8
 """Request timeout, after which the client tries another node or gives up."""
-PATIENCE_S: Final = 3.0
+OPERATION_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = (0.05, 0.4)
 OPERATIONS_MAX: Final = 300
 """Limit per key."""
@@ -53,7 +53,7 @@ class Call:
     name: str
     argument: Any
     called_s: float
-    ask: Callable[[SimNode, "Call", int], None]
+    send: Callable[[SimNode, "Call", int], None]
     may_repeat: bool
     tries: int = 0
     refused: int = 0
@@ -77,7 +77,7 @@ class Clients:
 
     def start(self) -> None:
         """Create the namespace, then start the clients."""
-        self._set_up(_founding())
+        self._set_up(_setup_commands())
 
     def _set_up(self, left: list[c.Command]) -> None:
         if not left:
@@ -87,7 +87,7 @@ class Clients:
         entry = c.Once(key=f"set-up {len(left)}", digest="", command=left[0])
         over: list[bool] = []
 
-        def told(kind: str, _result: Any) -> None:
+        def on_result(kind: str, _result: Any) -> None:
             if kind == "done" and not over:
                 over.append(True)
                 self._set_up(left[1:])
@@ -96,7 +96,7 @@ class Clients:
             if not over and not self._is_closed:
                 node = self._node()
                 if node is not None:
-                    node.submit(encode_entry(entry), told)
+                    node.submit(encode_entry(entry), on_result)
                 self.world.after(0.3, again)
 
         again()
@@ -122,20 +122,20 @@ class Clients:
             entry = c.Once(key=f"key {self._count}", digest=name, command=command)
         payload = encode_entry(entry)
 
-        def ask(node: SimNode, call: Call, attempt: int) -> None:
-            node.submit(payload, partial(self._told, call, attempt, node.name))
+        def send(node: SimNode, call: Call, attempt: int) -> None:
+            node.submit(payload, partial(self._on_result, call, attempt, node.name))
 
-        return Call(client, register, name, argument, self.world.now, ask, has_key)
+        return Call(client, register, name, argument, self.world.now, send, has_key)
 
-    def _look_up(self, client: str, register: str, read: Callable[[Books], Any]) -> Call:
-        def ask(node: SimNode, call: Call, attempt: int) -> None:
+    def _look_up(self, client: str, register: str, read: Callable[[SimStateMachine], Any]) -> Call:
+        def send(node: SimNode, call: Call, attempt: int) -> None:
             if (
-                self.cluster.ledger.lost_from is None
-                or SPACE in node.machine.registry.state.namespaces
+                self.cluster.checker.lost_from is None
+                or NAMESPACE in node.machine.registry.state.namespaces
             ):
-                node.look_up(read, partial(self._told, call, attempt, node.name))
+                node.look_up(read, partial(self._on_result, call, attempt, node.name))
 
-        return Call(client, register, "read", None, self.world.now, ask, may_repeat=True)
+        return Call(client, register, "read", None, self.world.now, send, may_repeat=True)
 
     def _pin(self, client: str) -> Call:
         key = self.rng.choice(PINNED)
@@ -144,10 +144,10 @@ class Clients:
         match self.rng.choices(("pin", "unpin", "read"), (4, 1, 4))[0]:
             case "pin":
                 executor, note = self.rng.choice(OWNERS), f"note {self._count}"
-                command = c.PinShard(namespace=SPACE, key=key, executor=executor, note=note)
+                command = c.PinShard(namespace=NAMESPACE, key=key, executor=executor, note=note)
                 return self._write(client, register, "pin", (executor, note), command)
             case "unpin":
-                command = c.UnpinShard(namespace=SPACE, key=key)
+                command = c.UnpinShard(namespace=NAMESPACE, key=key)
                 return self._write(client, register, "unpin", None, command)
             case _:
                 return self._look_up(client, register, partial(_read_pin, key))
@@ -160,7 +160,7 @@ class Clients:
             case "drain":
                 name = f"drain-{self._count}"
                 command = c.StartDrain(
-                    namespace=SPACE,
+                    namespace=NAMESPACE,
                     id=name,
                     kind=TargetKind.EXECUTOR,
                     target=target,
@@ -170,7 +170,7 @@ class Clients:
                 )
                 return self._write(client, register, "drain", name, command)
             case "undrain":
-                command = c.EndDrain(namespace=SPACE, kind=TargetKind.EXECUTOR, target=target)
+                command = c.EndDrain(namespace=NAMESPACE, kind=TargetKind.EXECUTOR, target=target)
                 return self._write(client, register, "undrain", target, command)
             case _:
                 return self._look_up(client, register, partial(_read_drain, target))
@@ -179,16 +179,18 @@ class Clients:
         key = self.rng.choice(MOVED)
         register = f"own:{key}"
         command: c.Command
-        seen = [o for o in self.history.get(register, ())[-8:] if o.name == "read"]
-        match self.rng.choices(("move", "release", "read"), (3, 3 if seen else 0, 5))[0]:
+        reads = [o for o in self.history.get(register, ())[-8:] if o.name == "read"]
+        match self.rng.choices(("move", "release", "read"), (3, 3 if reads else 0, 5))[0]:
             case "move":
                 target = self.rng.choice(OWNERS)
-                command = c.MoveShard(namespace=SPACE, key=key, target=target, at_ms=self._count)
+                command = c.MoveShard(
+                    namespace=NAMESPACE, key=key, target=target, at_ms=self._count
+                )
                 return self._write(client, register, "move", target, command)
             case "release":
-                executor, _, epoch = seen[-1].result
+                executor, _, epoch = reads[-1].result
                 command = c.Acknowledge(
-                    namespace=SPACE,
+                    namespace=NAMESPACE,
                     executor=executor,
                     incarnation=executor,
                     released=(Claim(key=key, epoch=epoch),),
@@ -217,7 +219,7 @@ class Clients:
     def _try(self, call: Call) -> None:
         if call.is_over:
             return
-        if self.world.now - call.called_s > PATIENCE_S or self._is_closed:
+        if self.world.now - call.called_s > OPERATION_TIMEOUT_S or self._is_closed:
             self._give_up(call)
             return
         node = self._node()
@@ -225,10 +227,10 @@ class Clients:
             self.world.after(0.1, self._try, call)
             return
         call.tries += 1
-        self.world.after(ANSWER_S, self._unanswered, call, call.tries)
-        call.ask(node, call, call.tries)
+        self.world.after(REQUEST_TIMEOUT_S, self._on_timeout, call, call.tries)
+        call.send(node, call, call.tries)
 
-    def _told(self, call: Call, attempt: int, name: str, kind: str, result: Any) -> None:
+    def _on_result(self, call: Call, attempt: int, name: str, kind: str, result: Any) -> None:
         if call.is_over:
             return
         match kind:
@@ -241,9 +243,9 @@ class Clients:
                 if attempt == call.tries:
                     self.world.after(self.rng.uniform(0.02, 0.2), self._try, call)
             case _ if attempt == call.tries:
-                self._unanswered(call, attempt)
+                self._on_timeout(call, attempt)
 
-    def _unanswered(self, call: Call, attempt: int) -> None:
+    def _on_timeout(self, call: Call, attempt: int) -> None:
         if call.is_over or attempt != call.tries or call.refused == call.tries:
             return
         if call.may_repeat and self.rng.random() < 0.8:
@@ -261,8 +263,10 @@ class Clients:
 
     def _record(self, call: Call, result: Any) -> None:
         returned_s = math.inf if result is UNKNOWN else self.world.now
-        made = Operation(call.client, call.name, call.argument, call.called_s, result, returned_s)
-        self.history.setdefault(call.register, []).append(made)
+        operation = Operation(
+            call.client, call.name, call.argument, call.called_s, result, returned_s
+        )
+        self.history.setdefault(call.register, []).append(operation)
         self._finish(call)
 
     def _finish(self, call: Call) -> None:
@@ -281,7 +285,7 @@ class Clients:
         """Start no more operations. Pending ones may still complete."""
         self._is_closed = True
 
-    def judge(self, last: Books) -> None:
+    def check_final_state(self, last: SimStateMachine) -> None:
         """Check that each register's history, including its final state, is linearizable."""
         for call in list(self._calls):
             self._give_up(call)
@@ -291,11 +295,11 @@ class Clients:
             read = {"pin": _read_pin, "drain": _read_drain, "own": _read_owner}[kind]
             history = [*operations, Operation("end", "read", None, now, read(key, last), now)]
             try:
-                found = self._explain(kind, history)
+                violation = self._explain(kind, history)
             except Undecided as undecided:
                 raise Violation(f"{register} is not decided: {undecided}") from undecided
-            if found is not None:
-                raise Violation(f"{register} is not linearizable: {found}")
+            if violation is not None:
+                raise Violation(f"{register} is not linearizable: {violation}")
 
     def _explain(self, kind: str, history: list[Operation]) -> str | None:
         match kind:
@@ -304,21 +308,21 @@ class Clients:
             case "drain":
                 return explain(history, registers.drained, "")
             case _:
-                first = registers.Owned(OWNERS[0], None, 0, is_told=False)
+                first = registers.Owned(OWNERS[0], None, 0, is_epoch_known=False)
                 return explain(history, registers.owned, first)
 
 
-def _founding() -> list[c.Command]:
+def _setup_commands() -> list[c.Command]:
     policy = Policy(handoff=HandoffPolicy(warmup=False))
     return [
         c.Bootstrap(cluster_id="sim", epoch_base=1),
         c.CreateNamespace(
-            namespace=SPACE, kind=NamespaceKind.FIXED, shard_count=4, policy=policy, at_ms=1
+            namespace=NAMESPACE, kind=NamespaceKind.FIXED, shard_count=4, policy=policy, at_ms=1
         ),
-        c.CloseWindow(namespace=SPACE, created_revision=1, at_ms=1),
+        c.CloseWindow(namespace=NAMESPACE, created_revision=1, at_ms=1),
         *[
             c.JoinExecutor(
-                namespace=SPACE,
+                namespace=NAMESPACE,
                 executor=name,
                 incarnation=name,
                 profile=ExecutorProfile(host=name),
@@ -327,7 +331,7 @@ def _founding() -> list[c.Command]:
             for name in (*OWNERS, *DRAINED)
         ],
         c.AssignShards(
-            namespace=SPACE,
+            namespace=NAMESPACE,
             placements=tuple(Placement(key=key, executor=OWNERS[0]) for key in (*PINNED, *MOVED)),
             cause=Cause.PLACED,
             at_ms=1,
@@ -335,16 +339,16 @@ def _founding() -> list[c.Command]:
     ]
 
 
-def _read_pin(key: str, books: Books) -> registers.Pinned:
-    shard = books.registry.state.namespaces[SPACE].shards[key]
+def _read_pin(key: str, machine: SimStateMachine) -> registers.Pinned:
+    shard = machine.registry.state.namespaces[NAMESPACE].shards[key]
     return registers.Pinned(shard.pin, shard.pin_note)
 
 
-def _read_drain(target: str, books: Books) -> str:
-    drain = books.registry.state.namespaces[SPACE].drains.get((TargetKind.EXECUTOR, target))
+def _read_drain(target: str, machine: SimStateMachine) -> str:
+    drain = machine.registry.state.namespaces[NAMESPACE].drains.get((TargetKind.EXECUTOR, target))
     return "" if drain is None else drain.id
 
 
-def _read_owner(key: str, books: Books) -> tuple[str, str | None, int]:
-    shard = books.registry.state.namespaces[SPACE].shards[key]
+def _read_owner(key: str, machine: SimStateMachine) -> tuple[str, str | None, int]:
+    shard = machine.registry.state.namespaces[NAMESPACE].shards[key]
     return shard.executor or "", shard.target, shard.epoch

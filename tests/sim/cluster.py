@@ -11,8 +11,8 @@ from coordinator.consensus.patches.base import MemberOptions, RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.patches.membership import REMOVED
 from coordinator.consensus.storage.disk import JournalRefused
+from tests.sim.checker import ConsensusChecker, Violation
 from tests.sim.disk import SimDisk
-from tests.sim.ledger import Ledger, Violation
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -55,11 +55,11 @@ class SimCluster:
         self.seed = seed
         self.world = World(seed)
         self.network = Network(self.world, delay_s, stray_ratio)
-        self.ledger = Ledger()
+        self.checker = ConsensusChecker()
         self.names = [f"n{number + 1}" for number in range(size)]
         self.peers = dict.fromkeys(self.names[:founders], self.names[:founders])
         """The members in each node's settings. A machine without settings does not start."""
-        self.ledger.members = Membership(0, {name: f"{name}:1" for name in self.peers})
+        self.checker.members = Membership(0, {name: f"{name}:1" for name in self.peers})
         self.bootstrap = False
         self.nodes: dict[str, SimNode] = {}
         self.disks = {name: SimDisk(name) for name in self.names} if has_disks else {}
@@ -72,7 +72,7 @@ class SimCluster:
         self._patches = patches
         self._parts = (batch_bytes, chunk_bytes)
         self._compaction_entries = compaction_entries
-        self._lives = dict.fromkeys(self.names, 0)
+        self._runs_by_key = dict.fromkeys(self.names, 0)
 
     def config(self, name: str) -> ConsensusConfig:
         """Return a node's configuration. Its addresses are unused."""
@@ -102,20 +102,20 @@ class SimCluster:
             self._broken.discard(name)
             if name in self.disks:
                 self.disks[name].fault = None
-            self._lives[name] += 1
+            self._runs_by_key[name] += 1
             try:
-                node = SimNode(self, name, self._lives[name])
+                node = SimNode(self, name, self._runs_by_key[name])
             except JournalRefused as refusal:
                 if REMOVED not in str(refusal):
                     raise
                 self.retire(name)
                 return
-            self.nodes[name] = self.network.stations[name] = node
+            self.nodes[name] = self.network.endpoints[name] = node
 
     @property
     def members(self) -> list[str]:
         """The committed members."""
-        return sorted(self.ledger.members.addresses) or self.names
+        return sorted(self.checker.members.addresses) or self.names
 
     def provision(self, name: str) -> None:
         """Give a stopped machine an empty disk, and settings that list the current members."""
@@ -125,7 +125,7 @@ class SimCluster:
 
     def retire(self, name: str) -> None:
         """Restart a node empty after it exited as a removed member, so that it can join again."""
-        if name in self.ledger.members.voters and name not in self.ledger.members.removed:
+        if name in self.checker.members.voters and name not in self.checker.members.removed:
             raise Violation(f"{name} exits although it was never removed")
         if name in self.nodes:
             self.kill(name)
@@ -137,7 +137,7 @@ class SimCluster:
         node = self.nodes.pop(name)
         node.is_alive = False
         self.network.forget(name)
-        del self.network.stations[name]
+        del self.network.endpoints[name]
 
     def lose_power(self, name: str) -> None:
         """Kill the process in the middle of a step and schedule its restart."""
@@ -168,7 +168,9 @@ class SimCluster:
         """Whether all members vote, follow one leader and have applied the same entries."""
         nodes = [self.nodes[name] for name in self.members if name in self.nodes]
         lists = [node.raft.quorum.latest for node in nodes]
-        if any(latest.learner or latest.version != self.ledger.members.version for latest in lists):
+        if any(
+            latest.learner or latest.version != self.checker.members.version for latest in lists
+        ):
             return False
         if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.base import RaftPatch
+from tests.sim.checker import Violation
 from tests.sim.clients import Clients
 from tests.sim.cluster import SimCluster
 from tests.sim.faults import Event, Injector, draw
-from tests.sim.ledger import Violation
 
 FAULTS_S = 14.0
 CALM_S = 12.0
@@ -26,7 +26,7 @@ class Outcome:
     """The result of one seed."""
 
     seed: int
-    what: str | None
+    violation: str | None
     """The violation, or None if every invariant held."""
     crashes: int
     partitions: int
@@ -43,7 +43,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Mix:
+class SimConfig:
     """The random parameters of one seed."""
 
     delay_s: tuple[float, float]
@@ -66,13 +66,13 @@ class Mix:
     """If the members change, how many of the machines form the cluster at first."""
 
 
-def draw_mix(seed: int) -> Mix:
+def draw_config(seed: int) -> SimConfig:
     """Draw the parameters from a separate generator, so disabling a patch does not change them."""
     rng = random.Random(f"mix {seed}")
     # With five nodes a false majority does not need all the other nodes, so stray messages expose
     # more bugs.
     strays = {3: (0.0, 0.0, 0.02), 5: (0.0, 0.15, 0.15)}
-    mix = Mix(
+    config = SimConfig(
         delay_s=rng.choice([(0.0002, 0.002), (0.001, 0.02), (0.001, 0.02), (0.001, 0.15)]),
         batch_bytes=rng.choice([800, 800, 1600, 65_536]),  # above the largest entry: `bounded`
         chunk_bytes=rng.choice([64, 256, 2048]),
@@ -86,9 +86,9 @@ def draw_mix(seed: int) -> Mix:
         skew=rng.choice([0.0, 0.01, 0.01, 0.1]),
         stray_ratio=rng.choice(strays[size]),
     )
-    if mix.has_disks and rng.random() < 0.6:
-        return replace(mix, size=5, founders=rng.choice([1, 3, 3, 5]), fault_every_s=(0.1, 0.6))
-    return mix
+    if config.has_disks and rng.random() < 0.6:
+        return replace(config, size=5, founders=rng.choice([1, 3, 3, 5]), fault_every_s=(0.1, 0.6))
+    return config
 
 
 class Scenario:
@@ -98,59 +98,59 @@ class Scenario:
         self, seed: int, patches: Sequence[type[RaftPatch]], only: Collection[int] | None = None
     ) -> None:
         self.seed = seed
-        self.mix = mix = draw_mix(seed)
+        self.config = config = draw_config(seed)
         self.cluster = SimCluster(
             f"consensus {seed}",
             patches=patches,
-            delay_s=mix.delay_s,
-            batch_bytes=mix.batch_bytes,
-            chunk_bytes=mix.chunk_bytes,
-            compaction_entries=mix.compaction_entries,
-            size=mix.size,
-            has_disks=mix.has_disks,
-            skew=mix.skew,
-            stray_ratio=mix.stray_ratio,
-            founders=mix.founders,
+            delay_s=config.delay_s,
+            batch_bytes=config.batch_bytes,
+            chunk_bytes=config.chunk_bytes,
+            compaction_entries=config.compaction_entries,
+            size=config.size,
+            has_disks=config.has_disks,
+            skew=config.skew,
+            stray_ratio=config.stray_ratio,
+            founders=config.founders,
         )
         self.world, self.network = self.cluster.world, self.cluster.network
         self.injector = Injector(
-            self.cluster, is_reckless=mix.is_reckless, has_crashes=mix.has_crashes
+            self.cluster, is_reckless=config.is_reckless, has_crashes=config.has_crashes
         )
         self.clients = Clients(self.cluster, seed)
         self.script = [e for e in self._draw_script() if only is None or e.number in only]
         self.command = 0
-        self.is_calm = False
+        self.have_faults_ended = False
 
     def _draw_script(self) -> tuple[Event, ...]:
         return draw(
             self.seed,
             self.cluster.names,
-            has_disks=self.mix.has_disks,
-            every_s=self.mix.fault_every_s,
+            has_disks=self.config.has_disks,
+            every_s=self.config.fault_every_s,
             end_s=BOOT_S + FAULTS_S,
-            changes_members=self.mix.founders is not None,
+            changes_members=self.config.founders is not None,
         )
 
     def run(self) -> Outcome:
         """Run the fault and recovery phases, stopping at the first violation."""
-        what = None
+        failure = None
         try:
             self._run()
         except Violation as violation:
-            what = str(violation)
-        ledger = self.cluster.ledger
+            failure = str(violation)
+        checker = self.cluster.checker
         return Outcome(
             seed=self.seed,
-            what=what,
+            violation=failure,
             crashes=self.injector.crashes,
             partitions=self.injector.partitions,
-            terms=max(ledger.leaders, default=0),
-            committed=max(ledger.entries),
-            confirmed=ledger.confirmed_terms,
+            terms=max(checker.leaders, default=0),
+            committed=max(checker.entries),
+            confirmed=checker.confirmed_terms,
             losses=self.injector.losses,
             operations=self.clients.operations,
-            recoveries=len(ledger.recoveries),
-            changes=ledger.members.version,
+            recoveries=len(checker.recoveries),
+            changes=checker.members.version,
         )
 
     def _run(self) -> None:
@@ -159,11 +159,11 @@ class Scenario:
             world.at(world.rng.uniform(0, BOOT_S), cluster.boot, name)
         self.network.start(cluster.names)
         for event in self.script:
-            world.at(event.at_s, self.injector.carry_out, event)
+            world.at(event.at_s, self.injector.inject, event)
         world.at(BOOT_S, self._bursts)
         world.at(BOOT_S, self.clients.start)
         world.run_until(BOOT_S + FAULTS_S)
-        self.is_calm = True
+        self.have_faults_ended = True
         self.injector.end()
         world.run_until(world.now + REST_S)  # lets a partitioned leader step down
         self.clients.close()
@@ -180,11 +180,11 @@ class Scenario:
     def _judge(self) -> None:
         nodes = [self.cluster.nodes[name] for name in self.cluster.members]
         for node in nodes:
-            self.cluster.ledger.settles(node.life, set(node.machine.commands))
+            self.cluster.checker.check_final_commands(node.node_id, set(node.machine.commands))
         if len({node.machine.registry.digest() for node in nodes}) != 1:
             raise Violation(f"the states differ at one index: {self._positions()}")
-        if self.cluster.ledger.lost_from is None:
-            self.clients.judge(nodes[0].machine)
+        if self.cluster.checker.lost_from is None:
+            self.clients.check_final_state(nodes[0].machine)
 
     def _positions(self) -> str:
         return ", ".join(node.position() for node in self.cluster.nodes.values())
@@ -193,20 +193,20 @@ class Scenario:
         leader = next(n for n in self.cluster.nodes.values() if n.raft.is_ready_leader)
         self.command += 1
         leader.propose(self.command)
-        acknowledged = self.cluster.ledger.acknowledged
+        acknowledged = self.cluster.checker.acknowledged
         self.world.run_until(self.world.now + 1.0, lambda: self.command in acknowledged)
         if self.command not in acknowledged:
             raise Violation("a command in calm is not applied within a second")
 
     def _bursts(self) -> None:
         """Send bursts of numbered commands to nodes that consider themselves leader."""
-        if self.is_calm:
+        if self.have_faults_ended:
             return
         rng = self.world.rng
         self.world.after(rng.uniform(0.02, 0.4), self._bursts)
         for node in list(self.cluster.nodes.values()):
             if node.is_listening and node.raft.engine.is_leader and rng.random() < 0.7:
-                for _ in range(rng.randint(1, self.mix.burst)):
+                for _ in range(rng.randint(1, self.config.burst)):
                     self.command += 1
                     node.propose(self.command)
 

@@ -53,8 +53,8 @@ class Event:
     """The message loss ratio. For an interrupted commit, decides whether it is stored."""
 
     def __str__(self) -> str:
-        what = f"{self.kind} {' '.join(self.names)}"
-        return f"{self.number:3}  {self.at_s:7.3f} s  {what:24} for {self.span_s:.2f} s"
+        description = f"{self.kind} {' '.join(self.names)}"
+        return f"{self.number:3}  {self.at_s:7.3f} s  {description:24} for {self.span_s:.2f} s"
 
 
 def draw(
@@ -73,7 +73,7 @@ def draw(
     at_s = rng.uniform(0.0, 1.0)
     while at_s < end_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
-        one, other = rng.sample(names, 2)
+        first, other = rng.sample(names, 2)
         pair = kind in ("sever", "block_pair", "block_one_way", "lose_one_way", "lose_two")
         spans = SEVERE_S if kind == "pause_long" else SPANS_S
         events.append(
@@ -81,7 +81,7 @@ def draw(
                 number=len(events),
                 at_s=at_s,
                 kind=kind,
-                names=() if kind == "crash_all" else (one, other) if pair else (one,),
+                names=() if kind == "crash_all" else (first, other) if pair else (first,),
                 span_s=rng.choice(spans) * rng.uniform(0.5, 1.0),
                 share=rng.random(),
             )
@@ -106,7 +106,7 @@ class Injector:
         self.partitions = 0
         self.is_over = False
 
-    def carry_out(self, event: Event) -> None:
+    def inject(self, event: Event) -> None:
         """Inject one fault, if it is allowed now."""
         if not self.is_over:
             getattr(self, f"_{event.kind}")(event)
@@ -140,12 +140,12 @@ class Injector:
             self.cluster.world.after(span_s, network.unblock, sender, receiver)
 
     def _block_pair(self, event: Event) -> None:
-        one, other = event.names
-        self._block([(one, other), (other, one)], event.span_s)
+        first, other = event.names
+        self._block([(first, other), (other, first)], event.span_s)
 
     def _block_one_way(self, event: Event) -> None:
-        one, other = event.names
-        self._block([(one, other)], event.span_s)
+        first, other = event.names
+        self._block([(first, other)], event.span_s)
 
     def _isolate(self, event: Event) -> None:
         (alone,) = event.names
@@ -153,10 +153,10 @@ class Injector:
         self._block([(alone, o) for o in others] + [(o, alone) for o in others], event.span_s)
 
     def _lose_one_way(self, event: Event) -> None:
-        one, other = event.names
+        first, other = event.names
         network = self.cluster.network
-        network.lose(one, other, event.share * 0.5)
-        self.cluster.world.after(event.span_s, network.lose, one, other, 0.0)
+        network.lose(first, other, event.share * 0.5)
+        self.cluster.world.after(event.span_s, network.lose, first, other, 0.0)
 
     # Process faults.
 
@@ -194,27 +194,27 @@ class Injector:
                 if event.share < 0.9:
                     cluster.world.after(event.span_s / 4, cluster.boot, name)
 
-    def _half_remembers(self, without: str) -> bool:
+    def _half_has_state(self, without: str) -> bool:
         """Whether half of the voters of each list in use are running with their state."""
-        nodes, committed = self.cluster.nodes, self.cluster.ledger.members
-        keepers = {name for name, node in nodes.items() if node.remembers} - {without}
+        nodes, committed = self.cluster.nodes, self.cluster.checker.members
+        with_state = {name for name, node in nodes.items() if node.has_state} - {without}
         lists = [committed, *(nodes[name].raft.quorum.latest for name in nodes)]
         return all(
-            len(members.voters & keepers) * 2 >= len(members.voters)
+            len(members.voters & with_state) * 2 >= len(members.voters)
             for members in lists
             if members is committed or members.version > committed.version
         )
 
-    def _may_forget(self, name: str) -> bool:
+    def _may_wipe(self, name: str) -> bool:
         """Whether the node may lose its state. The first loss may occur during bootstrap."""
         cluster, nodes = self.cluster, self.cluster.nodes
         if not self.has_crashes or name not in nodes:
             return False
-        if self.losses == 0 and self.crashes == 0 and not cluster.ledger.leaders:
+        if self.losses == 0 and self.crashes == 0 and not cluster.checker.leaders:
             return True
         if self.is_reckless and not cluster.disks:
-            return any(node.remembers for node in nodes.values() if node.name != name)
-        return self._half_remembers(name)
+            return any(node.has_state for node in nodes.values() if node.name != name)
+        return self._half_has_state(name)
 
     def _crash(self, event: Event) -> None:
         (name,) = event.names
@@ -230,23 +230,23 @@ class Injector:
 
     def _forget(self, event: Event) -> None:
         (name,) = event.names
-        if self._may_forget(name):
+        if self._may_wipe(name):
             self.losses += 1
             self._down(name, event.span_s / 2)
             self.cluster.provision(name)
-            if self.cluster.ledger.leaders and not self._half_remembers(name):
+            if self.cluster.checker.leaders and not self._half_has_state(name):
                 self._record_majority_loss()
 
     def _record_majority_loss(self) -> None:
-        ledger = self.cluster.ledger
+        checker = self.cluster.checker
         engines = [node.raft.engine for node in self.cluster.nodes.values()]
         held = [
             entry[1]
             for engine in engines
             for entry in engine.log[:]
-            if ledger.entries.get(entry[1]) == entry
+            if checker.entries.get(entry[1]) == entry
         ]
-        ledger.loses_majority(max(held, default=1), max(engine.term for engine in engines))
+        checker.record_majority_loss(max(held, default=1), max(engine.term for engine in engines))
 
     def _lose_two(self, event: Event) -> None:
         for name in event.names:

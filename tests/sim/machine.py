@@ -22,7 +22,7 @@ def numbered(command: int) -> bytes:
     return command.to_bytes(4) + b"." * 146
 
 
-class Books:
+class SimStateMachine:
     """A sliced state machine holding the applied numbers, the real state and a hash of both."""
 
     def __init__(self) -> None:
@@ -32,15 +32,15 @@ class Books:
 
     def apply(self, index: int, payload: bytes) -> int | Outcome:
         """Return the index for a numbered command, or the outcome for a real entry."""
-        answer: int | Outcome = index
-        told = payload
+        result: int | Outcome = index
+        hashed = payload
         if payload[0]:
-            answer = self.registry.apply(index, payload)
-            told += repr(answer).encode()
+            result = self.registry.apply(index, payload)
+            hashed += repr(result).encode()
         else:
             self.commands.append(int.from_bytes(payload[:4]))
-        self.digest = hashlib.blake2b(self.digest + told, digest_size=8).digest()
-        return answer
+        self.digest = hashlib.blake2b(self.digest + hashed, digest_size=8).digest()
+        return result
 
     def parts(self) -> Iterator[bytes]:
         """Return the snapshot parts: the numbers, then the real state."""

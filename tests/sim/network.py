@@ -9,7 +9,7 @@ from typing import Protocol
 
 from tests.sim.world import World
 
-SILENT_S = 1.0
+IDLE_TIMEOUT_S = 1.0
 """Idle timeout of a connection, as in the real transport."""
 WATCH_S = 0.1
 NOTICE_S = 0.05
@@ -21,7 +21,7 @@ STRAY_S = 2.0
 """The maximum delay of a stray message, one that TCP would not deliver."""
 
 
-class Station(Protocol):
+class NetworkNode(Protocol):
     """The interface that a node provides to the network."""
 
     name: str
@@ -34,13 +34,13 @@ class Station(Protocol):
     def is_alive(self) -> bool:
         """Whether the process exists, even if paused."""
 
-    def opened(self, peer: str) -> None:
+    def on_open(self, peer: str) -> None:
         """Handle a new connection."""
 
-    def shut(self, peer: str) -> None:
+    def on_close(self, peer: str) -> None:
         """Handle a closed connection."""
 
-    def arrived(self, peer: str, frame: bytes) -> None:
+    def on_message(self, peer: str, frame: bytes) -> None:
         """Handle a message."""
 
 
@@ -55,8 +55,8 @@ class Connection:
     """The latest arrival time per sender, used to keep messages in order."""
     held: dict[str, list[bytes | None]] = field(default_factory=dict)
     """Messages per sender that a partition or pause holds back. None marks end of stream."""
-    heard_s: dict[str, float] = field(default_factory=dict)
-    ends: dict[str, Station] = field(default_factory=dict)
+    received_at_s: dict[str, float] = field(default_factory=dict)
+    ends: dict[str, NetworkNode] = field(default_factory=dict)
     """The two connected processes."""
 
     def other(self, side: str) -> str:
@@ -77,18 +77,18 @@ class Network:
         self.delay_s = delay_s
         self.stray_ratio = stray_ratio
         self.losses: dict[tuple[str, str], float] = {}
-        self.stations: dict[str, Station] = {}
+        self.endpoints: dict[str, NetworkNode] = {}
         self.blocked: set[tuple[str, str]] = set()
         self.connections: dict[frozenset[str], Connection] = {}
         self._links: dict[tuple[str, str], Connection] = {}
 
     def start(self, names: list[str]) -> None:
         """Start connecting and monitoring the named stations."""
-        for one in names:
+        for name in names:
             for other in names:
-                if one > other:
-                    self.world.after(self._jitter(), self._dial, one, other)
-            self.world.after(WATCH_S, self._watch, one)
+                if name > other:
+                    self.world.after(self._jitter(), self._dial, name, other)
+            self.world.after(WATCH_S, self._watch, name)
 
     def _delay(self) -> float:
         return self.world.rng.uniform(*self.delay_s)
@@ -102,7 +102,7 @@ class Network:
         self.world.after(self._jitter(), self._dial, dialler, acceptor)
         if (dialler, acceptor) in self._links or self._is_cut(dialler, acceptor):
             return
-        ends = (self.stations.get(dialler), self.stations.get(acceptor))
+        ends = (self.endpoints.get(dialler), self.endpoints.get(acceptor))
         if not all(end is not None and end.is_listening for end in ends):
             return
         connection = Connection((dialler, acceptor))
@@ -112,23 +112,23 @@ class Network:
         connection.last_s[acceptor] = self.world.now + delay_s
         self.world.after(delay_s, self._open, connection, dialler)
 
-    def _is_cut(self, one: str, other: str) -> bool:
-        return (one, other) in self.blocked or (other, one) in self.blocked
+    def _is_cut(self, first: str, other: str) -> bool:
+        return (first, other) in self.blocked or (other, first) in self.blocked
 
     def _open(self, connection: Connection, side: str) -> None:
-        station = self.stations.get(side)
+        peer_node = self.endpoints.get(side)
         peer = connection.other(side)
-        if connection.is_broken or station is None or not station.is_listening:
+        if connection.is_broken or peer_node is None or not peer_node.is_listening:
             self._end(connection)
             return
-        former = self._links.get((side, peer))
-        if former is not None:
-            self._close(former, side)
+        previous = self._links.get((side, peer))
+        if previous is not None:
+            self._close(previous, side)
         connection.open.add(side)
-        connection.ends[side] = station
-        connection.heard_s[side] = self.world.now
+        connection.ends[side] = peer_node
+        connection.received_at_s[side] = self.world.now
         self._links[side, peer] = connection
-        station.opened(peer)
+        peer_node.on_open(peer)
 
     def _close(self, connection: Connection, side: str) -> None:
         """Close one side. The peer reads the pending messages, then end of stream."""
@@ -138,9 +138,9 @@ class Network:
         connection.open.discard(side)
         if self._links.get((side, peer)) is connection:
             del self._links[side, peer]
-            station = self.stations.get(side)
-            if station is not None and station.is_alive:
-                station.shut(peer)
+            peer_node = self.endpoints.get(side)
+            if peer_node is not None and peer_node.is_alive:
+                peer_node.on_close(peer)
         self._post(connection, side, None)
 
     def _end(self, connection: Connection) -> None:
@@ -149,15 +149,15 @@ class Network:
             self.world.after(self.world.rng.uniform(0.0, NOTICE_S), self._notice, connection, side)
 
     def _notice(self, connection: Connection, side: str) -> None:
-        station = self.stations.get(side)
-        if station is not None and station.is_alive and not station.is_listening:
+        peer_node = self.endpoints.get(side)
+        if peer_node is not None and peer_node.is_alive and not peer_node.is_listening:
             connection.held.setdefault(connection.other(side), []).append(None)
         else:
             self._close(connection, side)
 
-    def sever(self, one: str, other: str) -> None:
+    def sever(self, first: str, other: str) -> None:
         """Break a pair's connection and drop its messages in flight."""
-        connection = self.connections.get(frozenset((one, other)))
+        connection = self.connections.get(frozenset((first, other)))
         if connection is not None:
             self._end(connection)
 
@@ -172,24 +172,24 @@ class Network:
 
     def _watch(self, name: str) -> None:
         self.world.after(WATCH_S, self._watch, name)
-        station = self.stations.get(name)
-        if station is None or not station.is_listening:
+        peer_node = self.endpoints.get(name)
+        if peer_node is None or not peer_node.is_listening:
             return
         for (side, peer), connection in list(self._links.items()):
             if side != name:
                 continue
-            sender = self.stations.get(peer)
+            sender = self.endpoints.get(peer)
             pings = sender is not None and sender.is_listening and peer in connection.open
             if pings and (peer, name) not in self.blocked and not connection.is_broken:
-                connection.heard_s[name] = self.world.now
-            elif self.world.now - connection.heard_s[name] > SILENT_S:
+                connection.received_at_s[name] = self.world.now
+            elif self.world.now - connection.received_at_s[name] > IDLE_TIMEOUT_S:
                 self._close(connection, name)
 
     def resumed(self, name: str) -> None:
         """Deliver a resumed station's buffered messages before it checks idle timeouts."""
         for (side, peer), connection in list(self._links.items()):
             if side == name:
-                connection.heard_s[name] = self.world.now
+                connection.received_at_s[name] = self.world.now
                 self._release(connection, peer)
 
     # Messages.
@@ -226,41 +226,41 @@ class Network:
             self.world.after(late_s, self._stray, connection, sender, frame)
         if connection.is_broken or receiver not in connection.open:
             return
-        station = self.stations.get(receiver)
-        if station is None or not station.is_alive:
+        peer_node = self.endpoints.get(receiver)
+        if peer_node is None or not peer_node.is_alive:
             return
         held = connection.held.setdefault(sender, [])
-        if held or (sender, receiver) in self.blocked or not station.is_listening:
+        if held or (sender, receiver) in self.blocked or not peer_node.is_listening:
             held.append(frame)
         else:
             self._hand_over(connection, sender, frame)
 
-    def _stray(self, former: Connection, sender: str, frame: bytes) -> None:
+    def _stray(self, previous: Connection, sender: str, frame: bytes) -> None:
         """Deliver a stray message on the current connection between the same two processes."""
-        receiver = former.other(sender)
+        receiver = previous.other(sender)
         connection = self._links.get((receiver, sender))
         if connection is None or connection.is_broken or receiver not in connection.open:
             return
         is_same = all(
-            connection.ends.get(side) is former.ends.get(side) is self.stations.get(side)
-            for side in former.sides
+            connection.ends.get(side) is previous.ends.get(side) is self.endpoints.get(side)
+            for side in previous.sides
         )
-        if is_same and self.stations[receiver].is_listening:
-            self.stations[receiver].arrived(sender, frame)
+        if is_same and self.endpoints[receiver].is_listening:
+            self.endpoints[receiver].on_message(sender, frame)
 
     def _hand_over(self, connection: Connection, sender: str, frame: bytes | None) -> None:
         receiver = connection.other(sender)
         if frame is None:
             self._close(connection, receiver)
         else:
-            connection.heard_s[receiver] = self.world.now
-            self.stations[receiver].arrived(sender, frame)
+            connection.received_at_s[receiver] = self.world.now
+            self.endpoints[receiver].on_message(sender, frame)
 
     def _release(self, connection: Connection, sender: str) -> None:
         receiver = connection.other(sender)
-        station = self.stations.get(receiver)
+        peer_node = self.endpoints.get(receiver)
         held = connection.held.get(sender, [])
-        if (sender, receiver) in self.blocked or station is None or not station.is_listening:
+        if (sender, receiver) in self.blocked or peer_node is None or not peer_node.is_listening:
             return
         connection.held[sender] = []
         for frame in held:

@@ -12,9 +12,9 @@ from coordinator.consensus.base.adapter import DISCARDED, NOT_LEADER, SUCCESS
 from coordinator.consensus.base.codec import decode_message
 from coordinator.consensus.patches.membership import REMOVED
 from coordinator.consensus.raft.member import RaftMember
+from tests.sim.checker import Violation
 from tests.sim.disk import PowerCut
-from tests.sim.ledger import Violation
-from tests.sim.machine import Books, numbered
+from tests.sim.machine import SimStateMachine, numbered
 
 if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
@@ -23,19 +23,19 @@ TICK_S: Final = 0.03
 RECOVERY: Final = numbered(0)
 DEFINITE: Final = (NOT_LEADER, DISCARDED)
 
-Told = Callable[[str, Any], None]
+ResultCallback = Callable[[str, Any], None]
 """Response callback: ("done", result), ("refused", leader) or ("unknown", None)."""
 
 
 class SimNode:
     """One process of a node, from start to exit."""
 
-    def __init__(self, cluster: "SimCluster", name: str, life: int) -> None:
+    def __init__(self, cluster: "SimCluster", name: str, boot_number: int) -> None:
         self.name = name
-        self.life = f"{name}.{life}"
+        self.node_id = f"{name}.{boot_number}"
         self.is_alive = True
         self.is_paused = False
-        self.machine = Books()
+        self.machine = SimStateMachine()
         self._cluster = cluster
         self._is_scheduled = False
         self._is_suspended = False
@@ -46,7 +46,7 @@ class SimNode:
             cluster.config(name),
             self.machine,
             cluster.compose(name),
-            rng=random.Random(f"{cluster.seed} {self.life}"),
+            rng=random.Random(f"{cluster.seed} {self.node_id}"),
             clock=clock,
         )
         self.raft.send_early = self._send
@@ -65,7 +65,7 @@ class SimNode:
         return self.is_alive and not self.raft.is_quarantined
 
     @property
-    def remembers(self) -> bool:
+    def has_state(self) -> bool:
         """Whether it is admitted and knows of an election, possibly as the only node that does."""
         return self.is_admitted and self.raft.engine.term > 0
 
@@ -73,29 +73,29 @@ class SimNode:
         """Describe the node's position for violation messages."""
         engine = self.raft.engine
         where = f"term {engine.term} applied {engine.applied_index} of {engine.last_index}"
-        return f"{self.life} {where}{'' if self.is_admitted else ' quarantined'}"
+        return f"{self.node_id} {where}{'' if self.is_admitted else ' quarantined'}"
 
     # Network callbacks.
 
-    def opened(self, peer: str) -> None:
+    def on_open(self, peer: str) -> None:
         """Handle a new connection."""
         self.raft.link_opened(peer)
         self.kick()
 
-    def shut(self, peer: str) -> None:
+    def on_close(self, peer: str) -> None:
         """Handle a closed connection."""
         self.raft.link_closed(peer)
         if not self.is_paused:
             self.kick()
 
-    def arrived(self, peer: str, frame: bytes) -> None:
+    def on_message(self, peer: str, frame: bytes) -> None:
         """Handle a message."""
         try:
             self.raft.receive(peer, decode_message(frame))
         except Violation:
             raise
         except Exception as error:  # a real node would close the connection
-            raise Violation(f"{self.life} cannot digest a message: {error!r}") from error
+            raise Violation(f"{self.node_id} cannot digest a message: {error!r}") from error
         self._check()
         self.kick()
 
@@ -133,9 +133,9 @@ class SimNode:
         self._is_suspended = False
         self._check()
         self._send(self.raft.take_outbox())
-        answers, self._answers = self._answers, []
-        for answer in answers:
-            answer()
+        callbacks, self._answers = self._answers, []
+        for callback in callbacks:
+            callback()
 
     def _send(self, outbox: dict[str, list[bytes]]) -> None:
         for peer, frames in outbox.items():
@@ -150,58 +150,58 @@ class SimNode:
                 self._cluster.network.sever(self.name, peer)
 
     def _check(self) -> None:
-        raft, ledger = self.raft, self._cluster.ledger
+        raft, checker = self.raft, self._cluster.checker
         engine = raft.engine
         if raft.fatal is not None:
-            raise Violation(f"{self.life} ends itself: {raft.fatal}")
+            raise Violation(f"{self.node_id} ends itself: {raft.fatal}")
         if engine.is_leader:
-            ledger.leads(self.life, engine.term)
+            checker.check_leader(self.node_id, engine.term)
             if raft.is_ready_leader:
-                ledger.is_ready(engine.term, self._cluster.world.now)
+                checker.is_ready(engine.term, self._cluster.world.now)
         applied = engine.applied_index
         if applied == self._seen_applied:
             return
         if applied > engine.commit_index:
-            raise Violation(f"{self.life} applied {applied} above commit {engine.commit_index}")
+            raise Violation(f"{self.node_id} applied {applied} above commit {engine.commit_index}")
         first = engine.first_index
         for index in range(max(first, self._seen_applied + 1), applied + 1):
-            ledger.applied(self.life, index, engine.log[index - first])
+            checker.applied(self.node_id, index, engine.log[index - first])
             if engine.log[index - first][0][1:] == RECOVERY:
-                ledger.recoveries.add(index)
+                checker.recoveries.add(index)
         self._seen_applied = applied
-        ledger.holds(self.life, applied, self.machine.digest)
+        checker.check_state_hash(self.node_id, applied, self.machine.digest)
 
     # Client requests.
 
-    def submit(self, payload: bytes, told: Told) -> None:
+    def submit(self, payload: bytes, callback: ResultCallback) -> None:
         """Propose an entry. `told` is called at most once, and never after the process exits."""
 
         def answered(result: Any, error: int) -> None:
             # Respond after the step, like the real event loop, so a crash in the step sends no
             # response.
             kind = "done" if error == SUCCESS else "refused" if error in DEFINITE else "unknown"
-            self._answers.append(lambda: told(kind, result))
+            self._answers.append(lambda: callback(kind, result))
 
         try:
             self.raft.propose(payload, answered, 0)
         except (NotLeader, Overloaded):
-            told("refused", self.raft.leader)
+            callback("refused", self.raft.leader)
         except ConsensusError as error:
-            raise Violation(f"{self.life} refuses a small command: {error}") from error
+            raise Violation(f"{self.node_id} refuses a small command: {error}") from error
         else:
             self.kick()
 
     def propose(self, command: int) -> None:
         """Propose a numbered command and record the response in the ledger."""
-        ledger = self._cluster.ledger
+        checker = self._cluster.checker
 
         def told(kind: str, result: Any) -> None:
             if kind == "done":
-                if result >= (ledger.lost_from or 0):
-                    ledger.reports_loss(self.life)
-                ledger.acknowledges(command, result)
+                if result >= (checker.lost_from or 0):
+                    checker.check_loss_reported(self.node_id)
+                checker.record_acknowledged(command, result)
             elif kind == "refused":
-                ledger.refuses(command)
+                checker.record_refused(command)
 
         self.submit(numbered(command), told)
 
@@ -227,24 +227,24 @@ class SimNode:
             self.raft.engine.forceLogCompaction()
             self.kick()
 
-    def look_up(self, read: Callable[[Books], Any], told: Told) -> None:
+    def look_up(self, read: Callable[[SimStateMachine], Any], callback: ResultCallback) -> None:
         """Perform a linearizable read: confirm leadership, then read the local state."""
-        ledger, world = self._cluster.ledger, self._cluster.world
-        asked_s, must_hold = world.now, ledger.highest_acknowledged
+        checker, world = self._cluster.checker, self._cluster.world
+        asked_s, must_hold = world.now, checker.highest_acknowledged
 
         def answer(term: int) -> None:
-            ledger.confirms(
-                self.life,
+            checker.check_confirmation(
+                self.node_id,
                 term,
                 asked_s=asked_s,
-                must_hold=min(must_hold, ledger.highest_acknowledged),
+                must_hold=min(must_hold, checker.highest_acknowledged),
                 applied=self.raft.engine.applied_index,
             )
-            told("done", read(self.machine))
+            callback("done", read(self.machine))
 
         def confirmed(term: int | None) -> None:
             if term is None:
-                self._answers.append(lambda: told("refused", None))
+                self._answers.append(lambda: callback("refused", None))
             else:
                 self._answers.append(lambda: answer(term))
 

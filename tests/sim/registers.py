@@ -17,12 +17,12 @@ class Pinned(NamedTuple):
 
 
 class Owned(NamedTuple):
-    """A shard's owner. `is_told` means that a lookup has already returned its epoch."""
+    """A shard's owner. `is_epoch_known` means that a lookup has already returned its epoch."""
 
     executor: str
     target: str | None
     epoch: int
-    is_told: bool
+    is_epoch_known: bool
 
 
 UNPINNED: Final = Pinned(None, "")
@@ -48,9 +48,9 @@ def drained(state: str, operation: Operation) -> str | None:
     result = operation.result
     match operation.name:
         case "drain":
-            asked: str = operation.argument
-            expected = Applied(resource=state or asked, created=not state)
-            return (state or asked) if _is(result, expected) else None
+            drain_id: str = operation.argument
+            expected = Applied(resource=state or drain_id, created=not state)
+            return (state or drain_id) if _is(result, expected) else None
         case "undrain":
             target: str = operation.argument
             expected = Applied(resource=state or target, count=1 if state else 0)
@@ -85,19 +85,19 @@ def _moved(state: Owned, operation: Operation) -> Owned | None:
 def _released(state: Owned, operation: Operation) -> Owned | None:
     (executor, epoch), result = operation.argument, operation.result
     # Clients only send epochs that they have read, so an unread epoch cannot match.
-    is_current = state.is_told and (state.executor, state.epoch) == (executor, epoch)
+    is_current = state.is_epoch_known and (state.executor, state.epoch) == (executor, epoch)
     if not is_current or state.target is None:
         return state if _is(result, Applied(count=0)) else None
     if not _is(result, Applied(count=1)):
         return None
-    return Owned(state.target, None, state.epoch, is_told=False)
+    return Owned(state.target, None, state.epoch, is_epoch_known=False)
 
 
 def _read(state: Owned, operation: Operation) -> Owned | None:
     if operation.result is UNKNOWN:
         return state
     executor, target, epoch = operation.result
-    is_possible = epoch == state.epoch if state.is_told else epoch > state.epoch
+    is_possible = epoch == state.epoch if state.is_epoch_known else epoch > state.epoch
     if (executor, target) != (state.executor, state.target) or not is_possible:
         return None
-    return Owned(executor, target, epoch, is_told=True)
+    return Owned(executor, target, epoch, is_epoch_known=True)

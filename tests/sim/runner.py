@@ -23,7 +23,7 @@ PROGRESS_S: Final = 2.0
 BAR: Final = 24
 
 
-class OtherSource(Exception):  # noqa: N818 - says what is wrong with the file
+class SourceMismatch(Exception):  # noqa: N818 - says what is wrong with the file
     """The resume file was written by another version of the source."""
 
 
@@ -48,10 +48,10 @@ class Request:
 def run(request: Request, progress: TextIO | None = None) -> dict[str, object]:
     """Run the requested seeds and summarize them, including those in the resume file."""
     started = time.monotonic()
-    kept = dict(_read(request)) if request.resume is not None else {}
-    done = {seed: kept[seed] for seed in request.seeds if seed in kept}
+    resumed = dict(_read(request)) if request.resume is not None else {}
+    done = {seed: resumed[seed] for seed in request.seeds if seed in resumed}
     left = [seed for seed in request.seeds if seed not in done]
-    bar = Bar(len(request.seeds), len(done), progress)
+    bar = ProgressBar(len(request.seeds), len(done), progress)
     with contextlib.closing(_outcomes(left, request)) as outcomes, _file(request) as file:
         for outcome, cpu_s in outcomes:
             done[outcome.seed] = (outcome, cpu_s)
@@ -59,18 +59,18 @@ def run(request: Request, progress: TextIO | None = None) -> dict[str, object]:
                 row = {"without": request.without, "cpu_s": cpu_s, **_fields(outcome)}
                 file.write(json.dumps(row) + "\n")
                 file.flush()
-            if outcome.what is not None:
-                bar.say(f"seed {outcome.seed}: {outcome.what}")
-                bar.say(f"  repeat: {request.repeat(outcome.seed)}")
-            bar.moved(len(done))
-            if outcome.what is not None and request.stops_at_failure:
+            if outcome.violation is not None:
+                bar.print_line(f"seed {outcome.seed}: {outcome.violation}")
+                bar.print_line(f"  repeat: {request.repeat(outcome.seed)}")
+            bar.update(len(done))
+            if outcome.violation is not None and request.stops_at_failure:
                 break
     bar.end()
     ordered = [done[seed] for seed in sorted(done)]
     return _summary(request, ordered, time.monotonic() - started)
 
 
-class Bar:
+class ProgressBar:
     """A progress bar, updated in place on a terminal and printed periodically otherwise."""
 
     def __init__(self, total: int, done: int, out: TextIO | None) -> None:
@@ -78,7 +78,7 @@ class Bar:
         self._before = done
         self._out = out
         self._is_terminal = out is not None and out.isatty()
-        self._started = self._told = time.monotonic()
+        self._started = self._printed_at = time.monotonic()
 
     def text(self, done: int, elapsed_s: float) -> str:
         """Format the bar, the count and the estimated time left."""
@@ -88,16 +88,16 @@ class Bar:
         clock = f"{int(left_s) // 60}:{int(left_s) % 60:02}"
         return f"[{'#' * filled:{BAR}}] {done} of {self._total} seeds, {clock} left"
 
-    def moved(self, done: int) -> None:
+    def update(self, done: int) -> None:
         """Report progress, at a limited rate."""
         now = time.monotonic()
-        if self._out is None or now - self._told < (0.2 if self._is_terminal else PROGRESS_S):
+        if self._out is None or now - self._printed_at < (0.2 if self._is_terminal else PROGRESS_S):
             return
-        self._told = now
+        self._printed_at = now
         end = "\r" if self._is_terminal else "\n"
         print(self.text(done, now - self._started), end=end, file=self._out, flush=True)
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Print a line that the bar does not overwrite."""
         if self._out is not None:
             print(f"\x1b[K{line}" if self._is_terminal else line, file=self._out, flush=True)
@@ -125,8 +125,8 @@ def _summary(
     request: Request, done: Sequence[tuple[Outcome, float]], seconds: float
 ) -> dict[str, object]:
     outcomes = [outcome for outcome, _ in done]
-    failures = [outcome for outcome in outcomes if outcome.what is not None]
-    first = {"seed": failures[0].seed, "what": failures[0].what} if failures else None
+    failures = [outcome for outcome in outcomes if outcome.violation is not None]
+    first = {"seed": failures[0].seed, "violation": failures[0].violation} if failures else None
 
     def total(key: str) -> int:
         return sum(getattr(outcome, key, 0) for outcome in outcomes)
@@ -155,19 +155,19 @@ def _timed(seed: int, request: Request) -> tuple[Outcome, float]:
 def _outcomes(
     seeds: Iterable[int], request: Request
 ) -> Generator[tuple[Outcome, float], None, None]:
-    one = partial(_timed, request=request)
+    run_one = partial(_timed, request=request)
     if request.jobs == 1:
         # Nodes log every fault, which is only noise over thousands of seeds.
         disabled = logging.root.manager.disable
         logging.disable(logging.CRITICAL)
         try:
-            yield from map(one, seeds)
+            yield from map(run_one, seeds)
         finally:
             logging.disable(disabled)
         return
     context = multiprocessing.get_context("spawn")
     with context.Pool(request.jobs, _silence) as pool:
-        yield from pool.imap(one, seeds, chunksize=4)
+        yield from pool.imap(run_one, seeds, chunksize=4)
 
 
 def _silence() -> None:
@@ -180,13 +180,13 @@ def _silence() -> None:
 def source(scope: Scope) -> dict[str, str]:
     """Return the commit and a hash of everything that determines the outcomes."""
     digest = hashlib.sha256()
-    for place in scope.sources:
-        path = ROOT / place
+    for source_path in scope.sources:
+        path = ROOT / source_path
         files = [path] if path.is_file() else sorted(path.rglob("*.py"))
         for file in files:
             if not file.name.startswith("test_"):
                 digest.update(str(file.relative_to(ROOT)).encode() + b"\0" + file.read_bytes())
-    told = subprocess.run(
+    output = subprocess.run(
         ["git", "-C", str(ROOT), "rev-parse", "HEAD"],  # noqa: S607 - git of the path is meant
         capture_output=True,
         text=True,
@@ -194,7 +194,7 @@ def source(scope: Scope) -> dict[str, str]:
     )
     return {
         "scope": scope.name,
-        "commit": told.stdout.strip() or "unknown",
+        "commit": output.stdout.strip() or "unknown",
         "source": digest.hexdigest()[:16],
     }
 
@@ -208,7 +208,7 @@ def _read(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
     here = source(scope)
     head = _row(lines[0]) if lines else None
     if head is not None and head.get("source") != here["source"]:
-        raise OtherSource(
+        raise SourceMismatch(
             f"{path} holds outcomes of scope {head.get('scope', '?')} and commit "
             f"{head.get('commit', '?')}, whose source differs from the one here "
             f"({here['scope']}, {here['commit']}): check that commit out, or begin another file"

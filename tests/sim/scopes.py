@@ -21,7 +21,7 @@ class Outcome(Protocol):
         """The seed that was run."""
 
     @property
-    def what(self) -> str | None:
+    def violation(self) -> str | None:
         """The violation; None when every invariant held."""
 
 
@@ -73,8 +73,8 @@ SYSTEM: Final = Scope(
     outcome=system.Outcome,
     counted=(
         "starts",
-        "orders",
-        "answers",
+        "actions",
+        "responses",
         "reads",
         "comparisons",
         "saves",
@@ -96,4 +96,6 @@ ENDING: Final = replace(
     run_seed=ending.run_seed,
     script=lambda seed, _, only: ending.scenario_of(seed, only).script,
 )
-SCOPES: Final[Mapping[str, Scope]] = {one.name: one for one in (CONSENSUS, SYSTEM, LIMITS, ENDING)}
+SCOPES: Final[Mapping[str, Scope]] = {
+    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING)
+}

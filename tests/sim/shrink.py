@@ -16,12 +16,12 @@ TRIES_MAX: Final = 120
 
 
 @dataclass(frozen=True, slots=True)
-class Short:
+class MinimalScript:
     """The shortest failing script found."""
 
-    what: str
+    violation: str
     events: tuple[Event, ...]
-    former: int
+    original_length: int
     """The original number of lines."""
 
     @property
@@ -33,7 +33,7 @@ class Short:
 def shorten(
     numbers: Sequence[int],
     fails: Callable[[Sequence[int]], bool],
-    may_go_on: Callable[[], bool] = lambda: True,
+    may_continue: Callable[[], bool] = lambda: True,
 ) -> list[int]:
     """Delta debugging: drops halves, then quarters, down to single lines."""
     left = list(numbers)
@@ -41,7 +41,7 @@ def shorten(
     while left:
         start, has_shrunk = 0, False
         while start < len(left):
-            if not may_go_on():
+            if not may_continue():
                 return left
             rest = left[:start] + left[start + size :]
             if fails(rest):
@@ -61,28 +61,28 @@ def shrink(
     seconds: float = 60.0,
     only: Sequence[int] | None = None,
     scope: Scope = CONSENSUS,
-) -> Short:
+) -> MinimalScript:
     """Minimize a failing seed's script. Raises ValueError if the seed passes."""
     script = scope.script(seed, without, only)
     first = scope.run_seed(seed, without, only)
-    if first.what is None:
+    if first.violation is None:
         raise ValueError(f"seed {seed} holds")
     deadline_s = time.monotonic() + seconds
-    found = {tuple(event.number for event in script): first.what}
+    violations = {tuple(event.number for event in script): first.violation}
     tries = 0
 
     def fails(numbers: Sequence[int]) -> bool:
         nonlocal tries
         tries += 1
-        what = scope.run_seed(seed, without, numbers).what
-        if what is not None:
-            found[tuple(numbers)] = what
-        return what is not None
+        violation = scope.run_seed(seed, without, numbers).violation
+        if violation is not None:
+            violations[tuple(numbers)] = violation
+        return violation is not None
 
     left = shorten(
         [event.number for event in script],
         fails,
         lambda: tries < TRIES_MAX and time.monotonic() < deadline_s,
     )
-    kept = tuple(event for event in script if event.number in left)
-    return Short(found[tuple(left)], kept, len(script))
+    events = tuple(event for event in script if event.number in left)
+    return MinimalScript(violations[tuple(left)], events, len(script))

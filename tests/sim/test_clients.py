@@ -16,28 +16,30 @@ def _quiet():
     logging.disable(logging.NOTSET)
 
 
-def found(seeds):
+def find_violation(seeds):
     """Return the first failure. Tries several seeds, because code changes alter their runs."""
-    return next((what for seed in seeds if (what := run_seed(seed).what) is not None), None)
+    return next(
+        (violation for seed in seeds if (violation := run_seed(seed).violation) is not None), None
+    )
 
 
 def test_read_without_quorum_confirmation_is_detected(monkeypatch):
-    def look_up(node, read, told):
+    def look_up(node, read, callback):
         has_space = "s" in node.machine.registry.state.namespaces
         if node.raft.engine.is_leader and has_space:
-            told("done", read(node.machine))
+            callback("done", read(node.machine))
         else:
-            told("refused", node.raft.leader)
+            callback("refused", node.raft.leader)
 
     monkeypatch.setattr(SimNode, "look_up", look_up)
-    what = found((12, 44))
-    assert what is not None
-    assert "is not linearizable" in what
-    assert "read(None)" in what
+    violation = find_violation((12, 44))
+    assert violation is not None
+    assert "is not linearizable" in violation
+    assert "read(None)" in violation
 
 
 def test_forgotten_idempotency_key_is_detected(monkeypatch):
     monkeypatch.setattr(ClusterState, "_stored_outcome", lambda _state, _once: None)
-    what = found(range(9, 30))
-    assert what is not None
-    assert "is not linearizable" in what
+    violation = find_violation(range(9, 30))
+    assert violation is not None
+    assert "is not linearizable" in violation

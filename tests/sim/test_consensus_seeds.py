@@ -43,17 +43,19 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 # Regression seeds, with the parameter overrides that reproduce each failure.
 
 
-@pytest.mark.parametrize(("without", "what"), [((), None), (("ack-term",), "two leaders in term")])
-def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, what):
-    mix = replace(consensus.draw_mix(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
-    monkeypatch.setattr(consensus, "draw_mix", lambda _seed: mix)
+@pytest.mark.parametrize(
+    ("without", "expected"), [((), None), (("ack-term",), "two leaders in term")]
+)
+def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, expected):
+    config = replace(consensus.draw_config(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
+    monkeypatch.setattr(consensus, "draw_config", lambda _seed: config)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
-    found = run_seed(9, without).what
-    assert found is None if what is None else what in found
+    violation = run_seed(9, without).violation
+    assert violation is None if expected is None else expected in violation
 
 
 def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
-    assert run_seed(7244).what is None
+    assert run_seed(7244).violation is None
 
 
 @pytest.mark.parametrize("seed", [3, 12])
@@ -62,7 +64,7 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
         "import json, logging; from dataclasses import asdict; logging.disable(50);"
         f"from tests.sim.consensus import run_seed; print(json.dumps(asdict(run_seed({seed}))))"
     )
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONHASHSEED": "7"},
         capture_output=True,
@@ -70,10 +72,10 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
         check=True,
         timeout=60,
     )
-    assert json.loads(told.stdout) == asdict(run_seed(seed))
+    assert json.loads(output.stdout) == asdict(run_seed(seed))
 
 
 def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
-    assert run_seed(1202).what is None
+    assert run_seed(1202).violation is None
     monkeypatch.setattr(SnapshotStore, "discard_incoming", lambda _store: None)
-    assert "replaces the committed entry" in run_seed(1202).what
+    assert "replaces the committed entry" in run_seed(1202).violation

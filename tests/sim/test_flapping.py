@@ -30,15 +30,15 @@ def settled(*without, skew=0.0):
     return cluster, leader, [name for name in cluster.names if name != leader]
 
 
-def standing(cluster, leader):
-    return cluster.nodes[leader].raft.is_ready_leader, max(cluster.ledger.leaders)
+def leader_and_term(cluster, leader):
+    return cluster.nodes[leader].raft.is_ready_leader, max(cluster.checker.leaders)
 
 
 @pytest.mark.parametrize(("without", "stays"), [((), True), (("pre-vote",), False)])
 @pytest.mark.parametrize("cut", ["from everyone", "from the leader", "its leader's voice"])
 def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, stays, cut):
     cluster, leader, (flapping, third) = settled(*without)
-    before = standing(cluster, leader)
+    before = leader_and_term(cluster, leader)
     pairs = [(leader, flapping)]
     if cut != "its leader's voice":
         pairs += [(flapping, leader)]
@@ -51,27 +51,27 @@ def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, stays
         for pair in pairs:
             cluster.network.unblock(*pair)
         cluster.world.run_until(cluster.world.now + 0.4)
-    assert (standing(cluster, leader) == before) is stays
+    assert (leader_and_term(cluster, leader) == before) is stays
 
 
 def test_a_cluster_whose_clocks_differ_by_a_tenth_keeps_its_leader():
     cluster, leader, _ = settled(skew=0.1)
-    before = standing(cluster, leader)
+    before = leader_and_term(cluster, leader)
     cluster.world.run_until(cluster.world.now + 60.0)
-    assert standing(cluster, leader) == before
+    assert leader_and_term(cluster, leader) == before
 
 
 def test_paused_leader_acknowledges_nothing_on_resume():
     cluster, leader, _ = settled()
     node = cluster.nodes[leader]
-    answers = []
+    responses = []
     cluster.pause(leader)
     cluster.world.run_until(cluster.world.now + 20.0)
     node.propose(7)
-    node.look_up(lambda books: list(books.commands), lambda *told: answers.append(told))
+    node.look_up(lambda machine: list(machine.commands), lambda *result: responses.append(result))
     cluster.resume(leader)
     cluster.world.run_until(cluster.world.now + 2.0)
-    assert cluster.ledger.acknowledged == {}
-    assert answers == [("refused", None)]
+    assert cluster.checker.acknowledged == {}
+    assert responses == [("refused", None)]
     assert not node.raft.engine.is_leader
     assert cluster.is_settled()

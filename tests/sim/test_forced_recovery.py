@@ -12,10 +12,10 @@ from coordinator.consensus import ConsensusError
 from coordinator.consensus.forced_recovery import force_new_cluster
 from coordinator.consensus.node import PATCHES
 from coordinator.core.commands import Bootstrap, ForceNewCluster
+from tests.sim.checker import ConsensusChecker
 from tests.sim.cluster import SimCluster
 from tests.sim.disk import Fault, PowerCut
-from tests.sim.ledger import Ledger
-from tests.sim.machine import Books
+from tests.sim.machine import SimStateMachine
 from tests.store.encoding import encode_entry
 
 OLD, NEW = "old", "new"
@@ -34,13 +34,13 @@ def settled(seed, entries=20, compaction=100_000):
     for name in cluster.names:
         cluster.boot(name)
     cluster.network.start(cluster.names)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     leader = next(n for n in cluster.nodes.values() if n.raft.is_ready_leader)
     leader.submit(encode_entry(Bootstrap(cluster_id=OLD, epoch_base=1)), lambda *_told: None)
     for command in range(1, entries + 1):
         leader.propose(command)
-    goes_on(cluster, lambda: len(cluster.ledger.acknowledged) == entries)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, lambda: len(cluster.checker.acknowledged) == entries)
+    run_until_true(cluster, cluster.is_settled)
     for node in cluster.nodes.values():  # real nodes take this from the replicated state
         node.raft.engine.log.note("cluster_id", OLD)
         node.kick()
@@ -48,7 +48,7 @@ def settled(seed, entries=20, compaction=100_000):
     return cluster
 
 
-def goes_on(cluster, condition, within_s=20.0):
+def run_until_true(cluster, condition, within_s=20.0):
     cluster.world.run_until(cluster.world.now + within_s, condition)
     assert condition()
 
@@ -63,7 +63,7 @@ def force(cluster, name, former_id=OLD, cluster_id=NEW):
     )
     return force_new_cluster(
         cluster.config(name),
-        Books(),
+        SimStateMachine(),
         former_id=former_id,
         payload=lambda: encode_entry(command),
         cluster_id_of=named,
@@ -80,7 +80,9 @@ def lose_two(cluster, survivor):
         cluster.kill(name)
     for name in lost:
         cluster.disks[name].wipe()
-    cluster.ledger = Ledger()  # the new cluster may lack writes that only the lost nodes had
+    cluster.checker = (
+        ConsensusChecker()
+    )  # the new cluster may lack writes that only the lost nodes had
     return lost, held
 
 
@@ -100,11 +102,11 @@ def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
         cluster.world.after(at_s, lambda name=name: name in cluster.nodes and cluster.kill(name))
         cluster.world.after(at_s + rng.uniform(0.01, 0.5), cluster.boot, name)
     cluster.world.run_until(cluster.world.now + 5.0)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     leader = next(n for n in cluster.nodes.values() if n.raft.is_ready_leader)
     leader.propose(99)
-    goes_on(cluster, lambda: 99 in cluster.ledger.acknowledged)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, lambda: 99 in cluster.checker.acknowledged)
+    run_until_true(cluster, cluster.is_settled)
     for node in cluster.nodes.values():
         assert node.machine.commands == [*held, 99]
         assert node.machine.registry.state.cluster_id == NEW
@@ -138,7 +140,7 @@ def test_each_member_name_is_adopted_only_once():
     force(cluster, "n2")
     cluster.boot("n2")
     cluster.boot(first)
-    goes_on(cluster, lambda: cluster.disks["n2"].notes["adopted"] != "{}")
+    run_until_true(cluster, lambda: cluster.disks["n2"].notes["adopted"] != "{}")
     cluster.kill(first)
     cluster.disks[first].wipe()
     cluster.boot(first)
@@ -147,10 +149,10 @@ def test_each_member_name_is_adopted_only_once():
     for name in list(cluster.nodes):
         cluster.kill(name)
     assert force(cluster, "n2", NEW, "newer") == "newer"  # the remedy is to force again
-    cluster.ledger = Ledger()
+    cluster.checker = ConsensusChecker()
     for name in cluster.names:
         cluster.boot(name)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
 
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
@@ -172,7 +174,7 @@ def test_forcing_can_be_retried_after_a_power_cut_at_any_point(fault):
         done += 1
         for name in cluster.names:
             cluster.boot(name)
-        goes_on(cluster, cluster.is_settled)
+        run_until_true(cluster, cluster.is_settled)
         for node in cluster.nodes.values():
             assert node.machine.commands == held
             assert node.machine.registry.state.cluster_id == NEW

@@ -98,21 +98,21 @@ def test_linearizable_history_is_accepted(rows):
 
 @pytest.mark.parametrize("rows", BAD.values(), ids=BAD)
 def test_non_linearizable_history_is_rejected(rows):
-    found = explain(history(*rows), register, 0)
-    assert found is not None
-    assert "nothing explains" in found
+    violation = explain(history(*rows), register, 0)
+    assert violation is not None
+    assert "nothing explains" in violation
 
 
 def by_trying_all(operations, initial):
     """Brute-force reference: try every order with every subset of the unknown operations."""
-    told = [operation for operation in operations if operation.result is not UNKNOWN]
+    completed = [operation for operation in operations if operation.result is not UNKNOWN]
     untold = [operation for operation in operations if operation.result is UNKNOWN]
     for count in range(len(untold) + 1):
         for chosen in itertools.combinations(untold, count):
-            for order in itertools.permutations([*told, *chosen]):
+            for ordering in itertools.permutations([*completed, *chosen]):
                 latest = -1.0
                 state = initial
-                for operation in order:
+                for operation in ordering:
                     if operation.returned_s < latest:
                         break
                     latest = max(latest, operation.called_s)
@@ -160,7 +160,7 @@ def test_checker_agrees_with_brute_force():
 def long_history(rng, count, unknown):
     """Generate a valid history in which each operation takes effect at its midpoint."""
     moments = sorted((rng.uniform(0, count / 2), number) for number in range(count))
-    state, made = 0, []
+    state, operations = 0, []
     for at, number in moments:
         early, late = at - rng.random(), at + rng.random()
         is_unknown = rng.random() < unknown
@@ -171,8 +171,8 @@ def long_history(rng, count, unknown):
         else:
             row = (f"c{number}", "read", None, early)
             result = state
-        made.append(Operation(*row) if is_unknown else Operation(*row, result, late))
-    return made
+        operations.append(Operation(*row) if is_unknown else Operation(*row, result, late))
+    return operations
 
 
 def test_three_hundred_operations_are_decided():

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim import runner
 from tests.sim.__main__ import main
-from tests.sim.runner import Bar
+from tests.sim.runner import ProgressBar
 from tests.sim.scopes import CONSENSUS
 
 pytestmark = pytest.mark.long
@@ -42,15 +42,15 @@ def test_summary_is_one_line_with_stable_keys(capsys):
 def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
     arguments = ["--seeds", f"{FAILS}-{FAILS}", "--json"]
     assert main([*arguments, *BROKEN, "--shrink", "4"]) == 1
-    told = capsys.readouterr()
-    summary = json.loads(told.out)
+    output = capsys.readouterr()
+    summary = json.loads(output.out)
     assert summary["failed"] == 1
     assert summary["first_failure"]["seed"] == FAILS
     assert summary["without"] == ["prefix-match", "reset-order", "snapshot-cap"]
     assert f"repeat: python -m tests.sim --scope consensus --seeds {FAILS}-{FAILS} --without" in (
-        told.err
+        output.err
     )
-    assert f"seed {FAILS} shrunk from" in told.err
+    assert f"seed {FAILS} shrunk from" in output.err
     # The minimized command reproduces the same failure.
     _, _, only = summary["first_failure"]["repeat"].partition(" --only ")
     repeated = [*arguments, *BROKEN, "--only", only, "--shrink", "0"]
@@ -61,30 +61,30 @@ def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
 
 
 def test_resume_skips_saved_outcomes(tmp_path, capsys):
-    kept = tmp_path / "outcomes.jsonl"
-    main(["--seeds", "0-1", "--json", "--resume", str(kept)])
+    resume_file = tmp_path / "outcomes.jsonl"
+    main(["--seeds", "0-1", "--json", "--resume", str(resume_file)])
     first = json.loads(capsys.readouterr().out)
-    assert len(kept.read_text().splitlines()) == 3  # the first line identifies the source
-    with kept.open("a") as file:
+    assert len(resume_file.read_text().splitlines()) == 3  # the first line identifies the source
+    with resume_file.open("a") as file:
         file.write('{"without": [], "cpu_s": 0.1, "se')  # killed in the middle of a line
-    main(["--seeds", "0-2", "--json", "--resume", str(kept)])
+    main(["--seeds", "0-2", "--json", "--resume", str(resume_file)])
     second = json.loads(capsys.readouterr().out)
     assert second["seeds"] == 3
     assert second["committed"] > first["committed"]
-    main(["--seeds", "0-2", "--json", "--resume", str(kept)])
+    main(["--seeds", "0-2", "--json", "--resume", str(resume_file)])
     assert json.loads(capsys.readouterr().out)["committed"] == second["committed"]
-    assert len(kept.read_text().splitlines()) == 5
-    main(["--seeds", "0-0", "--json", "--resume", str(kept), "--without", "once"])
-    assert len(kept.read_text().splitlines()) == 6  # outcomes are saved per set of patches
+    assert len(resume_file.read_text().splitlines()) == 5
+    main(["--seeds", "0-0", "--json", "--resume", str(resume_file), "--without", "once"])
+    assert len(resume_file.read_text().splitlines()) == 6  # outcomes are saved per set of patches
 
 
 def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys):
-    kept = tmp_path / "outcomes.jsonl"
-    kept.write_text(json.dumps({"commit": "c0ffee", "source": "another"}) + "\n")
-    assert main(["--seeds", "0-0", "--resume", str(kept)]) == 2
-    told = capsys.readouterr().err
-    assert "commit c0ffee" in told
-    assert "begin another file" in told
+    resume_file = tmp_path / "outcomes.jsonl"
+    resume_file.write_text(json.dumps({"commit": "c0ffee", "source": "another"}) + "\n")
+    assert main(["--seeds", "0-0", "--resume", str(resume_file)]) == 2
+    output = capsys.readouterr().err
+    assert "commit c0ffee" in output
+    assert "begin another file" in output
     here = runner.source(CONSENSUS)
     assert here == runner.source(CONSENSUS)
     elsewhere = replace(CONSENSUS, sources=("tests/sim/world.py",))
@@ -93,16 +93,16 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
 
 def test_two_jobs_give_the_same_summary_as_one(capsys):
     main(["--seeds", "0-1", "--json"])
-    one = json.loads(capsys.readouterr().out)
+    summary_1 = json.loads(capsys.readouterr().out)
     main(["--seeds", "0-1", "--json", "--jobs", "2"])
     two = json.loads(capsys.readouterr().out)
-    for summary in (one, two):
+    for summary in (summary_1, two):
         del summary["seconds"], summary["cpu_s_per_seed"]
-    assert one == two
+    assert summary_1 == two
 
 
 def test_progress_bar_shows_count_and_time_left():
-    bar = Bar(100, 40, io.StringIO())
+    bar = ProgressBar(100, 40, io.StringIO())
     assert bar.text(70, 30.0) == "[################        ] 70 of 100 seeds, 0:30 left"
     assert bar.text(40, 0.0).endswith("40 of 100 seeds, 0:00 left")
 

@@ -15,13 +15,13 @@ class Recorder:
         self.is_listening = True
         self.seen = []
 
-    def opened(self, peer):
+    def on_open(self, peer):
         self.seen.append(f"+{peer}")
 
-    def shut(self, peer):
+    def on_close(self, peer):
         self.seen.append(f"-{peer}")
 
-    def arrived(self, _peer, frame):
+    def on_message(self, _peer, frame):
         self.seen.append(frame)
 
 
@@ -29,11 +29,11 @@ def pair(delay_s=(0.001, 0.1)):
     world = World("test")
     network = Network(world, delay_s)
     for name in ("a", "b"):
-        network.stations[name] = Recorder(name)
+        network.endpoints[name] = Recorder(name)
     network.start(["a", "b"])
     world.run_until(1.0)
-    assert network.stations["a"].seen == ["+b"]
-    return world, network, network.stations["a"], network.stations["b"]
+    assert network.endpoints["a"].seen == ["+b"]
+    return world, network, network.endpoints["a"], network.endpoints["b"]
 
 
 def test_messages_of_one_connection_keep_their_order():
@@ -85,7 +85,7 @@ def test_killed_stations_messages_arrive_before_the_disconnect():
     world, network, _, b = pair()
     network.send("a", "b", [b"last"])
     network.forget("a")
-    del network.stations["a"]
+    del network.endpoints["a"]
     world.run_until(world.now + 1)
     assert b.seen == ["+a", b"last", "-a"]
 
@@ -123,7 +123,7 @@ def test_strays_do_not_survive_a_restart():
     network.stray_ratio = 1.0
     network.send("a", "b", [b"former"])
     network.forget("a")
-    network.stations["a"] = Recorder("a")
+    network.endpoints["a"] = Recorder("a")
     world.run_until(world.now + 5)
     assert b.seen == ["+a", b"former", "-a", "+a"]
 

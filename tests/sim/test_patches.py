@@ -64,8 +64,8 @@ def _quiet():
 @pytest.mark.parametrize("patch", SEEN)
 def test_seed_passes_with_the_patch_and_fails_without(patch):
     for seed in SEEN[patch]:
-        if run_seed(seed, (patch,)).what is not None:
-            assert run_seed(seed).what is None, repeat_command(seed, ())
+        if run_seed(seed, (patch,)).violation is not None:
+            assert run_seed(seed).violation is None, repeat_command(seed, ())
             return
     pytest.fail(
         f"none of {SEEN[patch]} fails without {patch} any more: look for others with "
@@ -77,19 +77,19 @@ def test_seed_passes_with_the_patch_and_fails_without(patch):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("patch", SEEN)
 def test_some_seed_of_five_hundred_fails_without(patch):
-    assert any(run_seed(seed, (patch,)).what is not None for seed in range(WITHIN))
+    assert any(run_seed(seed, (patch,)).violation is not None for seed in range(WITHIN))
 
 
 @pytest.mark.parametrize("patch", DIRECTED)
 def test_cited_test_exists_and_disables_the_patch(patch):
     file, _, name = DIRECTED[patch].partition("::")
     source = (TESTS / file).read_text()
-    (found,) = [
+    (definition,) = [
         node
         for node in ast.parse(source).body
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == name
     ]
-    first = min([found.lineno, *(decorator.lineno for decorator in found.decorator_list)])
-    text = "\n".join(source.splitlines()[first - 1 : found.end_lineno])
-    (made,) = [made for made in PATCHES if made.name == patch]
-    assert patch in text or made.__name__ in text, text
+    first = min([definition.lineno, *(decorator.lineno for decorator in definition.decorator_list)])
+    text = "\n".join(source.splitlines()[first - 1 : definition.end_lineno])
+    (patch_class,) = [candidate for candidate in PATCHES if candidate.name == patch]
+    assert patch in text or patch_class.__name__ in text, text

@@ -6,9 +6,9 @@ from coordinator.consensus import ChangeRefused
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.storage.disk import JournalRefused
 from coordinator.core.commands import Bootstrap
+from tests.sim.checker import ConsensusChecker
 from tests.sim.cluster import SimCluster
-from tests.sim.ledger import Ledger
-from tests.sim.test_forced_recovery import OLD, force, goes_on
+from tests.sim.test_forced_recovery import OLD, force, run_until_true
 from tests.store.encoding import encode_entry
 
 
@@ -25,14 +25,14 @@ def started(seed=0, **options):
     cluster.network.start(cluster.names)
     start_all(cluster)
     write(cluster, 1)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     return cluster
 
 
 def start_all(cluster):
     for name in cluster.names:
         cluster.boot(name)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
 
 
 def leader(cluster):
@@ -46,7 +46,7 @@ def followers(cluster):
 def write(cluster, *commands):
     for command in commands:
         leader(cluster).propose(command)
-    goes_on(cluster, lambda: commands[-1] in cluster.ledger.acknowledged)
+    run_until_true(cluster, lambda: commands[-1] in cluster.checker.acknowledged)
 
 
 def wait(cluster, seconds):
@@ -68,16 +68,16 @@ def add(cluster, name):
     leader(cluster).change_member(name)
     cluster.provision(name)
     start_all(cluster)
-    assert name in cluster.ledger.members.voters
+    assert name in cluster.checker.members.voters
 
 
 def test_two_empty_followers_of_five_catch_up_without_an_election():
     cluster = started(size=5)
-    terms = dict(cluster.ledger.leaders)
+    terms = dict(cluster.checker.leaders)
     wipe(cluster, followers(cluster)[:2])
     start_all(cluster)
     assert histories(cluster) == {(1,)}
-    assert cluster.ledger.leaders == terms
+    assert cluster.checker.leaders == terms
 
 
 @pytest.mark.parametrize("bootstrap", [False, True])
@@ -129,9 +129,9 @@ def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
     with pytest.raises(ChangeRefused, match="n4 is still joining"):
         leader(cluster).change_member("n5")
     cluster.boot(lost)
-    goes_on(cluster, lambda: cluster.nodes[lost].is_admitted)
+    run_until_true(cluster, lambda: cluster.nodes[lost].is_admitted)
     leader(cluster).change_member("n4")
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     assert cluster.members == ["n1", "n2", "n3"]
 
 
@@ -156,7 +156,7 @@ def test_a_truncated_change_is_undone():
     wait(cluster, 3)
     assert len(old.raft.quorum.voters) == 2
     cluster.resume(old.name)
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     assert len(old.raft.quorum.voters) == 3
 
 
@@ -187,8 +187,8 @@ def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
     cluster.peers = {"n3": ["n3"]}
     force(cluster, "n3")
     cluster.boot("n3")
-    cluster.ledger = Ledger()
-    cluster.ledger.members = cluster.nodes["n3"].raft.quorum.latest
+    cluster.checker = ConsensusChecker()
+    cluster.checker.members = cluster.nodes["n3"].raft.quorum.latest
     start_all(cluster)
     add(cluster, "n1")
     assert cluster.members == ["n1", "n3"]
@@ -231,6 +231,6 @@ def test_an_empty_node_with_edited_peers_takes_the_members_from_the_cluster(peer
     wait(cluster, 6)
     assert cluster.nodes["n1"].raft.is_quarantined  # n3 may hold a vote that n1 has forgotten
     cluster.resume("n3")
-    goes_on(cluster, cluster.is_settled)
+    run_until_true(cluster, cluster.is_settled)
     assert cluster.nodes["n1"].raft.quorum.voters == set(cluster.names)
     assert histories(cluster) == {(1,)}

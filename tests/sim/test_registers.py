@@ -8,32 +8,32 @@ import pytest
 from coordinator.core.commands import Applied, Reason, Refused
 from tests.sim import clients, registers
 from tests.sim.linearizable import UNKNOWN, Operation
-from tests.sim.machine import Books, numbered
+from tests.sim.machine import SimStateMachine, numbered
 from tests.sim.registers import UNPINNED, Owned, Pinned
 from tests.store.encoding import encode_entry
 
 
-def told(name, argument=None, result=UNKNOWN):
+def operation_with(name, argument=None, result=UNKNOWN):
     return Operation("c", name, argument, 0.0, result, 1.0)
 
 
-class Alone:
+class SingleNode:
     """A single node that applies client requests immediately."""
 
     name = "n1"
 
     def __init__(self):
-        self.books = Books()
+        self.machine = SimStateMachine()
         self.index = 1
-        for command in clients._founding():
+        for command in clients._setup_commands():
             self.submit(encode_entry(command), lambda _kind, _result: None)
 
-    def submit(self, payload, answer):
+    def submit(self, payload, callback):
         self.index += 1
-        answer("done", self.books.apply(self.index, payload))
+        callback("done", self.machine.apply(self.index, payload))
 
-    def look_up(self, read, answer):
-        answer("done", read(self.books))
+    def look_up(self, read, callback):
+        callback("done", read(self.machine))
 
 
 class World:
@@ -45,53 +45,69 @@ class World:
 
 class Cluster:
     world = World()
-    ledger = SimpleNamespace(lost_from=None)
+    checker = SimpleNamespace(lost_from=None)
 
 
 def test_real_state_machine_matches_the_models():
-    node = Alone()
-    asking = clients.Clients(Cluster(), 1)
+    node = SingleNode()
+    simulated = clients.Clients(Cluster(), 1)
     for number in range(1500):
-        asking.world.now = float(number)
-        call = asking.rng.choice((asking._pin, asking._drain, asking._own))("c0")
-        asking._count += 1
-        asking._calls.append(call)
+        simulated.world.now = float(number)
+        call = simulated.rng.choice((simulated._pin, simulated._drain, simulated._own))("c0")
+        simulated._count += 1
+        simulated._calls.append(call)
         call.tries = 1
-        call.ask(node, call, 1)
-    assert asking.operations == 1500
-    names = {operation.name for history in asking.history.values() for operation in history}
+        call.send(node, call, 1)
+    assert simulated.operations == 1500
+    names = {operation.name for history in simulated.history.values() for operation in history}
     assert names == {"pin", "unpin", "drain", "undrain", "move", "release", "read"}
-    moved = [o.result for o in asking.history["own:2"] if o.name == "release"]
+    moved = [o.result for o in simulated.history["own:2"] if o.name == "release"]
     assert {Applied(count=0), Applied(count=1)} <= set(moved)
-    for register, history in asking.history.items():
-        assert asking._explain(register.split(":")[0], history) is None
+    for register, history in simulated.history.items():
+        assert simulated._explain(register.split(":")[0], history) is None
 
 
 @pytest.mark.parametrize(
     ("model", "state", "operation"),
     [
-        (registers.pinned, UNPINNED, told("read", None, Pinned("e1", "note"))),
-        (registers.drained, "d-1", told("read", None, "")),
-        (registers.drained, "d-1", told("drain", "d-2", Applied(resource="d-2", created=True))),
-        (registers.drained, "", told("undrain", "d1", Applied(resource="d-1", count=1))),
-        (registers.owned, Owned("e1", None, 4, True), told("read", None, ("e2", None, 5))),
-        (registers.owned, Owned("e1", None, 4, False), told("read", None, ("e1", None, 4))),
+        (registers.pinned, UNPINNED, operation_with("read", None, Pinned("e1", "note"))),
+        (registers.drained, "d-1", operation_with("read", None, "")),
+        (
+            registers.drained,
+            "d-1",
+            operation_with("drain", "d-2", Applied(resource="d-2", created=True)),
+        ),
+        (registers.drained, "", operation_with("undrain", "d1", Applied(resource="d-1", count=1))),
+        (
+            registers.owned,
+            Owned("e1", None, 4, True),
+            operation_with("read", None, ("e2", None, 5)),
+        ),
+        (
+            registers.owned,
+            Owned("e1", None, 4, False),
+            operation_with("read", None, ("e1", None, 4)),
+        ),
         (
             registers.owned,
             Owned("e1", "e2", 4, True),
-            told("release", ("e1", 4), Applied(count=0)),
+            operation_with("release", ("e1", 4), Applied(count=0)),
         ),
         (
             registers.owned,
             Owned("e1", None, 4, True),
-            told("release", ("e1", 4), Applied(count=1)),
+            operation_with("release", ("e1", 4), Applied(count=1)),
         ),
         (
             registers.owned,
             Owned("e1", None, 4, True),
-            told("move", "e2", Refused(Reason.CONFLICT, "")),
+            operation_with("move", "e2", Refused(Reason.CONFLICT, "")),
         ),
-        (registers.owned, Owned("e1", "e2", 4, True), told("move", "e3", Applied(resource="2"))),
+        (
+            registers.owned,
+            Owned("e1", "e2", 4, True),
+            operation_with("move", "e3", Applied(resource="2")),
+        ),
     ],
 )
 def test_wrong_result_is_rejected(model, state, operation):
@@ -99,14 +115,14 @@ def test_wrong_result_is_rejected(model, state, operation):
 
 
 def test_state_machine_survives_a_snapshot_round_trip():
-    node = Alone()
+    node = SingleNode()
     rng = random.Random(1)
     for number in range(20):
         node.index += 1
-        node.books.apply(node.index, numbered(rng.randrange(number + 1)))
-    parts = node.books.parts()
-    node.books.apply(99, numbered(7))  # after the snapshot was taken
-    copy = Books()
+        node.machine.apply(node.index, numbered(rng.randrange(number + 1)))
+    parts = node.machine.parts()
+    node.machine.apply(99, numbered(7))  # after the snapshot was taken
+    copy = SimStateMachine()
     reading = copy.prepare(iter(list(parts)))
     while True:
         try:
@@ -114,7 +130,7 @@ def test_state_machine_survives_a_snapshot_round_trip():
         except StopIteration as done:
             done.value()
             break
-    assert copy.commands == node.books.commands[:-1]
-    assert copy.registry.digest() == node.books.registry.digest()
-    node.books = copy
+    assert copy.commands == node.machine.commands[:-1]
+    assert copy.registry.digest() == node.machine.registry.digest()
+    node.machine = copy
     assert copy.apply(99, numbered(7)) == 99

@@ -73,17 +73,20 @@ async def test_undo_does_not_skip_an_irreversible_action():
     }
     async with serving(ok(page)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "undo", "--yes")
-        refused = await asyncio.to_thread(run, *arguments)
-    assert refused.status == cli_errors.CONFLICT
-    assert "executor_evicted of e1, by me" in refused.err
+        result = await asyncio.to_thread(run, *arguments)
+    assert result.status == cli_errors.CONFLICT
+    assert "executor_evicted of e1, by me" in result.err
 
 
 async def test_a_dry_run_shows_load_that_moves_and_room_that_is_left(
-    shardctl, diary, cluster, namespace, operator
+    shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    first = diary.executor(cluster.endpoints, namespace, "e1", capacity=1.0)
-    async with first, diary.executor(cluster.endpoints, namespace, "e2", capacity=1.0) as second:
+    first = callback_log.executor(cluster.endpoints, namespace, "e1", capacity=1.0)
+    async with (
+        first,
+        callback_log.executor(cluster.endpoints, namespace, "e2", capacity=1.0) as second,
+    ):
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         would = await shardctl("executor", "drain", "e1", "--reason", "x", "--dry-run")
         assert (would.status, would.out) == (0, "")
@@ -98,20 +101,22 @@ async def test_a_dry_run_shows_load_that_moves_and_room_that_is_left(
         assert as_json.json["room"]["executors"] == 1
 
 
-async def test_a_drain_without_room_says_what_to_do(shardctl, diary, cluster, namespace, operator):
+async def test_a_drain_without_room_says_what_to_do(
+    shardctl, callback_log, cluster, namespace, operator
+):
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
-        refused = await shardctl("executor", "drain", "e1", "--reason", "x")
-        assert refused.status == cli_errors.CONFLICT
-        assert "would_overload: no other executor can take its 1 shards" in refused.err
-        assert "pass --force" in refused.err
-        assert refused.err.count("\n") == 1
+        result = await shardctl("executor", "drain", "e1", "--reason", "x")
+        assert result.status == cli_errors.CONFLICT
+        assert "would_overload: no other executor can take its 1 shards" in result.err
+        assert "pass --force" in result.err
+        assert result.err.count("\n") == 1
 
 
-async def test_actions_accept_an_expiry(shardctl, diary, cluster, namespace, operator):
+async def test_actions_accept_an_expiry(shardctl, callback_log, cluster, namespace, operator):
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         cordoned = await shardctl("executor", "cordon", "e1", "--expires-in", "2h", "-o", "json")
         assert cordoned.json["cordon"]["until"] > cordoned.json["cordon"]["since"]
@@ -128,11 +133,11 @@ async def test_actions_accept_an_expiry(shardctl, diary, cluster, namespace, ope
 
 
 async def test_a_move_a_pin_and_an_undrain_are_waited_for(
-    shardctl, diary, cluster, namespace, operator
+    shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    first = diary.executor(cluster.endpoints, namespace, "e1")
-    async with first, diary.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
         here, there = ("e1", "e2") if first.running() else ("e2", "e1")
         moved = await shardctl("shard", "move", "a", "--to", there, "--reason", "x", "--wait")
@@ -152,8 +157,8 @@ async def test_a_move_a_pin_and_an_undrain_are_waited_for(
 
 async def test_cancelled_move_is_a_conflict():
     going = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    kept = {"key": "a", "state": "owned", "executor": "e1"}
-    async with serving(ok(going), ok(going), problem(503, "no_leader"), ok(kept)) as node:
+    unmoved = {"key": "a", "state": "owned", "executor": "e1"}
+    async with serving(ok(going), ok(going), problem(503, "no_leader"), ok(unmoved)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         given_up = await asyncio.to_thread(run, *arguments, "--wait")
     assert given_up.status == cli_errors.CONFLICT
@@ -218,39 +223,41 @@ class SeenEnoughError(Exception):
 async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypatch):
     monkeypatch.setattr("shard_coordinator.cli.session.WATCH_WAIT_S", 20.0)
     await operator.declare_shards(namespace, ["a"])
-    seen = []
+    states = []
 
     async def draw(session):
-        seen.append((await session.operator.shard(namespace, "a")).state)
-        if seen[-1] == "parked":
+        states.append((await session.operator.shard(namespace, "a")).state)
+        if states[-1] == "parked":
             raise SeenEnoughError
         await operator.drain_shard(namespace, "a", reason="poison")
 
-    shown = Session(Settings(tuple(cluster.endpoints), namespace), operator)
+    cli_session = Session(Settings(tuple(cluster.endpoints), namespace), operator)
     with pytest.raises(SeenEnoughError):
-        await asyncio.wait_for(with_watch(draw)(shown), 20)
-    assert seen == ["vacant", "parked"]
+        await asyncio.wait_for(with_watch(draw)(cli_session), 20)
+    assert states == ["vacant", "parked"]
 
 
 async def test_a_watch_outlives_an_outage():
-    answers = (problem(503, "no_leader"), ok({"events": [], "cursor": "c:1"}))
-    async with serving(*answers) as node, Operator([node.url], timeout_s=0.1) as operator:
+    responses = (problem(503, "no_leader"), ok({"events": [], "cursor": "c:1"}))
+    async with serving(*responses) as node, Operator([node.url], timeout_s=0.1) as operator:
 
         async def draw(_):
             raise SeenEnoughError
 
         with pytest.raises(SeenEnoughError):
             await with_watch(draw)(Session(Settings((node.url,), "jobs"), operator))
-    assert len(node.seen) >= 2
+    assert len(node.requests) >= 2
 
 
 async def test_watch_rejects_json_output(shardctl):
     assert (await shardctl("shard", "list", "--watch", "-o", "json")).status == cli_errors.USAGE
 
 
-async def test_past_owner_and_event_time_filters(shardctl, diary, cluster, namespace, operator):
+async def test_past_owner_and_event_time_filters(
+    shardctl, callback_log, cluster, namespace, operator
+):
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         since = (await operator.shard(namespace, "a")).since
         result = await shardctl("shard", "inspect", "--shard-key", "a", "--at", since)
@@ -263,8 +270,8 @@ async def test_past_owner_and_event_time_filters(shardctl, diary, cluster, names
         assert (wrong.status, wrong.err.count("\n")) == (cli_errors.USAGE, 1)
         await shardctl("executor", "cordon", "e1", "--reason", "sick")
         for arguments in (("--host", "host-e1"), ("--since", "1h"), ("--hostname", "host-e1")):
-            orders = await shardctl("events", "list", "--orders", *arguments, "--no-header")
-            assert [line.split()[1] for line in orders.lines] == ["cordon_started"], arguments
+            listing = await shardctl("events", "list", "--orders", *arguments, "--no-header")
+            assert [line.split()[1] for line in listing.lines] == ["cordon_started"], arguments
         assert (await shardctl("events", "list", "--orders", "--until", "1h")).out == ""
 
 

@@ -22,10 +22,10 @@ async def check(url):
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
     settings = [
-        replace(one, storage=StorageSettings(dir=str(tmp_path / one.node.name)))
-        for one in settings_of(3)
+        replace(node_settings, storage=StorageSettings(dir=str(tmp_path / node_settings.node.name)))
+        for node_settings in settings_of(3)
     ]
-    urls = [one.api_url for one in settings]
+    urls = [node_settings.api_url for node_settings in settings]
     async with running(*settings) as nodes, Operator(urls) as operator:
         await operator.create_namespace("before")
         faulty = next(node for node in nodes if node.leader.is_leading == is_leader)
@@ -42,7 +42,7 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
 @pytest.mark.long
 async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog):
     settings = settings_of(3)
-    urls = [one.api_url for one in settings]
+    urls = [node_settings.api_url for node_settings in settings]
     async with running(*settings), Operator(urls) as operator:
         await operator.create_namespace("jobs")
     assert caplog.text.count("state_in_memory") == 3
@@ -55,8 +55,8 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
             assert result.status == 1
             for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
                 assert text in result.out
-        shown = [await asyncio.to_thread(run, "--endpoints", url, "status") for url in urls]
-        assert any("missing namespaces: jobs" in result.out for result in shown)
+        outcome = [await asyncio.to_thread(run, "--endpoints", url, "status") for url in urls]
+        assert any("missing namespaces: jobs" in result.out for result in outcome)
         await operator.create_namespace("jobs")
         assert (await check(urls[0])).status == 0
 

@@ -19,10 +19,10 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_namespace_is_created_listed_updated_shown_and_deleted(shardctl):
-    made = await shardctl("namespace", "create", "grid", "--shard-count", "8", "-o", "json")
-    assert made.status == 0
-    assert (made.json["kind"], made.json["shard_count"]) == ("fixed", 8)
-    assert "grid is set up" in made.err
+    result = await shardctl("namespace", "create", "grid", "--shard-count", "8", "-o", "json")
+    assert result.status == 0
+    assert (result.json["kind"], result.json["shard_count"]) == ("fixed", 8)
+    assert "grid is set up" in result.err
     listed = await shardctl("namespace", "list")
     assert listed.lines[0].split() == ["NAMESPACE", "KIND", "SHARDS", "EXECUTORS", "BALANCER"]
     assert ["grid", "fixed", "8", "0", "on"] in [line.split() for line in listed.lines]
@@ -34,18 +34,18 @@ async def test_a_namespace_is_created_listed_updated_shown_and_deleted(shardctl)
     assert (changed.status, changed.out) == (0, "")
     output = await shardctl("-n", "grid", "events", "list", "-n", "grid", "--orders", "-o", "jsonl")
     assert json.loads(output.lines[-1])["reason"] == "a quiet night"
-    shown = await shardctl("namespace", "show", "grid")
-    assert ["policy.balancer.mode", "off"] in [line.split() for line in shown.lines]
-    assert ["policy.lease_ttl_s", "5"] in [line.split() for line in shown.lines]
+    outcome = await shardctl("namespace", "show", "grid")
+    assert ["policy.balancer.mode", "off"] in [line.split() for line in outcome.lines]
+    assert ["policy.lease_ttl_s", "5"] in [line.split() for line in outcome.lines]
     assert (await shardctl("namespace", "delete", "grid", "--yes")).status == 0
     assert (await shardctl("namespace", "show", "grid")).status == cli_errors.NOT_FOUND
 
 
 async def test_delete_requires_yes_without_a_terminal(shardctl, namespace, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
-    refused = await shardctl("namespace", "delete", namespace)
-    assert refused.status == cli_errors.USAGE
-    assert "--yes" in refused.err
+    result = await shardctl("namespace", "delete", namespace)
+    assert result.status == cli_errors.USAGE
+    assert "--yes" in result.err
     assert (await shardctl("namespace", "show", namespace)).status == 0
 
 
@@ -77,8 +77,8 @@ async def test_a_policy_that_has_changed_meanwhile_is_a_conflict(shardctl, names
     assert (await shardctl(*change)).status == cli_errors.CONFLICT
 
 
-async def test_executors_are_listed_and_shown(shardctl, diary, cluster, namespace):
-    async with diary.executor(cluster.endpoints, namespace, "e1", version="7") as executor:
+async def test_executors_are_listed_and_shown(shardctl, callback_log, cluster, namespace):
+    async with callback_log.executor(cluster.endpoints, namespace, "e1", version="7") as executor:
         rows = [line.split() for line in (await shardctl("executor", "list")).lines]
         assert rows[0][:5] == ["EXECUTOR", "STATUS", "HOST", "ADDRESS", "SHARDS"]
         assert rows[1][:5] == ["e1", "active", "host-e1", "e1:80", "0"]
@@ -89,16 +89,16 @@ async def test_executors_are_listed_and_shown(shardctl, diary, cluster, namespac
         assert [json.loads(line)["version"] for line in as_lines.lines] == ["7"]
         assert (await shardctl("executor", "list", "--host", "other")).out == ""
         for arguments in (("e1",), ("--executor", "e1")):
-            shown = await shardctl("executor", "show", *arguments, "-o", "json")
-            assert shown.json["executor"] == "e1"
+            result = await shardctl("executor", "show", *arguments, "-o", "json")
+            assert result.json["executor"] == "e1"
 
 
 async def test_a_host_is_drained_and_followed_to_the_end(
-    shardctl, diary, cluster, namespace, operator
+    shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    first = diary.executor(cluster.endpoints, namespace, "e1")
-    async with first, diary.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         drained = await shardctl(
             "executor",
@@ -124,10 +124,10 @@ async def test_a_host_is_drained_and_followed_to_the_end(
 
 
 async def test_waiting_for_a_drain_that_cannot_end_times_out(
-    shardctl, diary, cluster, namespace, operator
+    shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         late = await shardctl(
             *("executor", "drain", "e1", "--reason", "x", "--force", "--yes"),
@@ -139,10 +139,10 @@ async def test_waiting_for_a_drain_that_cannot_end_times_out(
 
 
 async def test_an_interrupted_wait_leaves_the_drain_going_and_says_so(
-    diary, cluster, namespace, operator
+    callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         arguments = ("executor", "drain", "e1", "--reason", "x", "--wait", "--force", "--yes")
         waiting = await asyncio.create_subprocess_exec(
@@ -166,12 +166,12 @@ async def test_an_interrupted_wait_leaves_the_drain_going_and_says_so(
 
 
 async def test_on_a_terminal_a_bar_shows_how_far_a_drain_is(
-    shardctl, diary, cluster, namespace, monkeypatch
+    shardctl, callback_log, cluster, namespace, monkeypatch
 ):
     monkeypatch.setattr("tests.client.cli_run.Stream", Terminal)
     await shardctl("shard", "declare", "a")
-    first = diary.executor(cluster.endpoints, namespace, "e1")
-    async with first, diary.executor(cluster.endpoints, namespace, "e2"):
+    first = callback_log.executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.executor(cluster.endpoints, namespace, "e2"):
         await until(first.running)
         drained = await shardctl("executor", "drain", "e1", "--reason", "x", "--wait")
         assert drained.status == 0
@@ -179,9 +179,11 @@ async def test_on_a_terminal_a_bar_shows_how_far_a_drain_is(
         assert drained.out == ""
 
 
-async def test_executors_are_cordoned_uncordoned_and_evicted(shardctl, diary, cluster, namespace):
+async def test_executors_are_cordoned_uncordoned_and_evicted(
+    shardctl, callback_log, cluster, namespace
+):
     async def live():
-        async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+        async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
             for verb, status in (("cordon", "cordoned"), ("uncordon", "active")):
                 changed = await shardctl("executor", verb, "e1", "-o", "json")
                 assert changed.json["status"] == status
@@ -208,10 +210,10 @@ async def test_drain_requires_one_target_and_a_reason(shardctl):
 
 
 async def test_executor_list_reports_restarting_executors(
-    shardctl, diary, cluster, namespace, operator
+    shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with diary.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(lambda: len(executor.running()) == 2)
         await executor.leave(back_within_s=20.0)
         listed = await shardctl("executor", "list")
@@ -221,11 +223,11 @@ async def test_executor_list_reports_restarting_executors(
 
 
 async def test_shards_are_declared_listed_moved_pinned_and_parked(
-    shardctl, diary, cluster, namespace
+    shardctl, callback_log, cluster, namespace
 ):
     assert (await shardctl("shard", "declare", "a", "b/ü", "-o", "json")).json["created"] == 2
-    first = diary.executor(cluster.endpoints, namespace, "e1")
-    async with first, diary.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         assert (await shardctl("shard", "list", "-o", "name")).lines == ["a", "b/ü"]
         assert (await shardctl("shard", "list", "--limit", "1", "-o", "name")).lines == ["a"]
@@ -236,8 +238,8 @@ async def test_shards_are_declared_listed_moved_pinned_and_parked(
             assert (await shardctl("shard", *arguments, "--reason", "x")).status == 0
             await until(lambda: "a" in second.running())
         for verb in ("show", "inspect"):
-            shown = await shardctl("shard", verb, "--shard-key", "a", "-o", "json")
-            assert (shown.json["executor"], shown.json["pinned"]) == ("e2", "e2")
+            result = await shardctl("shard", verb, "--shard-key", "a", "-o", "json")
+            assert (result.json["executor"], result.json["pinned"]) == ("e2", "e2")
         rows = [
             line.split() for line in (await shardctl("shard", "list", "--state", "owned")).lines
         ]
@@ -260,9 +262,9 @@ async def test_park_and_unpark_are_aliases(shardctl, operator, namespace):
 
 async def test_parking_requires_a_reason(shardctl, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
-    refused = await shardctl("shard", "drain", "a")
-    assert refused.status == cli_errors.USAGE
-    assert "--reason" in refused.err
+    result = await shardctl("shard", "drain", "a")
+    assert result.status == cli_errors.USAGE
+    assert "--reason" in result.err
     assert (await operator.shard(namespace, "a")).parked is None
     assert (await shardctl("shard", "unpin", "a")).status == cli_errors.DONE
 
@@ -276,7 +278,7 @@ async def test_all_pages_of_shards_are_one_list(shardctl, monkeypatch):
     assert (len(first.json["shards"]), first.json["total"]) == (3, 7)
     assert first.err == f"more shards are available: pass --page {first.json['next_page']}\n"
     rest = await shardctl("shard", "list", "-o", "json", "--page", first.json["next_page"])
-    assert [one["key"] for one in rest.json["shards"]] == ["k3", "k4", "k5"]
+    assert [shard["key"] for shard in rest.json["shards"]] == ["k3", "k4", "k5"]
     assert len((await shardctl("shard", "list", "--limit", "5", "-o", "name")).lines) == 5
 
 
@@ -289,8 +291,8 @@ async def test_an_unknown_shard_is_not_found_and_not_made(shardctl):
     assert (await shardctl("shard", "list")).out == ""
 
 
-async def test_balancing_is_shown_paused_and_resumed(shardctl, diary, cluster, namespace):
-    async with diary.executor(cluster.endpoints, namespace, "e1"):
+async def test_balancing_is_shown_paused_and_resumed(shardctl, callback_log, cluster, namespace):
+    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
         status = await shardctl("balance", "status")
         fields = {line.split()[0] for line in status.lines if line.strip()}
         assert {"spread", "best_possible", "hottest", "EXECUTOR", "e1"} <= fields
@@ -302,12 +304,14 @@ async def test_balancing_is_shown_paused_and_resumed(shardctl, diary, cluster, n
         assert (await shardctl("balance", "resume", "-o", "json")).json["paused"] is False
 
 
-async def test_balance_previews_and_explanations(shardctl, diary, cluster, operator, namespace):
+async def test_balance_previews_and_explanations(
+    shardctl, callback_log, cluster, operator, namespace
+):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with diary.executor(cluster.endpoints, namespace, "e1"):
-        await until(lambda: diary.of("a"))
+    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
+        await until(lambda: callback_log.of("a"))
         plan = await shardctl("balance", "plan", "--level", "tight")
-        assert {"stopped_why", "best_possible", "before.hottest"} <= first_words(plan.lines)
+        assert {"stopped_why", "best_possible", "before.hottest"} <= first_column(plan.lines)
         fewer = await shardctl("balance", "what-if", "--executors", "2", "-o", "json")
         assert fewer.json["executors"] == 2
         tried = await shardctl("balance", "what-if", "--set", "balancer.stop_gap=0.05")
@@ -323,11 +327,11 @@ async def test_balance_previews_and_explanations(shardctl, diary, cluster, opera
         assert "balance history" in missing.err
         await operator.pin_shard(namespace, "a", "e1", reason="exam")
         shard = await shardctl("shard", "inspect", "a")
-        assert {"WHY-HERE", "WHY-NO-MOVE", "HISTORY"} <= first_words(shard.lines)
+        assert {"WHY-HERE", "WHY-NO-MOVE", "HISTORY"} <= first_column(shard.lines)
         assert (await shardctl("shard", "inspect", "a", "-o", "json")).json["why_here"]
 
 
-def first_words(lines: list[str]) -> set[str]:
+def first_column(lines: list[str]) -> set[str]:
     return {line.split()[0] for line in lines if line.strip()}
 
 
@@ -460,7 +464,7 @@ async def test_the_token_of_the_file_is_sent(tmp_path):
     token.chmod(0o600)
     async with serving(problem(403, "forbidden")) as node:
         arguments = ("--endpoints", node.url, "--token-file", str(token), "namespace", "list")
-        refused = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run, *arguments)
     assert node.header("Authorization") == ["Bearer secret"]
-    assert refused.status == cli_errors.REFUSED
-    assert "secret" not in refused.err
+    assert result.status == cli_errors.REFUSED
+    assert "secret" not in result.err

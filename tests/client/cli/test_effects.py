@@ -58,8 +58,8 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
         await until(lambda: len(executor.running()) == 2)
         if before:
             assert (await shardctl(*before.split())).status == 0
-        words = command.format(namespace).split()
-        predicted, real = await shardctl(*words, "--dry-run"), await shardctl(*words)
+        args = command.format(namespace).split()
+        predicted, real = await shardctl(*args, "--dry-run"), await shardctl(*args)
     assert (predicted.status, real.status) == (0, 0)
     assert expected in warnings(real)[-1]
     assert len(warnings(real)) == (2 if "still covers" in expected else 1)
@@ -80,9 +80,9 @@ async def test_a_repeated_action_sets_the_expiry_once_every_node_is_upgraded(
     node = cluster.nodes["n1"]
     if not is_upgraded:
         monkeypatch.setattr(type(node.consensus), "format_for_all", 2)
-    words = ("executor", action, "--host", "h1", "--reason", "r")
-    await shardctl(*words, "--expires-in", "1h")
-    result = await shardctl(*words)
+    args = ("executor", action, "--host", "h1", "--reason", "r")
+    await shardctl(*args, "--expires-in", "1h")
+    result = await shardctl(*args)
     (record,) = getattr(node.store.state.namespaces[namespace], f"{action}s").values()
     assert (result.status, record.until_ms is None) == (0, is_upgraded)
     assert ("keeps its expiry" in result.err) != is_upgraded
@@ -265,9 +265,14 @@ async def test_an_interrupted_import_says_how_many_rows_were_applied(
 @pytest.mark.long
 async def test_a_warning_passes_through_every_node():
     settings = settings_of(3)
-    async with running(*settings), Operator([one.api_url for one in settings]) as operator:
+    async with (
+        running(*settings),
+        Operator([node_settings.api_url for node_settings in settings]) as operator,
+    ):
         await operator.create_namespace("jobs")
-        for one in settings:
-            words = ("-n", "jobs", "executor", "undrain", "--zone", "zoë, 1%")
-            result = await asyncio.to_thread(cli_run.run, "--endpoints", one.api_url, *words)
+        for node_settings in settings:
+            args = ("-n", "jobs", "executor", "undrain", "--zone", "zoë, 1%")
+            result = await asyncio.to_thread(
+                cli_run.run, "--endpoints", node_settings.api_url, *args
+            )
             assert "warning: zone zoë, 1% had no drain of its own" in warnings(result)

@@ -28,12 +28,12 @@ async def fail(_shard):
     ],
 )
 async def test_a_failed_save_is_printed_and_changes_the_exit_code(
-    shardctl, cluster, namespace, *, operator, diary, command
+    shardctl, cluster, namespace, *, operator, callback_log, command
 ):
-    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
         await operator.declare_shards(namespace, list("abcdef"))
         await until(lambda: len(first.running()) == 6)
-        async with diary.executor(cluster.endpoints, namespace, "e2"):
+        async with callback_log.executor(cluster.endpoints, namespace, "e2"):
             if command == "balance now":
                 await operator.change_policy(namespace, {"balancer": {"mode": "on"}})
             result = await shardctl(*command.split(), "--wait")
@@ -41,12 +41,12 @@ async def test_a_failed_save_is_printed_and_changes_the_exit_code(
 
 
 async def test_earlier_failures_and_those_of_others_do_not_count(
-    shardctl, cluster, namespace, operator, diary
+    shardctl, cluster, namespace, operator, callback_log
 ):
-    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1", on_stop=fail) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
-        async with diary.executor(cluster.endpoints, namespace, "e2") as second:
+        async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
             drain = await operator.drain_executor(namespace, "e1", reason="test")
             await until(second.running)
             assert (await shardctl("drain", "wait", drain.id)).status == 7
@@ -54,11 +54,13 @@ async def test_earlier_failures_and_those_of_others_do_not_count(
 
 
 @pytest.mark.long
-async def test_a_stop_that_never_ends_is_reported(shardctl, cluster, namespace, operator, diary):
+async def test_a_stop_that_never_ends_is_reported(
+    shardctl, cluster, namespace, operator, callback_log
+):
     async def hang(_shard):
         await asyncio.Event().wait()
 
-    async with diary.executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
+    async with callback_log.executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
         result = await shardctl("shard", "park", "a", "--reason", "r", "--wait")

@@ -15,13 +15,13 @@ async def metrics(cluster):
 
 
 async def test_balance_now_is_refused_checked_and_awaited(
-    shardctl, cluster, operator, namespace, diary
+    shardctl, cluster, operator, namespace, callback_log
 ):
-    refused = await shardctl("balance", "now")
-    assert refused.status == cli_errors.CONFLICT
-    assert "balancer.mode=on" in refused.err
+    result = await shardctl("balance", "now")
+    assert result.status == cli_errors.CONFLICT
+    assert "balancer.mode=on" in result.err
     await operator.change_policy(namespace, {"balancer": {"mode": "on"}, "lease_ttl_s": 10})
-    async with diary.executor(cluster.endpoints, namespace, "e1"):
+    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
         assert "would rebalance" in (await shardctl("balance", "now", "--dry-run")).err
         assert (await operator.balance(namespace)).urgent is None
         done = await shardctl("balance", "now", "--wait", "-o", "json")
@@ -31,11 +31,13 @@ async def test_balance_now_is_refused_checked_and_awaited(
 
 @pytest.mark.long
 async def test_load_that_is_left_uneven_is_explained_without_a_warning(
-    shardctl, cluster, operator, namespace, diary
+    shardctl, cluster, operator, namespace, callback_log
 ):
     def executor(name):
         loads = dict.fromkeys("abcd", 0.01)
-        return diary.executor(cluster.endpoints, namespace, name, capacity=1.0, loads=lambda: loads)
+        return callback_log.executor(
+            cluster.endpoints, namespace, name, capacity=1.0, loads=lambda: loads
+        )
 
     async def is_explained():
         return "Load is left uneven" in (await shardctl("balance", "status")).out
@@ -56,7 +58,7 @@ async def test_load_that_is_left_uneven_is_explained_without_a_warning(
 
 
 async def test_a_backed_off_executor_is_shown_everywhere(
-    shardctl, cluster, operator, namespace, diary
+    shardctl, cluster, operator, namespace, callback_log
 ):
     async def fail(_):
         raise RuntimeError("no database")
@@ -65,8 +67,8 @@ async def test_a_backed_off_executor_is_shown_everywhere(
         return "active,backed_off" in (await shardctl("executor", "list")).out
 
     async with (
-        diary.executor(cluster.endpoints, namespace, "e1", leave_timeout_s=0.05),
-        diary.executor(cluster.endpoints, namespace, "e2", on_start=fail),
+        callback_log.executor(cluster.endpoints, namespace, "e1", leave_timeout_s=0.05),
+        callback_log.executor(cluster.endpoints, namespace, "e2", on_start=fail),
     ):
         await operator.declare_shards(namespace, list("abcdefgh"))
         await until(is_marked)
@@ -81,18 +83,18 @@ async def test_a_backed_off_executor_is_shown_everywhere(
 
 @pytest.mark.parametrize("options", [{}, {"capacity": 2.0}])
 async def test_percentages_need_a_declared_capacity(
-    shardctl, cluster, operator, namespace, diary, *, options
+    shardctl, cluster, operator, namespace, callback_log, *, options
 ):
     async def start(shard):
         shard.set_load(18.0)
 
     async def is_measured():
-        return all(one.load for one in await operator.executors(namespace))
+        return all(executor.load for executor in await operator.executors(namespace))
 
     common = {"on_start": start, "leave_timeout_s": 0.05, **options}
     async with (
-        diary.executor(cluster.endpoints, namespace, "e1", **common),
-        diary.executor(cluster.endpoints, namespace, "e2", **common),
+        callback_log.executor(cluster.endpoints, namespace, "e1", **common),
+        callback_log.executor(cluster.endpoints, namespace, "e2", **common),
     ):
         await operator.declare_shards(namespace, ["a", "b"])
         await until(is_measured)
@@ -102,7 +104,7 @@ async def test_percentages_need_a_declared_capacity(
             "executor drain e1 --reason test --force --dry-run",
             "shard pin a --executor e2 --reason test --dry-run",
         ):
-            shown = await shardctl(*line.split())
-            assert shown.status == 0
-            assert ("00%" in shown.out + shown.err) == bool(options), line
+            result = await shardctl(*line.split())
+            assert result.status == 0
+            assert ("00%" in result.out + result.err) == bool(options), line
         assert (await operator.capacity(namespace)).has_capacity == bool(options)

@@ -35,8 +35,8 @@ async def test_piped_keys_are_declared_listed_by_number_and_deleted(shardctl, mo
 
 async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
     await shardctl("namespace", "create", "dozen", "--kind", "Fixed", "--shard-count", "12")
-    found = await shardctl("shard", "lookup", "acme", "42", "-n", "dozen", "-o", "name")
-    assert found.lines == [shard_for("acme", 12), shard_for("42", 12)]
+    result = await shardctl("shard", "lookup", "acme", "42", "-n", "dozen", "-o", "name")
+    assert result.lines == [shard_for("acme", 12), shard_for("42", 12)]
     status = await shardctl("status", "-n", "dozen")
     assert status.lines[0].startswith("1 of 1 nodes reachable, leader ")
     assert status.lines[3].split() == ["dozen", "fixed", "12", "0", "on", "-", "0", "0"]

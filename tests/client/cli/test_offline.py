@@ -52,17 +52,17 @@ def test_wrong_usage_is_one_line_and_status_2(arguments):
 
 
 def test_a_global_option_may_follow_the_command():
-    shown = run("profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a").json
-    assert (shown["request_timeout"]["value"], shown["endpoints"]["value"]) == (90, "a")
+    result = run("profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a").json
+    assert (result["request_timeout"]["value"], result["endpoints"]["value"]) == (90, "a")
     assert "'--profile' requires an argument" in run("cluster", "status", "--profile").err
     assert run("--version").out == f"shardctl {run('version').out}"
     assert "No such option" in run("cluster", "status", "--unknown").err
 
 
 def test_group_without_a_subcommand_prints_help():
-    asked = run("executor")
-    assert asked.status == cli_errors.USAGE
-    assert "cordon" in asked.out + asked.err
+    result = run("executor")
+    assert result.status == cli_errors.USAGE
+    assert "cordon" in result.out + result.err
 
 
 @pytest.mark.parametrize(
@@ -89,9 +89,9 @@ def test_each_kind_of_failure_has_its_status_and_says_what_to_try(error, status)
 def test_control_characters_are_replaced():
     assert "\x1b" not in output.align_columns([["a", "\x1b[2J"]])
     body = json.dumps({"key": "k", "why": "\x1b[2Jgone", "list": [], "flag": True}).encode()
-    shown = output.format_item(body, "key", "table")
-    assert "\x1b" not in shown
-    assert "gone" in shown
+    text = output.format_item(body, "key", "table")
+    assert "\x1b" not in text
+    assert "gone" in text
     assert "\x1b" not in cli_errors.format_error("x", errors.Refused("\x1b[2J\nmore"))
 
 
@@ -144,5 +144,5 @@ def test_a_profile_is_read_like_a_settings_file(tmp_path, monkeypatch):
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path))
     text = '[profiles.a]\rrequest-timeout = 1m\rno_header = True\routput = "JSON"'
     (tmp_path / "config.toml").write_text(text)
-    shown = run("profile", "show", "--profile", "a").json
-    assert (shown["request_timeout"]["value"], shown["no_header"]["value"]) == (60, True)
+    result = run("profile", "show", "--profile", "a").json
+    assert (result["request_timeout"]["value"], result["no_header"]["value"]) == (60, True)

@@ -41,8 +41,8 @@ _VOLATILE = (
 
 def normalize(line: str) -> str:
     """Mask the values that differ between runs."""
-    for pattern, word in _VOLATILE:
-        line = re.sub(pattern, word, line)
+    for pattern, replacement in _VOLATILE:
+        line = re.sub(pattern, replacement, line)
     return line.strip()
 
 
@@ -76,7 +76,7 @@ def shell(line: str, *common: str) -> tuple[int, list[str]]:
 
 
 @contextlib.asynccontextmanager
-async def example_fleet(cluster, operator, diary):
+async def example_fleet(cluster, operator, callback_log):
     """Eight hosts with an executor and three shards each, all of them measured."""
     await operator.create_namespace("orders", policy=POLICY)
     await cluster.close_window("orders")
@@ -85,29 +85,29 @@ async def example_fleet(cluster, operator, diary):
     placed = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         first, *_ = [
-            await stack.enter_async_context(member(cluster, diary, number, placed))
+            await stack.enter_async_context(member(cluster, callback_log, number, placed))
             for number in range(1, HOSTS + 1)
         ]
         await until(lambda: first.lease_state.name == "CONNECTED")
         homes = (f"matching-{number % HOSTS + 1}" for number in range(len(keys)))
-        await asyncio.gather(*(move_to(operator, *one) for one in zip(keys, homes, strict=True)))
+        await asyncio.gather(*(move_to(operator, *pair) for pair in zip(keys, homes, strict=True)))
         placed.set()
         await until(lambda: all_measured(operator))
         yield
     await operator.delete_namespace("orders", force=True)
 
 
-def member(cluster, diary, number, placed):
+def member(cluster, callback_log, number, placed):
     name = f"matching-{number}"
 
     async def start(shard):
-        diary.note(name, "start", shard)
+        callback_log.record(name, "start", shard)
         rank, home = divmod(int(shard.key.split("/")[1]), HOSTS)
         # The first executor starts with every shard, and must not look saturated afterwards.
         if placed.is_set() or home + 1 == number:
             shard.set_load(LOADS[rank])
 
-    return diary.executor(
+    return callback_log.executor(
         cluster.endpoints,
         "orders",
         name,
@@ -132,7 +132,7 @@ async def move_to(operator: Operator, key: str, home: str) -> None:
 
 async def all_measured(operator: Operator) -> bool:
     balance = await operator.balance("orders")
-    even = all(abs(one.load - sum(LOADS)) < 1e-6 for one in balance.executors)
+    even = all(abs(executor.load - sum(LOADS)) < 1e-6 for executor in balance.executors)
     return not balance.unmeasured and even and len(balance.executors) == HOSTS
 
 
@@ -141,20 +141,20 @@ async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
     text = PAGE.read_text()
     written = text
     outdated: list[str] = []
-    diary = CallbackLog()
-    async with example_fleet(cluster, operator, diary):
+    callback_log = CallbackLog()
+    async with example_fleet(cluster, operator, callback_log):
         for block in BLOCK.findall(text):
-            shown = ""
+            transcript = ""
             for line, expected in steps(block):
                 common = ("--endpoints", cluster.endpoints[0])
                 status, printed = await asyncio.to_thread(shell, line, *common)
                 assert status == 0, (line, printed)
                 is_current = matches(printed, expected)
                 example = "\n".join([f"$ {line}", *(expected if is_current else printed), ""])
-                shown += example
+                transcript += example
                 if not is_current:
                     outdated.append(example)
-            written = written.replace(block, shown)
+            written = written.replace(block, transcript)
     if os.environ.get("REWRITE"):
         PAGE.write_text(written)
         return

@@ -107,17 +107,17 @@ output = "json"
 
 
 def settings(*arguments):
-    shown = run("-o", "json", *arguments, "profile", "show", "--origin")
-    return {name: (row["value"], row["origin"]) for name, row in shown.json.items()}
+    result = run("-o", "json", *arguments, "profile", "show", "--origin")
+    return {name: (row["value"], row["origin"]) for name, row in result.json.items()}
 
 
 def test_precedence_of_flag_environment_and_profile(config, monkeypatch):
     config(TWO)
     assert settings()["namespace"] == (None, "default")
-    shown = settings("--profile", "prod")
-    assert shown["endpoints"] == ("http://10.0.0.1:7070,http://10.0.0.2:7070", "profile")
-    assert shown["namespace"] == ("orders", "profile")
-    assert shown["profile"] == ("prod", "flag")
+    resolved = settings("--profile", "prod")
+    assert resolved["endpoints"] == ("http://10.0.0.1:7070,http://10.0.0.2:7070", "profile")
+    assert resolved["namespace"] == ("orders", "profile")
+    assert resolved["profile"] == ("prod", "flag")
     monkeypatch.setenv("SHARDCTL_NAMESPACE", "mail")
     assert settings("--profile", "prod")["namespace"] == ("mail", "environment")
     assert settings("--profile", "prod", "-n", "x")["namespace"] == ("x", "flag")
@@ -244,9 +244,9 @@ async def test_json_output_is_the_unmodified_response(arguments, field):
     body = response_body(arguments.split()[0], field)
     async with serving(lambda _: web.Response(body=body, content_type="application/json")) as node:
         common = ("--endpoints", node.url, "-n", "jobs", "-o", "json")
-        shown = await asyncio.to_thread(run, *common, *arguments.split())
-    assert shown.status == 0, shown.err
-    assert shown.out.encode() == body
+        result = await asyncio.to_thread(run, *common, *arguments.split())
+    assert result.status == 0, result.err
+    assert result.out.encode() == body
 
 
 def test_raw_json_test_covers_every_read_command():
@@ -300,8 +300,8 @@ def test_profile_values_are_read_like_flags(config, monkeypatch):
     config(
         "[profiles.a]\ntoken_file='~/t'\nno_header=false\nrequest_timeout=2\n[profiles.b]\nendpoints=7070\n[profiles.c]\nno_header=true"
     )
-    shown = settings("--profile", "a")
-    assert [shown[key][0] for key in ("token_file", "no_header", "request_timeout")] == [
+    resolved = settings("--profile", "a")
+    assert [resolved[key][0] for key in ("token_file", "no_header", "request_timeout")] == [
         "/home/ops/t",
         False,
         2.0,

@@ -23,13 +23,13 @@ class Recorder:
         return response
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
 @pytest.mark.parametrize("keeps_header", [(True,), (False,), (True, False)])
 async def test_shards_move_away_and_back(keeps_header):
-    callbacks = {"on_start": nothing, "on_stop": nothing}
+    callbacks = {"on_start": noop, "on_stop": noop}
     async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
         node = Recorder(cluster, keeps_header)
         async with cluster.executor("a", transport=node, **callbacks) as first:

@@ -20,8 +20,8 @@ LEASE_S = POLICY["lease_ttl_s"]
 
 @pytest.fixture
 async def cluster():
-    async with LocalCluster(namespace="jobs", policy=POLICY) as one:
-        yield one
+    async with LocalCluster(namespace="jobs", policy=POLICY) as local_cluster:
+        yield local_cluster
 
 
 @pytest.fixture
@@ -35,11 +35,11 @@ def operator(cluster):
 
 
 @pytest.fixture
-def start(cluster, namespace, diary):
+def start(cluster, namespace, callback_log):
     """An executor in this test's namespace that records its callbacks."""
 
     def made(name, **options):
-        return diary.executor(cluster.endpoints, namespace, name, **options)
+        return callback_log.executor(cluster.endpoints, namespace, name, **options)
 
     return made
 
@@ -48,7 +48,7 @@ def start(cluster, namespace, diary):
 
 
 async def test_an_executor_runs_what_it_is_given_and_is_gone_after_it_left(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b/ü"])
     async with start("e1", zone="z", capacity=2.0, version="1", labels={"k": "v"}) as executor:
@@ -59,21 +59,21 @@ async def test_an_executor_runs_what_it_is_given_and_is_gone_after_it_left(
         assert view.incarnation == executor.incarnation
         assert executor.lease_state is LeaseState.CONNECTED
         assert executor.status == "active"
-        assert diary.shards["e1", "a"].may_act()
-        assert diary.shards["e1", "a"].epoch == executor.running()["a"]
-    assert sorted(diary.lines) == [
+        assert callback_log.shards["e1", "a"].may_act()
+        assert callback_log.shards["e1", "a"].epoch == executor.running()["a"]
+    assert sorted(callback_log.lines) == [
         ("e1", "start", "a"),
         ("e1", "start", "b/ü"),
         ("e1", "stop", "a"),
         ("e1", "stop", "b/ü"),
     ]
-    assert not diary.shards["e1", "a"].may_act()
+    assert not callback_log.shards["e1", "a"].may_act()
     with pytest.raises(NotFound):
         await operator.executor(namespace, "e1")
 
 
 async def test_an_executor_that_leaves_hands_everything_over_first(
-    start, diary, operator, namespace, cluster
+    start, callback_log, operator, namespace, cluster
 ):
     keys = [f"k{number}" for number in range(8)]
     await operator.declare_shards(namespace, keys)
@@ -81,30 +81,30 @@ async def test_an_executor_that_leaves_hands_everything_over_first(
     await first.__aenter__()
     await until(lambda: len(first.running()) == 8)
     async with start("e2") as second:
-        began = cluster.now()
+        started_at = cluster.now()
         await first.__aexit__(None, None, None)
-        assert cluster.now() - began < 2.5  # by handoff, not by timeout
+        assert cluster.now() - started_at < 2.5  # by handoff, not by timeout
         await until(lambda: len(second.running()) == 8)
         for key in keys:
-            assert diary.of(key) == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
+            assert callback_log.of(key) == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
 
 
-async def test_an_unknown_namespace_raises_immediately(cluster, diary):
+async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
     with pytest.raises(NotFound) as missing:
-        async with diary.executor(cluster.endpoints, "nowhere", "e1"):
+        async with callback_log.executor(cluster.endpoints, "nowhere", "e1"):
             pytest.fail("entered")
     assert missing.value.reason == "namespace_not_found"
 
 
-async def test_joining_ends_with_its_deadline_and_says_why(diary):
+async def test_joining_ends_with_its_deadline_and_says_why(callback_log):
     nobody = [f"http://127.0.0.1:{free_port()}"]
     with pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
-        async with diary.executor(nobody, "jobs", "e1", join_timeout_s=0.3):
+        async with callback_log.executor(nobody, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
 
 
 async def test_an_error_of_the_body_comes_out_after_everything_stopped(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
@@ -115,7 +115,7 @@ async def test_an_error_of_the_body_comes_out_after_everything_stopped(
 
     with pytest.raises(ZeroDivisionError):
         await body()
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_a_signal_ends_the_body(start, caplog):
@@ -147,16 +147,16 @@ async def test_a_failed_callback_logs_its_shard(start, operator, namespace, capl
     assert "callback_failed callback=fail namespace=jobs shard=a" in caplog.messages
 
 
-async def test_plain_callbacks_run_in_threads(start, diary, operator, namespace):
+async def test_plain_callbacks_run_in_threads(start, callback_log, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     plain = {
-        "on_start": lambda shard: diary.note("e1", "start", shard),
-        "on_stop": lambda shard: diary.note("e1", "stop", shard),
+        "on_start": lambda shard: callback_log.record("e1", "start", shard),
+        "on_stop": lambda shard: callback_log.record("e1", "stop", shard),
     }
     async with start("e1", **plain) as executor:
         await until(executor.running)
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
-    assert diary.threads == {"shard-callback"}
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.threads == {"shard-callback"}
 
 
 async def test_callbacks_that_hang_never_hold_up_heartbeats(start, operator, namespace):
@@ -210,21 +210,21 @@ async def test_starts_and_stops_are_bounded(start, operator, namespace):
 
 
 async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.change_policy(namespace, {"handoff": {"warmup": True}})
     await operator.declare_shards(namespace, ["a"])
 
     async def prepare(shard):
         assert not shard.may_act()
-        diary.note("e2", "prepare", shard)
+        callback_log.record("e2", "prepare", shard)
 
     async with start("e1") as first:
         await until(first.running)
         async with start("e2", on_prepare=prepare) as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
-            assert diary.of("a") == [
+            assert callback_log.of("a") == [
                 ("e1", "start"),
                 ("e2", "prepare"),
                 ("e1", "stop"),
@@ -244,11 +244,13 @@ async def until_load(operator, namespace, load):
             await asyncio.sleep(0.05)
 
 
-async def test_the_load_of_handles_reaches_the_coordinator(start, diary, operator, namespace):
+async def test_the_load_of_handles_reaches_the_coordinator(
+    start, callback_log, operator, namespace
+):
     await operator.declare_shards(namespace, ["a"])
     async with start("e1") as executor:
         await until(executor.running)
-        diary.shards["e1", "a"].set_load(0.25)
+        callback_log.shards["e1", "a"].set_load(0.25)
 
         await until_load(operator, namespace, 0.25)
 
@@ -277,20 +279,20 @@ async def test_a_failing_loads_callback_does_not_delay_heartbeats(start):
 
 
 async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
-    start, diary, operator, namespace, cluster
+    start, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
     states = []
     async with start("e1", on_lease=states.append) as first:
         await until(first.running)
-        shard, incarnation = diary.shards["e1", "a"], first.incarnation
+        shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
         async with start("e2") as second:
             cluster.cut("e1")
             cut_at = cluster.now()
             await until(lambda: not shard.may_act())
             assert cluster.now() - cut_at < LEASE_S
             await until(second.running)
-            assert diary.of("a") == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
+            assert callback_log.of("a") == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
             assert first.lease_state is LeaseState.LOST
             assert not first.running()
             cluster.heal("e1")
@@ -306,18 +308,18 @@ async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
 
 
 async def test_permission_ends_with_the_lease_although_the_stop_hangs(
-    start, diary, operator, namespace, cluster
+    start, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
     hung = asyncio.Event()
 
     async def hang(shard):
-        diary.note("e1", "stop", shard)
+        callback_log.record("e1", "stop", shard)
         await hung.wait()
 
     async with start("e1", on_stop=hang) as first:
         await until(first.running)
-        shard = diary.shards["e1", "a"]
+        shard = callback_log.shards["e1", "a"]
         async with start("e2") as second:
             cluster.cut("e1")
             await until(second.running)
@@ -329,27 +331,27 @@ async def test_permission_ends_with_the_lease_although_the_stop_hangs(
         hung.set()
 
 
-async def test_a_short_partition_stops_nothing(start, diary, operator, namespace, cluster):
+async def test_a_short_partition_stops_nothing(start, callback_log, operator, namespace, cluster):
     await operator.declare_shards(namespace, ["a"])
     states = []
     async with start("e1", on_lease=states.append) as executor:
         await until(executor.running)
         cluster.cut("e1")
         await until(lambda: executor.lease_state is LeaseState.SUSPENDED)
-        assert diary.shards["e1", "a"].may_act()
+        assert callback_log.shards["e1", "a"].may_act()
         cluster.heal("e1")
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
-        assert diary.of("a") == [("e1", "start")]
+        assert callback_log.of("a") == [("e1", "start")]
 
 
 async def test_a_release_that_hangs_ends_with_the_lease_of_its_shard(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
     hung = asyncio.Event()
 
     async def hang(shard):
-        diary.note("e1", "stop", shard)
+        callback_log.record("e1", "stop", shard)
         await hung.wait()
 
     async with start("e1", on_stop=hang) as first:
@@ -357,26 +359,26 @@ async def test_a_release_that_hangs_ends_with_the_lease_of_its_shard(
         async with start("e2") as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
-            assert not diary.shards["e1", "a"].may_act()
-            assert diary.shards["e1", "b"].may_act()
+            assert not callback_log.shards["e1", "a"].may_act()
+            assert callback_log.shards["e1", "b"].may_act()
             assert first.lease_state is LeaseState.CONNECTED
             hung.set()
 
 
 async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
-    start, diary, operator, namespace, cluster
+    start, callback_log, operator, namespace, cluster
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": 10.0, "heartbeat_interval_s": 1.0})
     await operator.declare_shards(namespace, ["a"])
     states, hung = [], asyncio.Event()
 
     async def hang(shard):
-        diary.note("e1", "stop", shard)
+        callback_log.record("e1", "stop", shard)
         await hung.wait()
 
     async with start("e1", on_stop=hang, on_lease=states.append) as first:
         await until(first.running)
-        shard, incarnation = diary.shards["e1", "a"], first.incarnation
+        shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
         await cluster.advance(15.0)  # the first leases were the shorter ones
         cluster.cut("e1")
         await cluster.until(lambda: first.lease_state is LeaseState.LOST)
@@ -400,7 +402,7 @@ async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
 
 
 async def test_a_newer_process_under_the_same_name_ends_the_older_one_loudly(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
@@ -410,17 +412,17 @@ async def test_a_newer_process_under_the_same_name_ends_the_older_one_loudly(
         return older
 
     older = asyncio.create_task(live())
-    await until(lambda: diary.lines)
+    await until(lambda: callback_log.lines)
     async with start("e1") as newer:
         with pytest.raises(IncarnationClosed) as closed:
             await older
         await until(newer.running)
     assert closed.value.cause == "superseded"
-    assert [what for _, what in diary.of("a")] == ["start", "stop", "start", "stop"]
+    assert [event for _, event in callback_log.of("a")] == ["start", "stop", "start", "stop"]
 
 
 async def test_an_evicted_executor_ends_loudly_and_stops_everything(
-    start, diary, operator, namespace
+    start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
@@ -433,7 +435,7 @@ async def test_an_evicted_executor_ends_loudly_and_stops_everything(
     with pytest.raises(IncarnationClosed) as closed:
         await body()
     assert closed.value.cause == "evicted"
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
     assert asyncio.current_task().cancelling() == 0
 
 

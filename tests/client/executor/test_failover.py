@@ -24,12 +24,12 @@ async def test_leadership_goes_to_the_node_that_was_named(three_nodes):
 
 
 async def test_a_lost_leader_stops_no_shard_and_no_look_up(three_nodes):
-    diary, endpoints = CallbackLog(), three_nodes.endpoints
+    callback_log, endpoints = CallbackLog(), three_nodes.endpoints
     states = []
     async with (
         Operator(endpoints) as operator,
         Router(endpoints, namespace=NAMESPACE) as router,
-        diary.executor(endpoints, NAMESPACE, "e1", on_lease=states.append) as executor,
+        callback_log.executor(endpoints, NAMESPACE, "e1", on_lease=states.append) as executor,
     ):
         # A lease that outlives an election by far: two cores may be busy with other tests.
         await operator.change_policy(NAMESPACE, {"lease_ttl_s": 6.0})
@@ -44,6 +44,6 @@ async def test_a_lost_leader_stops_no_shard_and_no_look_up(three_nodes):
         await until(lambda: set(executor.running()) == {"a", "b", "c"})
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         assert LeaseState.LOST not in states
-        assert [line for line in diary.lines if line[1] == "stop"] == []
+        assert [line for line in callback_log.lines if line[1] == "stop"] == []
         await until(lambda: router.owner("c") is not None)
         assert not router.is_stale

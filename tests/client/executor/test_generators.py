@@ -12,9 +12,9 @@ from shard_coordinator.testing import LocalCluster, LoneShard
 
 
 def bodies(function):
-    one = GeneratorCallbacks(None, None)
-    one.register(function)
-    return one
+    callbacks = GeneratorCallbacks(None, None)
+    callbacks.register(function)
+    return callbacks
 
 
 def executor(cluster, name="e1", **options):
@@ -22,41 +22,41 @@ def executor(cluster, name="e1", **options):
 
 
 async def test_what_is_before_the_yield_starts_a_shard_and_what_is_after_stops_it():
-    told = []
+    calls = []
     async with LocalCluster() as cluster:
-        one = executor(cluster)
+        instance = executor(cluster)
 
-        @one.shard
+        @instance.shard
         async def run(shard):
-            told.append(("start", shard.key, shard.may_act()))
+            calls.append(("start", shard.key, shard.may_act()))
             yield
-            told.append(("stop", shard.key, shard.may_act()))
+            calls.append(("stop", shard.key, shard.may_act()))
 
-        async with one:
+        async with instance:
             await cluster.declare("orders", "mail")
-            assert sorted(told) == [("start", "mail", True), ("start", "orders", True)]
-            told.clear()
+            assert sorted(calls) == [("start", "mail", True), ("start", "orders", True)]
+            calls.clear()
             await cluster.operator().drain_shard("test", "mail", reason="test")
             await cluster.settle()
-            assert told == [("stop", "mail", False)]
-        assert told[1:] == [("stop", "orders", False)]
+            assert calls == [("stop", "mail", False)]
+        assert calls[1:] == [("stop", "orders", False)]
 
 
 async def test_an_error_before_the_yield_is_a_failed_start():
     tries = []
     async with LocalCluster() as cluster:
-        one = executor(cluster)
+        instance = executor(cluster)
 
-        @one.shard
+        @instance.shard
         async def run(shard):
             tries.append(shard.epoch)
             if len(tries) == 1:
                 raise OSError("the disk is not there yet")
             yield
 
-        async with one:
+        async with instance:
             await cluster.declare("orders")
-            await cluster.until(lambda: "orders" in one.running())
+            await cluster.until(lambda: "orders" in instance.running())
         assert len(tries) >= 2
 
 
@@ -69,9 +69,9 @@ async def test_a_task_group_may_stay_open_over_the_yield():
             yield
             work.cancel()
 
-    one = bodies(run)
-    await asyncio.create_task(one.start(LoneShard("orders")))
-    await asyncio.create_task(one.stop(LoneShard("orders")))
+    callbacks = bodies(run)
+    await asyncio.create_task(callbacks.start(LoneShard("orders")))
+    await asyncio.create_task(callbacks.stop(LoneShard("orders")))
 
 
 async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
@@ -81,13 +81,13 @@ async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
             yield
             await asyncio.sleep(10)
 
-    one = bodies(run)
-    await one.start(LoneShard("orders"))
+    callbacks = bodies(run)
+    await callbacks.start(LoneShard("orders"))
     async with asyncio.timeout(5):
         while "shard_body_failed shard=orders" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     with pytest.raises(ExceptionGroup):
-        await one.stop(LoneShard("orders"))
+        await callbacks.stop(LoneShard("orders"))
 
 
 async def test_cancelling_a_start_cancels_the_generator():
@@ -120,25 +120,25 @@ async def test_it_yields_once():
 
     with pytest.raises(RuntimeError, match="without a `yield`"):
         await bodies(never).start(LoneShard("orders"))
-    one = bodies(twice)
-    await one.start(LoneShard("orders"))
+    callbacks = bodies(twice)
+    await callbacks.start(LoneShard("orders"))
     with pytest.raises(RuntimeError, match="more than once"):
-        await one.stop(LoneShard("orders"))
+        await callbacks.stop(LoneShard("orders"))
 
 
 async def test_a_plain_generator_runs_in_threads():
-    told = []
+    calls = []
 
     def run(shard):
-        told.append((shard.key, threading.current_thread() is threading.main_thread()))
+        calls.append((shard.key, threading.current_thread() is threading.main_thread()))
         yield
-        told.append(("stop", threading.current_thread() is threading.main_thread()))
+        calls.append(("stop", threading.current_thread() is threading.main_thread()))
 
-    one = bodies(run)
-    await one.start(LoneShard("orders"))
-    assert told == [("orders", False)]
-    await one.stop(LoneShard("orders"))
-    assert told[1:] == [("stop", False)]
+    callbacks = bodies(run)
+    await callbacks.start(LoneShard("orders"))
+    assert calls == [("orders", False)]
+    await callbacks.stop(LoneShard("orders"))
+    assert calls[1:] == [("stop", False)]
 
 
 async def test_a_shard_that_was_only_prepared_has_nothing_to_stop():

@@ -16,18 +16,18 @@ RELEASED = read_fixture("openapi.json")["components"]["schemas"]
 
 
 @pytest.fixture
-def beats(monkeypatch):
-    heard, hear = [], SoftState.record_heartbeat
+def heartbeats(monkeypatch):
+    received, record_heartbeat = [], SoftState.record_heartbeat
 
-    def recording(self, namespace, beat):
-        heard.append(beat)
-        return hear(self, namespace, beat)
+    def recording(self, namespace, heartbeat):
+        received.append(heartbeat)
+        return record_heartbeat(self, namespace, heartbeat)
 
     monkeypatch.setattr(SoftState, "record_heartbeat", recording)
-    return heard
+    return received
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
@@ -65,34 +65,36 @@ class Downgradable:
         ({"recorder": LoadRecorder(), "capacity": 4}, (True, 4.0)),
     ],
 )
-async def test_capacity_is_declared_by_argument_or_recorder(beats, options, expected):
+async def test_capacity_is_declared_by_argument_or_recorder(heartbeats, options, expected):
     async with (
         LocalCluster() as cluster,
-        cluster.executor("e", on_start=nothing, on_stop=nothing, **options),
+        cluster.executor("e", on_start=noop, on_stop=noop, **options),
     ):
         await asyncio.sleep(5)
-    assert {(beat.declares_capacity, beat.profile.capacity) for beat in beats} == {expected}
+    assert {
+        (heartbeat.declares_capacity, heartbeat.profile.capacity) for heartbeat in heartbeats
+    } == {expected}
 
 
-async def test_queued_and_unfinished_starts_are_reported(beats):
+async def test_queued_and_unfinished_starts_are_reported(heartbeats):
     async with (
         LocalCluster(shard_count=2) as cluster,
         cluster.executor(
-            "e", on_start=slow_start, on_stop=nothing, max_concurrent_callbacks=1
+            "e", on_start=slow_start, on_stop=noop, max_concurrent_callbacks=1
         ) as executor,
     ):
         for count in (2, 1, 0):
             await asyncio.sleep(80)
-            assert len(beats[-1].starting) == count
-            assert set(beats[-1].starting) == {"0", "1"} - executor.running().keys()
+            assert len(heartbeats[-1].starting) == count
+            assert set(heartbeats[-1].starting) == {"0", "1"} - executor.running().keys()
 
 
-async def test_a_released_leader_costs_one_immediate_retry(beats):
+async def test_a_released_leader_costs_one_immediate_retry(heartbeats):
     states = []
     async with LocalCluster(shard_count=1) as cluster:
         node = Downgradable(cluster)
         async with cluster.executor(
-            "e", on_start=slow_start, on_stop=nothing, transport=node, on_lease=states.append
+            "e", on_start=slow_start, on_stop=noop, transport=node, on_lease=states.append
         ) as executor:
             await asyncio.sleep(30)
             node.is_released = True
@@ -103,7 +105,7 @@ async def test_a_released_leader_costs_one_immediate_retry(beats):
             assert accepted[0][1] == pytest.approx(rejected[1], abs=0.05)
             node.is_released = False
             await asyncio.sleep(10)
-            assert set(beats[-1].starting) == {"0"}
+            assert set(heartbeats[-1].starting) == {"0"}
             await asyncio.sleep(60)
             assert list(executor.running()) == ["0"]
             assert states == [LeaseState.CONNECTED]
@@ -114,8 +116,8 @@ async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
         LocalCluster(shard_count=1) as cluster,
         cluster.executor(
             "e",
-            on_start=nothing,
-            on_stop=nothing,
+            on_start=noop,
+            on_stop=noop,
             transport=(node := Downgradable(cluster)),
             on_lease=(states := []).append,
         ),

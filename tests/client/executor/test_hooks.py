@@ -13,9 +13,9 @@ from tests.waiting import until
 
 @pytest.fixture
 async def fake(virtual_time):
-    one = FakeCoordinator(virtual_time)
-    one.assign(a=(5, "run"))
-    return one
+    coordinator = FakeCoordinator(virtual_time)
+    coordinator.assign(a=(5, "run"))
+    return coordinator
 
 
 class CancellingHook:
@@ -24,36 +24,36 @@ class CancellingHook:
     def __init__(self):
         self.times = 0
 
-    def plainly(self, *_):
+    def as_function(self, *_):
         self.times += 1
         raise asyncio.CancelledError
 
-    async def on_the_loop(self):
-        self.plainly()
+    async def as_coroutine(self):
+        self.as_function()
 
 
 async def test_cancelled_error_in_backlog_does_not_stop_heartbeats(fake):
-    asked = CancellingHook()
-    async with fake.executor(backlog=asked.plainly, join_timeout_s=2.0):
-        await until(lambda: len(fake.beats) > 5)
-    assert asked.times > 5
-    assert {beat["process"].get("backlog") for beat in fake.beats} == {None}
+    hook = CancellingHook()
+    async with fake.executor(backlog=hook.as_function, join_timeout_s=2.0):
+        await until(lambda: len(fake.heartbeats) > 5)
+    assert hook.times > 5
+    assert {heartbeat["process"].get("backlog") for heartbeat in fake.heartbeats} == {None}
 
 
 async def test_cancelled_error_in_on_lease_does_not_stop_heartbeats(fake):
-    asked = CancellingHook()
-    async with fake.executor(on_lease=asked.plainly, join_timeout_s=2.0) as executor:
+    hook = CancellingHook()
+    async with fake.executor(on_lease=hook.as_function, join_timeout_s=2.0) as executor:
         await until(executor.running)
-        seen = len(fake.beats)
-        await until(lambda: len(fake.beats) > seen + 5)
+        count_before = len(fake.heartbeats)
+        await until(lambda: len(fake.heartbeats) > count_before + 5)
         assert executor.lease_state is LeaseState.CONNECTED
-    assert asked.times
+    assert hook.times
 
 
 async def test_cancelled_error_in_loads_does_not_stop_sampling(fake):
-    asked = CancellingHook()
-    async with fake.executor(loads=asked.on_the_loop):
-        await until(lambda: asked.times > 3)
+    hook = CancellingHook()
+    async with fake.executor(loads=hook.as_coroutine):
+        await until(lambda: hook.times > 3)
 
 
 async def test_a_task_of_the_executor_that_is_cancelled_from_within_ends_the_executor(
@@ -69,8 +69,8 @@ async def test_a_task_of_the_executor_that_is_cancelled_from_within_ends_the_exe
 
 
 async def test_an_error_while_applying_assignments_ends_the_executor(fake):
-    diary = CallbackLog()
-    executor = fake.executor(diary)
+    callback_log = CallbackLog()
+    executor = fake.executor(callback_log)
 
     async def live():
         async with executor:
@@ -81,4 +81,4 @@ async def test_an_error_while_applying_assignments_ends_the_executor(fake):
 
     with pytest.raises(ZeroDivisionError):
         await live()
-    assert not diary.shards["e1", "a"].may_act()
+    assert not callback_log.shards["e1", "a"].may_act()

@@ -7,16 +7,16 @@ import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState
 from shard_coordinator.transport import Response
-from tests.client.fake_coordinator import TTL_S, FakeCoordinator, refusal
+from tests.client.fake_coordinator import TTL_S, FakeCoordinator, error_response
 from tests.waiting import until
 
 
 @pytest.fixture
 async def fake(virtual_time):
-    one = FakeCoordinator(virtual_time)
-    one.on_lease_loss = "continue"
-    one.assign(a=(5, "run"))
-    return one
+    coordinator = FakeCoordinator(virtual_time)
+    coordinator.on_lease_loss = "continue"
+    coordinator.assign(a=(5, "run"))
+    return coordinator
 
 
 async def outage(fake, executor):
@@ -30,14 +30,14 @@ async def outage(fake, executor):
     fake.clock.skip(0.3 * TTL_S)
 
 
-async def test_shards_continue_when_no_node_is_reachable(fake, diary):
+async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
     states = []
-    async with fake.executor(diary, leave_timeout_s=0.2, on_lease=states.append) as executor:
+    async with fake.executor(callback_log, leave_timeout_s=0.2, on_lease=states.append) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(10 * TTL_S)
         await asyncio.sleep(0.1)
-        shard = diary.shards["e1", "a"]
+        shard = callback_log.shards["e1", "a"]
         assert shard.may_act()
         assert shard.lease_left_s == 0.0  # the shard may have another owner by now
         assert states[-2:] == [LeaseState.SUSPENDED, LeaseState.CONTINUED]
@@ -45,15 +45,15 @@ async def test_shards_continue_when_no_node_is_reachable(fake, diary):
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         fake.assign(a=(5, "run"), b=(6, "run"))
         await until(lambda: len(executor.running()) == 2)
-        assert diary.of("a") == [("e1", "start")]
+        assert callback_log.of("a") == [("e1", "start")]
 
 
-async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fake, diary):
+async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fake, callback_log):
     async def stubborn(_):
         await asyncio.sleep(0.3)
 
     async def live():
-        async with fake.executor(diary, leave_timeout_s=5.0, on_stop=stubborn) as executor:
+        async with fake.executor(callback_log, leave_timeout_s=5.0, on_stop=stubborn) as executor:
             await outage(fake, executor)
             await until(lambda: executor.lease_state is LeaseState.CONTINUED)
             fake.clock.skip(10 * TTL_S)
@@ -64,7 +64,7 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
     living = asyncio.create_task(live())
     async with asyncio.timeout(5):
         await is_on.wait()
-    shard = diary.shards["e1", "a"]
+    shard = callback_log.shards["e1", "a"]
     assert shard.may_act()
     for _ in range(20):
         living.cancel()
@@ -75,12 +75,12 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
     assert not shard.may_act()
 
 
-async def test_nothing_starts_while_continued(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_nothing_starts_while_continued(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.assign(a=(5, "run"), b=(6, "run"))
-        fake.refuse_beats = refusal(503, "recovering")
+        fake.heartbeat_error = error_response(503, "recovering")
         fake.is_down = False
         await asyncio.sleep(0.2)
         # A leaderless node's response does not affect ownership.
@@ -88,47 +88,47 @@ async def test_nothing_starts_while_continued(fake, diary):
         assert executor.running() == {"a": 5}
 
 
-async def test_the_default_is_to_stop(fake, diary):
+async def test_the_default_is_to_stop(fake, callback_log):
     fake.on_lease_loss = "stop"
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.LOST)
-        await until(lambda: diary.of("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.of("a") == [("e1", "start"), ("e1", "stop")])
 
 
 @pytest.mark.parametrize(
     ("response", "state"),
     [
-        (refusal(503, "no_leader"), LeaseState.CONTINUED),
-        (refusal(503, "recovering"), LeaseState.CONTINUED),
+        (error_response(503, "no_leader"), LeaseState.CONTINUED),
+        (error_response(503, "recovering"), LeaseState.CONTINUED),
         (Response(502, {}, b"<html>"), LeaseState.CONTINUED),
         (Response(404, {}, b"no backend"), LeaseState.CONTINUED),
-        (refusal(429, "rate_limited"), LeaseState.LOST),
-        (refusal(403, "forbidden"), LeaseState.LOST),
+        (error_response(429, "rate_limited"), LeaseState.LOST),
+        (error_response(403, "forbidden"), LeaseState.LOST),
     ],
 )
 @pytest.mark.parametrize("contact", [{}, {"x-leader-contact-seconds": "1000"}])
-async def test_shards_continue_without_a_quorum(fake, diary, response, state, contact):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_shards_continue_without_a_quorum(fake, callback_log, response, state, contact):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
-        fake.refuse_beats = response
-        fake.refuse_polls = Response(304, {"x-revision": "2", **contact})
+        fake.heartbeat_error = response
+        fake.poll_error = Response(304, {"x-revision": "2", **contact})
         await asyncio.sleep(1.1 * TTL_S)
         assert executor.lease_state is state
 
 
-async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        fake.refuse_beats = Response(502)
-        fake.refuse_polls = refusal(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_error = Response(502)
+        fake.poll_error = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
-async def test_shards_stop_if_polls_show_a_quorum(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         ask = fake.request
 
@@ -146,69 +146,69 @@ async def test_shards_stop_if_polls_show_a_quorum(fake, diary):
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
-async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(TTL_S)
-        unknown = refusal(404, "namespace_not_found")
-        fake.refuse_beats = Response(404, {"x-cluster-id": "c2"}, unknown.body)
+        unknown = error_response(404, "namespace_not_found")
+        fake.heartbeat_error = Response(404, {"x-cluster-id": "c2"}, unknown.body)
         fake.is_down = False
-        seen = len(fake.beats)
-        await until(lambda: len(fake.beats) > seen + 3)
+        count_before = len(fake.heartbeats)
+        await until(lambda: len(fake.heartbeats) > count_before + 3)
         assert executor.lease_state is LeaseState.CONTINUED
         # A 404 from the cluster that granted the lease means the namespace was deleted.
-        fake.refuse_beats = Response(404, {"x-cluster-id": "c1"}, unknown.body)
+        fake.heartbeat_error = Response(404, {"x-cluster-id": "c1"}, unknown.body)
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
 @pytest.mark.parametrize(
-    "answer",
-    [refusal(404, "namespace_not_found"), refusal(403, "forbidden")],
+    "response",
+    [error_response(404, "namespace_not_found"), error_response(403, "forbidden")],
 )
-async def test_a_rejected_heartbeat_stops_continued_shards(fake, diary, answer):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, response):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard = diary.shards["e1", "a"]
+        shard = callback_log.shards["e1", "a"]
         fake.clock.skip(TTL_S)
-        fake.refuse_beats = answer
+        fake.heartbeat_error = response
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
         assert not shard.may_act()
-        await until(lambda: diary.of("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.of("a") == [("e1", "start"), ("e1", "stop")])
 
 
-async def test_a_closed_incarnation_stops_continued_shards(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard, first = diary.shards["e1", "a"], executor.incarnation
-        fake.refuse_beats = refusal(409, "incarnation_closed", cause="expired")
+        shard, first = callback_log.shards["e1", "a"], executor.incarnation
+        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.incarnation != first)
         assert not shard.may_act()
-        fake.refuse_beats = None
+        fake.heartbeat_error = None
         fake.assign(a=(9, "run"))
         await until(lambda: executor.running() == {"a": 9})
 
 
-async def test_a_superseded_executor_ends(fake, diary):
+async def test_a_superseded_executor_ends(fake, callback_log):
     async def body():
-        async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+        async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
             await outage(fake, executor)
             await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-            fake.refuse_beats = refusal(409, "incarnation_closed", cause="superseded")
+            fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
             fake.is_down = False
             await asyncio.sleep(10)
 
     with pytest.raises(IncarnationClosed):
         await body()
-    assert not diary.shards["e1", "a"].may_act()
+    assert not callback_log.shards["e1", "a"].may_act()
 
 
-async def test_a_stall_past_the_lease_does_not_continue(fake, diary):
-    async with fake.executor(diary, leave_timeout_s=0.2) as executor:
+async def test_a_stall_past_the_lease_does_not_continue(fake, callback_log):
+    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.is_down = True
         fake.clock.skip(2 * TTL_S)

@@ -11,7 +11,7 @@ import zlib
 import pytest
 
 from shard_coordinator.executor.name_lock import NameLock
-from tests.client.fake_coordinator import FakeCoordinator, refusal
+from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
 HOLDER = """
@@ -58,17 +58,17 @@ def lock(folder, name="e1"):
 
 
 def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
-    process, told = holder(tmp_path, "i1")
-    assert told == ["True"]
-    one = lock(tmp_path)
-    assert not one.take()
-    assert one.predecessor == ""
+    process, output = holder(tmp_path, "i1")
+    assert output == ["True"]
+    name_lock = lock(tmp_path)
+    assert not name_lock.take()
+    assert name_lock.predecessor == ""
     os.kill(process.pid, signal.SIGSTOP)  # a paused process is not dead
-    assert not one.take()
+    assert not name_lock.take()
     end(process)
-    assert one.take()
-    assert one.predecessor == "i1"
-    one.close()
+    assert name_lock.take()
+    assert name_lock.predecessor == "i1"
+    name_lock.close()
 
 
 def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
@@ -76,33 +76,33 @@ def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
     assert held == "True"
     assert len(children) == 2
     try:
-        one = lock(tmp_path)
-        assert not one.take()  # closing the children's copies did not release it
+        name_lock = lock(tmp_path)
+        assert not name_lock.take()  # closing the children's copies did not release it
         end(process)
         for child in children:
             os.kill(int(child), 0)  # they live on
-        assert one.take()
-        assert one.predecessor == "i1"
-        one.close()
+        assert name_lock.take()
+        assert name_lock.predecessor == "i1"
+        name_lock.close()
     finally:
         for child in children:
             os.kill(int(child), signal.SIGKILL)
 
 
 def test_names_and_namespaces_have_locks_of_their_own(tmp_path):
-    taken = [
+    locks = [
         NameLock(tmp_path, namespace, name)
         for namespace, name in (("a", "b-c"), ("a-b", "c"), ("a", "x:1@h"), ("b", "b-c"))
     ]
-    assert all(one.take() for one in taken)
-    for one in taken:
-        one.close()
+    assert all(lock.take() for lock in locks)
+    for name_lock in locks:
+        name_lock.close()
 
 
 def test_the_longest_names_fit_a_file_system(tmp_path):
-    one = NameLock(tmp_path, "n" * 63, "e" * 128)
-    assert one.take()
-    one.close()
+    name_lock = NameLock(tmp_path, "n" * 63, "e" * 128)
+    assert name_lock.take()
+    name_lock.close()
 
 
 def test_only_what_was_acknowledged_is_written_and_the_older_proof_stays_until_then(tmp_path):
@@ -128,16 +128,16 @@ def test_only_what_was_acknowledged_is_written_and_the_older_proof_stays_until_t
 
 
 def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
-    former, mine = lock(tmp_path), lock(tmp_path)
-    former.take()
-    former.write("i1")
-    mine.write("i2")
-    assert not mine.is_held
-    former.close()
-    mine.write("i2")
-    assert mine.is_held
-    assert mine.predecessor == ""
-    mine.close()
+    previous, current = lock(tmp_path), lock(tmp_path)
+    previous.take()
+    previous.write("i1")
+    current.write("i2")
+    assert not current.is_held
+    previous.close()
+    current.write("i2")
+    assert current.is_held
+    assert current.predecessor == ""
+    current.close()
     after = lock(tmp_path)
     after.take()
     assert after.predecessor == "i2"
@@ -163,22 +163,22 @@ def sealed(name):
 )
 def test_what_was_not_written_by_a_holder_proves_nothing(tmp_path, content):
     (tmp_path / "jobs+e1.lock").write_bytes(content)
-    one = lock(tmp_path)
-    assert one.take()
-    assert one.predecessor == ""
-    one.write("i2")
-    one.close()
+    name_lock = lock(tmp_path)
+    assert name_lock.take()
+    assert name_lock.predecessor == ""
+    name_lock.write("i2")
+    name_lock.close()
     assert (tmp_path / "jobs+e1.lock").read_bytes()[:73] == sealed(b"i2")
 
 
 def test_a_longer_file_that_was_overwritten_still_proves_nothing(tmp_path):
     (tmp_path / "jobs+e1.lock").write_bytes(b"x" * 200)
     for expected in ("", ""):
-        one = lock(tmp_path)
-        one.take()
-        assert one.predecessor == expected
-        one.write("i2")
-        one.close()
+        name_lock = lock(tmp_path)
+        name_lock.take()
+        assert name_lock.predecessor == expected
+        name_lock.write("i2")
+        name_lock.close()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -200,21 +200,21 @@ def test_a_non_regular_file_is_rejected(tmp_path):
 
 
 def test_the_folder_is_made_and_is_the_users_own(tmp_path):
-    one = lock(tmp_path / "run" / "locks")
-    assert one.take()
+    name_lock = lock(tmp_path / "run" / "locks")
+    assert name_lock.take()
     assert (tmp_path / "run" / "locks").stat().st_mode & 0o077 == 0
-    one.close()
+    name_lock.close()
 
 
 def test_a_descriptor_that_somebody_closed_is_never_written_to(tmp_path):
-    one = lock(tmp_path)
-    one.take()
-    os.close(one._file)
+    name_lock = lock(tmp_path)
+    name_lock.take()
+    os.close(name_lock._file)
     other = os.open(tmp_path / "other", os.O_RDWR | os.O_CREAT)
     try:
-        assert other == one._file
-        one.write("i1")
-        one.close()
+        assert other == name_lock._file
+        name_lock.write("i1")
+        name_lock.close()
         assert (tmp_path / "other").read_bytes() == b""
         os.fstat(other)
     finally:
@@ -231,44 +231,44 @@ async def fake():
 
 def dead(folder, incarnation):
     """Leave the lock file of a previous process."""
-    one = lock(folder)
-    one.take()
-    one.write(incarnation)
-    one.close()
+    name_lock = lock(folder)
+    name_lock.take()
+    name_lock.write(incarnation)
+    name_lock.close()
 
 
-async def test_the_proof_is_given_until_the_executor_has_joined(fake, diary, tmp_path):
+async def test_the_proof_is_given_until_the_executor_has_joined(fake, callback_log, tmp_path):
     dead(tmp_path, "i0")
-    fake.refuse_beats = refusal(503, "no_leader")
-    executor = fake.executor(diary, lock_dir=tmp_path)
+    fake.heartbeat_error = error_response(503, "no_leader")
+    executor = fake.executor(callback_log, lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
-    await until(lambda: len(fake.beats) >= 2)
-    fake.refuse_beats = None
+    await until(lambda: len(fake.heartbeats) >= 2)
+    fake.heartbeat_error = None
     await entering
-    seen = len(fake.beats)
-    await until(lambda: len(fake.beats) > seen + 1)
+    count_before = len(fake.heartbeats)
+    await until(lambda: len(fake.heartbeats) > count_before + 1)
     await executor.__aexit__(None, None, None)
-    given = [beat.get("predecessor_dead") for beat in fake.beats]
-    joined = given.index(None)  # the first heartbeat after the one that was answered
+    flags = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
+    joined = flags.index(None)  # the first heartbeat after the one that was answered
     assert joined >= 2
-    assert set(given[:joined]) == {"i0"}
-    assert set(given[joined:]) == {None}
+    assert set(flags[:joined]) == {"i0"}
+    assert set(flags[joined:]) == {None}
     after = lock(tmp_path)
     assert after.take()
     assert after.predecessor == executor.incarnation
     after.close()
 
 
-async def test_a_held_lock_does_not_block_joining(fake, diary, tmp_path):
-    former = lock(tmp_path)
-    former.take()
-    former.write("i0")
-    async with fake.executor(diary, lock_dir=tmp_path) as executor:
-        assert all("predecessor_dead" not in beat for beat in fake.beats)
-        former.close()
-        mine = executor._components.lock
-        await until(lambda: mine.is_held)  # for the process after this one
-        assert all("predecessor_dead" not in beat for beat in fake.beats)
+async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
+    previous = lock(tmp_path)
+    previous.take()
+    previous.write("i0")
+    async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
+        assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
+        previous.close()
+        name_lock = executor._components.lock
+        await until(lambda: name_lock.is_held)  # for the process after this one
+        assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
     after = lock(tmp_path)
     after.take()
     assert after.predecessor == executor.incarnation
@@ -276,30 +276,32 @@ async def test_a_held_lock_does_not_block_joining(fake, diary, tmp_path):
 
 
 async def test_a_former_process_that_dies_while_its_successor_joins_is_proven_dead(
-    fake, diary, tmp_path
+    fake, callback_log, tmp_path
 ):
-    former = lock(tmp_path)
-    former.take()
-    former.write("i0")
-    fake.refuse_beats = refusal(503, "no_leader")
-    executor = fake.executor(diary, lock_dir=tmp_path)
+    previous = lock(tmp_path)
+    previous.take()
+    previous.write("i0")
+    fake.heartbeat_error = error_response(503, "no_leader")
+    executor = fake.executor(callback_log, lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
-    await until(lambda: len(fake.beats) >= 2)
-    former.close()
-    await until(lambda: fake.beats[-1].get("predecessor_dead") == "i0")
-    fake.refuse_beats = None
+    await until(lambda: len(fake.heartbeats) >= 2)
+    previous.close()
+    await until(lambda: fake.heartbeats[-1].get("predecessor_dead") == "i0")
+    fake.heartbeat_error = None
     await entering
     await executor.__aexit__(None, None, None)
 
 
-async def test_an_incarnation_that_joined_again_is_the_one_that_is_written(fake, diary, tmp_path):
-    async with fake.executor(diary, lock_dir=tmp_path) as executor:
+async def test_an_incarnation_that_joined_again_is_the_one_that_is_written(
+    fake, callback_log, tmp_path
+):
+    async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
         first = executor.incarnation
-        fake.refuse_beats = refusal(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
-        fake.refuse_beats = None
-        seen = len(fake.beats)
-        await until(lambda: len(fake.beats) > seen + 2)
+        fake.heartbeat_error = None
+        count_before = len(fake.heartbeats)
+        await until(lambda: len(fake.heartbeats) > count_before + 2)
         current = executor.incarnation
     after = lock(tmp_path)
     after.take()
@@ -307,18 +309,18 @@ async def test_an_incarnation_that_joined_again_is_the_one_that_is_written(fake,
     after.close()
 
 
-async def test_an_unusable_folder_raises_immediately(fake, diary, tmp_path):
+async def test_an_unusable_folder_raises_immediately(fake, callback_log, tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(OSError, match="file"):
-        async with fake.executor(diary, lock_dir=tmp_path / "file"):
+        async with fake.executor(callback_log, lock_dir=tmp_path / "file"):
             pytest.fail("entered")
-    assert fake.beats == []
+    assert fake.heartbeats == []
 
 
-async def test_the_lock_is_kept_while_shards_still_run(fake, diary, tmp_path):
+async def test_the_lock_is_kept_while_shards_still_run(fake, callback_log, tmp_path):
     fake.assign(a=(5, "run"))
     executor = fake.executor(
-        diary, lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2
+        callback_log, lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2
     )
     async with executor:
         await until(executor.running)

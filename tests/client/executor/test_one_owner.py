@@ -22,10 +22,10 @@ class OwnershipChecker:
     def __init__(self):
         self.handles = {}
         self.looks = 0
-        self.seen = set()
+        self.requests = set()
         self.epochs = {}
 
-    def note(self, executor, shard):
+    def record(self, executor, shard):
         self.handles.setdefault(shard.key, {})[executor, id(shard)] = shard
         assert shard.epoch >= self.epochs.get(shard.key, 0), "epochs only grow"
         self.epochs[shard.key] = shard.epoch
@@ -35,7 +35,7 @@ class OwnershipChecker:
             for key, handles in self.handles.items():
                 acting = [who for who, shard in handles.items() if shard.may_act()]
                 assert len(acting) <= 1, f"{key}: {acting}"
-                self.seen.update((key, who[0]) for who in acting)
+                self.requests.update((key, who[0]) for who in acting)
             self.looks += 1
             await asyncio.sleep(LOOK_S)
 
@@ -71,7 +71,7 @@ async def test_at_no_instant_two_executors_may_act_on_a_shard(seed):
 
     def executor(cluster, name):
         async def start(shard):
-            witness.note(name, shard)
+            witness.record(name, shard)
             await asyncio.sleep(rng.choice([0.0, 0.0, 0.05, 0.3]))
 
         async def stop(_):
@@ -92,11 +92,11 @@ async def test_at_no_instant_two_executors_may_act_on_a_shard(seed):
                 cluster.heal(name)
 
             def everything_runs_once():
-                running = [key for one in (e1, e2, e3) for key in one.running()]
+                running = [key for executor in (e1, e2, e3) for key in executor.running()]
                 return sorted(running) == sorted(KEYS)
 
             await cluster.until(everything_runs_once, within_s=15)
             assert not watching.done(), watching.exception()
             watching.cancel()
     assert witness.looks > SECONDS / LOOK_S / 2
-    assert len(witness.seen) > len(KEYS)  # shards did change hands
+    assert len(witness.requests) > len(KEYS)  # shards did change hands

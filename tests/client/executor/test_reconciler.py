@@ -440,7 +440,7 @@ def test_a_failed_start_is_tried_again_and_reported_when_the_tries_are_used_up()
     assert driver.reconciler.live_count == 0
 
 
-def worn_out():
+def exhausted():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     for _ in range(START_TRIES_MAX):
@@ -451,29 +451,29 @@ def worn_out():
 
 
 def test_a_start_that_failed_for_good_is_reported_with_each_set_that_still_wants_it():
-    driver = worn_out()
+    driver = exhausted()
     assert driver.feed(assigned(2, a=(5, "run"))) == [failed("a", 5, "boom")]
 
 
 def test_a_start_that_failed_for_good_is_not_tried_again_after_a_loss_but_reported():
     # The failure report may still arrive and cause a reassignment.
-    driver = worn_out()
+    driver = exhausted()
     assert driver.feed(Lost(), Renewed(at(7)), TimePassed()) == []
     assert driver.feed(assigned(7, a=(5, "run"))) == [failed("a", 5, "boom")]
     assert driver.feed(assigned(8, a=(9, "run"))) == [Start("a", 9)]
 
 
 def test_a_start_that_failed_for_good_is_forgotten_with_its_incarnation():
-    driver = worn_out()
+    driver = exhausted()
     assert driver.feed(Closed(), Renewed(at(7)), assigned(7, a=(9, "run"))) == [Start("a", 9)]
 
 
 def test_a_start_that_failed_for_good_is_tried_under_a_new_epoch():
-    assert worn_out().feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
+    assert exhausted().feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_a_failed_start_that_is_released_is_acknowledged_as_released():
-    assert worn_out().feed(assigned(3, a=(5, "release"))) == [released("a", 5)]
+    assert exhausted().feed(assigned(3, a=(5, "release"))) == [released("a", 5)]
 
 
 def test_no_failed_start_is_tried_again_without_a_lease():

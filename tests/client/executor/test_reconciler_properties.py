@@ -151,14 +151,14 @@ class ReconcilerModel(RuleBasedStateMachine):
     @rule(entries=st.dictionaries(st.sampled_from(KEYS), st.sampled_from(DUTIES)), raises=st.data())
     def new_set(self, entries, raises):
         self.revision += 1
-        made = {}
+        created = {}
         for key, duty in entries.items():
             known = self.epochs.get(key, 0)
             if duty != "release" and (known == 0 or raises.draw(st.booleans())):
                 self.epoch += 1
                 known = self.epoch
-            made[key] = (known or self.epoch, duty)
-        assigned = AssignmentSet(Cursor(f"c{self.clusters}", self.revision), made)
+            created[key] = (known or self.epoch, duty)
+        assigned = AssignmentSet(Cursor(f"c{self.clusters}", self.revision), created)
         self.sent.append(assigned)
         self.feed(SetArrived(assigned))
 

@@ -20,68 +20,74 @@ class ManualClocks:
 
 @pytest.fixture
 async def fake(virtual_time):
-    one = FakeCoordinator(virtual_time)
-    one.assign(a=(5, "run"), b=(6, "run"))
-    return one
+    coordinator = FakeCoordinator(virtual_time)
+    coordinator.assign(a=(5, "run"), b=(6, "run"))
+    return coordinator
 
 
-def loads(beat):
-    return {key: held.get("load") for key, held in beat["shards"].items()}
+def loads(heartbeat):
+    return {key: held.get("load") for key, held in heartbeat["shards"].items()}
 
 
 def reported(fake, since, key):
     """Return a shard's loads in the heartbeats after the first `since`."""
-    return [load for beat in fake.beats[since:] if (load := loads(beat).get(key)) is not None]
+    return [
+        load
+        for heartbeat in fake.heartbeats[since:]
+        if (load := loads(heartbeat).get(key)) is not None
+    ]
 
 
 async def test_shards_report_their_share_of_the_cpu_in_cores_and_idle_ones_report_nothing(fake):
     clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as one:
-        await until(lambda: len(one.running()) == 2)
-        await until(lambda: fake.beats and loads(fake.beats[-1]) == {"a": 0.0, "b": 0.0})
+    async with fake.executor(recorder=clocks.recorder) as instance:
+        await until(lambda: len(instance.running()) == 2)
+        await until(lambda: fake.heartbeats and loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
         with clocks.recorder.busy("a"):
             fake.clock.skip(2.0)
             clocks.cpu_s += 1.0
-        seen = len(fake.beats)
-        await until(lambda: any(reported(fake, seen, "a")))
-        busy = next(beat for beat in fake.beats[seen:] if loads(beat)["a"])
+        count_before = len(fake.heartbeats)
+        await until(lambda: any(reported(fake, count_before, "a")))
+        busy = next(
+            heartbeat for heartbeat in fake.heartbeats[count_before:] if loads(heartbeat)["a"]
+        )
         assert loads(busy)["a"] == pytest.approx(0.5, rel=0.1)
         assert loads(busy)["b"] == 0.0
 
 
 async def test_a_report_that_is_lost_loses_no_load(fake):
     clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as one:
-        await until(lambda: len(one.running()) == 2)
-        await until(lambda: loads(fake.beats[-1]) == {"a": 0.0, "b": 0.0})
+    async with fake.executor(recorder=clocks.recorder) as instance:
+        await until(lambda: len(instance.running()) == 2)
+        await until(lambda: loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
         fake.is_down = True
         with clocks.recorder.busy("a"):
             fake.clock.skip(1.0)
             clocks.cpu_s += 1.0
         await asyncio.sleep(0.1)  # these heartbeats are lost
         assert clocks.recorder.take("jobs") == {}
-        seen = len(fake.beats)
+        count_before = len(fake.heartbeats)
         fake.is_down = False
-        await until(lambda: any(reported(fake, seen, "a")))
-        assert max(reported(fake, seen, "a")) > 0.5
+        await until(lambda: any(reported(fake, count_before, "a")))
+        assert max(reported(fake, count_before, "a")) > 0.5
 
 
 async def test_executors_of_one_process_share_a_recorder(fake):
     clocks = ManualClocks(fake.clock)
     async with (
-        fake.executor(recorder=clocks.recorder) as one,
+        fake.executor(recorder=clocks.recorder) as instance,
         fake.executor(name="e2", recorder=clocks.recorder) as two,
     ):
         # Both use the same namespace, so one takes all the load and it is counted once.
-        await until(lambda: len(one.running()) == len(two.running()) == 2)
+        await until(lambda: len(instance.running()) == len(two.running()) == 2)
         await asyncio.sleep(0.05)
         with clocks.recorder.busy("a"):
             fake.clock.skip(1.0)
             clocks.cpu_s += 1.0
-        seen = len(fake.beats)
-        await until(lambda: any(reported(fake, seen, "a")))
+        count_before = len(fake.heartbeats)
+        await until(lambda: any(reported(fake, count_before, "a")))
         await asyncio.sleep(0.1)
-        assert len([load for load in reported(fake, seen, "a") if load]) == 1
+        assert len([load for load in reported(fake, count_before, "a") if load]) == 1
 
 
 async def test_loads_and_recorder_are_mutually_exclusive(fake):
@@ -93,11 +99,11 @@ async def test_heartbeats_report_the_backlog(fake):
     waiting = iter([3, 4.5])
 
     async with fake.executor(backlog=lambda: next(waiting)):
-        await until(lambda: len(fake.beats) >= 4)
-        told = [beat["process"].get("backlog") for beat in fake.beats]
+        await until(lambda: len(fake.heartbeats) >= 4)
+        backlogs = [heartbeat["process"].get("backlog") for heartbeat in fake.heartbeats]
     # The third call raises. Heartbeats continue without a backlog.
-    assert told[:2] == [3.0, 4.5]
-    assert set(told[2:]) == {None}
+    assert backlogs[:2] == [3.0, 4.5]
+    assert set(backlogs[2:]) == {None}
 
 
 @pytest.mark.parametrize("nonsense", [float("nan"), float("inf"), -1.0, "many"])

@@ -33,51 +33,51 @@ asyncio.run(main(*sys.argv[1:]))
 @contextlib.asynccontextmanager
 async def process(cluster, namespace, folder):
     """Run executor e1 in a subprocess that exits when its pipe closes."""
-    one = await asyncio.create_subprocess_exec(
+    child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PROCESS, cluster.endpoints[0], namespace, str(folder)),
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        yield one
+        yield child
     finally:
         with contextlib.suppress(ProcessLookupError):
-            one.kill()
-        await one.wait()
-        one._transport.close()
+            child.kill()
+        await child.wait()
+        child._transport.close()
 
 
-async def line_with(one, count):
+async def line_with(child, count):
     async with asyncio.timeout(15):
-        while len(keys := (await one.stdout.readline()).split()) < count:
-            assert not one.stdout.at_eof()
+        while len(keys := (await child.stdout.readline()).split()) < count:
+            assert not child.stdout.at_eof()
         return {key.decode() for key in keys}
 
 
 async def placed(operator, namespace):
     """Return each shard's owner and epoch."""
-    return {one.key: (one.executor, one.epoch) async for one in operator.shards(namespace)}
+    return {shard.key: (shard.executor, shard.epoch) async for shard in operator.shards(namespace)}
 
 
 async def all_placed(operator, namespace):
     """Wait until all shards are assigned, and return their owners and epochs."""
     for _ in range(200):
-        found = await placed(operator, namespace)
-        owners = {who for who, _ in found.values()}
+        placements = await placed(operator, namespace)
+        owners = {who for who, _ in placements.values()}
         if None not in owners:
             break
         await asyncio.sleep(0.02)
     assert owners == {"e1", "e2"}
-    return found
+    return placements
 
 
-def of(placement, executor):
+def shards_of(placement, executor):
     return {key: epoch for key, (who, epoch) in placement.items() if who == executor}
 
 
 @pytest.fixture
-def executor(cluster, namespace, diary):
+def executor(cluster, namespace, callback_log):
     def made(name, **options):
-        return diary.executor(cluster.endpoints, namespace, name, **options)
+        return callback_log.executor(cluster.endpoints, namespace, name, **options)
 
     return made
 
@@ -93,8 +93,8 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_se
         async with executor("e2") as other:
             await operator.declare_shards(namespace, KEYS)
             before = await all_placed(operator, namespace)
-            own, kept = of(before, "e1"), of(before, "e2")
-            await until(lambda: other.running() == kept)
+            own, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
+            await until(lambda: other.running() == unmoved)
             await line_with(crashed, len(own))
             crashed.kill()
             await crashed.wait()
@@ -107,7 +107,7 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_se
                 await until(lambda: again.running().keys() == own.keys(), within_s=3)
                 assert time.monotonic() - since < 1.0
                 assert all(epoch > own[key] for key, epoch in again.running().items())
-                assert other.running() == kept
+                assert other.running() == unmoved
 
 
 async def test_two_live_processes_under_one_name_never_overlap_whatever_the_lock_says(

@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import Executor, IncarnationClosed, Switchboard
 from shard_coordinator.testing import LocalCluster
-from tests.client.fake_coordinator import FakeCoordinator, refusal
+from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
 
@@ -256,8 +256,8 @@ async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_p
             assert sorted(counters.saved) == keys[-32:]
             assert [k for k in keys if cluster.owners()[k] == "b"] == keys[-32:] * has_peer
             events = await failed_stops(cluster)
-            assert sorted(key for one in events for key in json.loads(one.detail)) == keys[:-32]
-            assert {(one.executor, one.cause) for one in events} == {("a", "unfinished")}
+            assert sorted(key for event in events for key in json.loads(event.detail)) == keys[:-32]
+            assert {(event.executor, event.cause) for event in events} == {("a", "unfinished")}
             assert [key for key in keys if repr(key) in caplog.text] == keys[:-32]
 
 
@@ -390,7 +390,7 @@ async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_tim
         async def request(self, method, url, *, body, **options):
             if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
                 assert is_advertised
-                return refusal(422, "invalid")
+                return error_response(422, "invalid")
             return await super().request(method, url, body=body, **options)
 
         def _ok(self, body):  # as if a newer node had led a moment ago
@@ -409,5 +409,5 @@ async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_tim
         fake.not_renewed = ["a", "b"]  # its deadline includes the wait, so both stop at once
         await asyncio.sleep(1.6)
         assert {ref["key"] for ack in fake.acks for ref in ack["released"]} == {"a", "b"}
-        sequence = fake.beats[-1]["sequence"]
-        await until(lambda: fake.beats[-1]["sequence"] > sequence)
+        sequence = fake.heartbeats[-1]["sequence"]
+        await until(lambda: fake.heartbeats[-1]["sequence"] > sequence)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.client.fake_coordinator import FakeCoordinator, refusal
+from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
 
@@ -13,84 +13,84 @@ async def fake(virtual_time):
     return FakeCoordinator(virtual_time)
 
 
-async def test_back_within_s_is_announced_and_skips_handoffs(fake, diary):
+async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log):
     goodbyes = []
 
     def refuse_the_first():
-        if fake.beats[-1].get("status") == "leaving":
-            goodbyes.append(fake.beats[-1]["back_within_s"])
-            fake.refuse_beats = refusal(503, "no_leader") if len(goodbyes) < 3 else None
+        if fake.heartbeats[-1].get("status") == "leaving":
+            goodbyes.append(fake.heartbeats[-1]["back_within_s"])
+            fake.heartbeat_error = error_response(503, "no_leader") if len(goodbyes) < 3 else None
 
-    fake.on_beat = refuse_the_first
+    fake.on_heartbeat = refuse_the_first
     fake.assign(a=(5, "run"))
-    async with fake.executor(diary, back_within_s=20.0, leave_timeout_s=10.0) as executor:
+    async with fake.executor(callback_log, back_within_s=20.0, leave_timeout_s=10.0) as executor:
         await until(executor.running)
-        began = fake.clock()
-    assert fake.clock() - began < 2.0
+        started_at = fake.clock()
+    assert fake.clock() - started_at < 2.0
     assert goodbyes[:3] == [20.0] * 3  # retried until acknowledged
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
     assert fake.acks == []  # kept, not released
     assert len(fake.left) == 1
 
 
-async def test_shutdown_finishes_without_an_acknowledgement(fake, diary):
+async def test_shutdown_finishes_without_an_acknowledgement(fake, callback_log):
     fake.assign(a=(5, "run"))
-    async with fake.executor(diary, back_within_s=20.0, leave_timeout_s=0.5) as executor:
+    async with fake.executor(callback_log, back_within_s=20.0, leave_timeout_s=0.5) as executor:
         await until(executor.running)
-        fake.refuse_beats = refusal(503, "no_leader")
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
+        fake.heartbeat_error = error_response(503, "no_leader")
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
-async def test_an_executor_may_leave_before_its_body_ends(fake, diary):
+async def test_an_executor_may_leave_before_its_body_ends(fake, callback_log):
     fake.assign(a=(5, "run"))
-    async with fake.executor(diary, leave_timeout_s=5.0) as executor:
+    async with fake.executor(callback_log, leave_timeout_s=5.0) as executor:
         await until(executor.running)
         await executor.leave(back_within_s=7.0)
-        assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
-        assert not diary.shards["e1", "a"].may_act()
+        assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+        assert not callback_log.shards["e1", "a"].may_act()
         await executor.leave()
-        beats = len(fake.beats)
+        heartbeat_count = len(fake.heartbeats)
         await asyncio.sleep(0.1)
-        assert len(fake.beats) == beats
-    assert fake.beats[-1]["back_within_s"] == 7.0
+        assert len(fake.heartbeats) == heartbeat_count
+    assert fake.heartbeats[-1]["back_within_s"] == 7.0
     assert len(fake.left) == 1
     await executor.leave()
 
 
 @pytest.mark.parametrize("back_within_s", [-1.0, 86_401.0, float("nan"), float("inf")])
-async def test_invalid_back_within_s_is_rejected_early(fake, diary, back_within_s):
+async def test_invalid_back_within_s_is_rejected_early(fake, callback_log, back_within_s):
     with pytest.raises(ValueError, match="back_within_s must"):
-        fake.executor(diary, back_within_s=back_within_s)
-    async with fake.executor(diary) as executor:
+        fake.executor(callback_log, back_within_s=back_within_s)
+    async with fake.executor(callback_log) as executor:
         with pytest.raises(ValueError, match="back_within_s must"):
             await executor.leave(back_within_s=back_within_s)
         assert fake.left == []
 
 
-async def test_zero_concurrent_callbacks_is_rejected(fake, diary):
+async def test_zero_concurrent_callbacks_is_rejected(fake, callback_log):
     with pytest.raises(ValueError, match="at least 1"):
-        fake.executor(diary, max_concurrent_callbacks=0)
+        fake.executor(callback_log, max_concurrent_callbacks=0)
 
 
-async def test_exit_waits_for_a_concurrent_leave(fake, diary):
+async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
     async def stop(shard):
         await asyncio.sleep(0.2)
-        diary.note("e1", "stopped", shard)
+        callback_log.record("e1", "stopped", shard)
 
     fake.assign(a=(5, "run"))
-    async with fake.executor(diary, on_stop=stop, leave_timeout_s=5.0) as executor:
+    async with fake.executor(callback_log, on_stop=stop, leave_timeout_s=5.0) as executor:
         await until(executor.running)
         fake.assign()
         leaving = asyncio.create_task(executor.leave())
-        await until(lambda: not diary.shards["e1", "a"].may_act())
+        await until(lambda: not callback_log.shards["e1", "a"].may_act())
     # The process may exit after the block, so the block must wait for the stops.
-    assert diary.of("a") == [("e1", "start"), ("e1", "stopped")]
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stopped")]
     assert len(fake.left) == 1
     await leaving
 
 
 async def test_user_code_that_does_not_let_itself_be_cancelled_does_not_hold_up_leaving(
-    fake, diary, caplog
+    fake, callback_log, caplog
 ):
     ends = asyncio.Event()
 
@@ -104,24 +104,26 @@ async def test_user_code_that_does_not_let_itself_be_cancelled_does_not_hold_up_
                 continue
 
     fake.assign(a=(5, "run"))
-    began = fake.clock()
-    async with fake.executor(diary, on_stop=stubborn, leave_timeout_s=0.2) as executor:
+    started_at = fake.clock()
+    async with fake.executor(callback_log, on_stop=stubborn, leave_timeout_s=0.2) as executor:
         await until(executor.running)
-    assert fake.clock() - began < 4.0
+    assert fake.clock() - started_at < 4.0
     assert "tasks_left_behind" in caplog.text
-    assert not diary.shards["e1", "a"].may_act()
+    assert not callback_log.shards["e1", "a"].may_act()
     ends.set()
 
 
-async def test_an_executor_that_was_cancelled_while_it_joined_stops_what_it_had_begun(fake, diary):
+async def test_an_executor_that_was_cancelled_while_it_joined_stops_what_it_had_begun(
+    fake, callback_log
+):
     fake.assign(a=(5, "run"))
-    executor = fake.executor(diary)
+    executor = fake.executor(callback_log)
     executor._join = asyncio.Event().wait  # assignments arrive before `__aenter__` returns
     entering = asyncio.create_task(executor.__aenter__())
     await until(executor.running)
     entering.cancel()
     with pytest.raises(asyncio.CancelledError):
         await entering
-    assert diary.of("a") == [("e1", "start"), ("e1", "stop")]
-    assert not diary.shards["e1", "a"].may_act()
+    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert not callback_log.shards["e1", "a"].may_act()
     assert len(fake.left) == 1

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shard_coordinator import LeaseState
-from tests.client.fake_coordinator import INTERVAL_S, FakeCoordinator, refusal
+from tests.client.fake_coordinator import INTERVAL_S, FakeCoordinator, error_response
 from tests.waiting import until
 
 LEASE_S = 0.3
@@ -26,36 +26,36 @@ class Log:
         self.states.append(state)
         self.lines.append(("lease", state.value))
 
-    def note(self, what, shard):
+    def record(self, event, shard):
         self.shards[shard.key] = shard
-        self.lines.append((what, shard.key))
+        self.lines.append((event, shard.key))
         if self.woken_at is not None and self.states[-1] is not LeaseState.CONNECTED:
             assert LeaseState.LOST in self.states
-            assert not any(one.may_act() for one in self.shards.values())
+            assert not any(shard.may_act() for shard in self.shards.values())
 
     def block(self):
         if self.blocks.is_set() and self.woken_at is None:
-            assert any(one.may_act() for one in self.shards.values())
+            assert any(shard.may_act() for shard in self.shards.values())
             self.stand_still(3 * LEASE_S)
             self.woken_at = len(self.lines)
-            assert not any(one.may_act() for one in self.shards.values())
+            assert not any(shard.may_act() for shard in self.shards.values())
 
 
 @pytest.fixture
 async def fake(virtual_time):
-    one = FakeCoordinator(virtual_time)
-    one.ttl_s = LEASE_S
-    one.assign(a=(5, "run"), b=(6, "run"))
-    return one
+    coordinator = FakeCoordinator(virtual_time)
+    coordinator.ttl_s = LEASE_S
+    coordinator.assign(a=(5, "run"), b=(6, "run"))
+    return coordinator
 
 
 def executor(fake, log, **options):
     async def start(shard):
-        log.note("start", shard)
+        log.record("start", shard)
         log.block()
 
     async def stop(shard):
-        log.note("stop", shard)
+        log.record("stop", shard)
 
     return fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=stop, on_lease=log.told, **options
@@ -68,8 +68,8 @@ def first_after_waking(log):
 
 async def test_a_blocking_callback_loses_the_lease_and_on_lease_runs_first(fake, virtual_time):
     log = Log(virtual_time.skip)
-    async with executor(fake, log, max_concurrent_callbacks=4) as one:
-        await until(lambda: len(one.running()) == 2)
+    async with executor(fake, log, max_concurrent_callbacks=4) as instance:
+        await until(lambda: len(instance.running()) == 2)
         fake.assign(a=(5, "run"), b=(6, "run"), c=(7, "run"), d=(8, "run"), e=(9, "run"))
         log.blocks.set()
         await until(lambda: log.woken_at is not None)
@@ -81,7 +81,7 @@ async def test_a_blocking_callback_loses_the_lease_and_on_lease_runs_first(fake,
         await until(lambda: ("lease", "connected") in log.lines[lost_at:])
         back_at = log.lines.index(("lease", "connected"), lost_at)
         assert not [line for line in log.lines[lost_at:back_at] if line[0] == "start"]
-        await until(lambda: len(one.running()) == 5)
+        await until(lambda: len(instance.running()) == 5)
 
 
 async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tried_again(
@@ -97,8 +97,8 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
-    ) as one:
-        await until(lambda: len(one.running()) == 2)
+    ) as instance:
+        await until(lambda: len(instance.running()) == 2)
         assert LeaseState.LOST in states
     assert len(tries) == 3
 
@@ -114,41 +114,41 @@ async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_t
         asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.block)
         return {}
 
-    async with executor(fake, log, loads=loads if what == "loads" else None) as one:
-        await until(lambda: len(one.running()) == 2)
+    async with executor(fake, log, loads=loads if what == "loads" else None) as instance:
+        await until(lambda: len(instance.running()) == 2)
         log.blocks.set()
         if what == "stop":
             fake.assign(a=(5, "release"), b=(6, "run"))
             # Stall between the decision to stop and the stop callback.
-            keeper, act = one._components.runner, one._components.runner._perform
+            runner, act = instance._components.runner, instance._components.runner._perform
 
             def standing_still(action):
                 act(action)
                 log.block()
 
-            keeper._perform = standing_still
+            runner._perform = standing_still
         await until(lambda: log.woken_at is not None)
         await until(lambda: LeaseState.LOST in log.states)
         assert first_after_waking(log) == ("lease", "lost")
 
 
 async def test_may_act_is_false_inside_on_lease(fake):
-    shards, seen = [], []
+    shards, observed = [], []
 
     def told(state):
         if state is LeaseState.LOST:
-            seen.append([(one.may_act(), one.lease_left_s > 0) for one in shards])
+            observed.append([(shard.may_act(), shard.lease_left_s > 0) for shard in shards])
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=shards.append, on_stop=lambda _: None, on_lease=told
-    ) as one:
-        await until(lambda: len(one.running()) == 2)
+    ) as instance:
+        await until(lambda: len(instance.running()) == 2)
         fake.ttl_s = 2.0  # the stops begin 0.2 s before its end
-        seen_beats = len(fake.beats)
-        await until(lambda: len(fake.beats) > seen_beats + 2)
-        fake.refuse_beats = refusal(503, "no_leader")
-        await until(lambda: seen)
-        assert seen == [[(False, True)] * 2]
+        count_before = len(fake.heartbeats)
+        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        fake.heartbeat_error = error_response(503, "no_leader")
+        await until(lambda: observed)
+        assert observed == [[(False, True)] * 2]
 
 
 async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
@@ -162,12 +162,12 @@ async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=lambda _: None, on_stop=stop, on_lease=raises
-    ) as one:
-        await until(lambda: len(one.running()) == 2)
-        fake.refuse_beats = refusal(503, "no_leader")
+    ) as instance:
+        await until(lambda: len(instance.running()) == 2)
+        fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: sorted(stopped) == ["a", "b"])
-        fake.refuse_beats = None
-        await until(lambda: len(one.running()) == 2)
+        fake.heartbeat_error = None
+        await until(lambda: len(instance.running()) == 2)
 
 
 async def test_on_lease_must_be_a_plain_function(fake):
@@ -187,21 +187,23 @@ async def test_a_start_that_hangs_over_a_loss_never_acts_again(fake):
             await hangs.wait()
 
     fake.assign(a=(5, "run"))
-    async with fake.executor(leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None) as one:
+    async with fake.executor(
+        leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
+    ) as instance:
         await until(lambda: begun)
         assert begun[0].may_act()
-        fake.refuse_beats = refusal(503, "no_leader")
-        await until(lambda: one.lease_state is LeaseState.LOST)
-        fake.refuse_beats = None
+        fake.heartbeat_error = error_response(503, "no_leader")
+        await until(lambda: instance.lease_state is LeaseState.LOST)
+        fake.heartbeat_error = None
         fake.assign()
-        await until(lambda: one.lease_state is LeaseState.CONNECTED)
+        await until(lambda: instance.lease_state is LeaseState.CONNECTED)
         # The shard may have another owner, even though the executor's lease is valid.
         assert not begun[0].may_act()
         fake.assign(a=(9, "run"))
         await asyncio.sleep(0.1)
         assert not begun[0].may_act()
         hangs.set()
-        await until(lambda: one.running() == {"a": 9})
+        await until(lambda: instance.running() == {"a": 9})
         assert begun[1].may_act()
 
 
@@ -213,19 +215,21 @@ async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fak
         await hangs.wait()
 
     fake.assign(a=(5, "run"))
-    async with fake.executor(leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None) as one:
+    async with fake.executor(
+        leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
+    ) as instance:
         await until(lambda: begun)
         fake.assign(a=(5, "release"))
         fake.not_renewed = ["a"]
         await until(lambda: not begun[0].may_act())
         fake.not_renewed = []  # granted to another executor
         fake.assign()
-        seen = len(fake.beats)
-        await until(lambda: len(fake.beats) > seen + 2)
-        assert one.lease_state is LeaseState.CONNECTED
+        count_before = len(fake.heartbeats)
+        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        assert instance.lease_state is LeaseState.CONNECTED
         assert not begun[0].may_act()
         await until(lambda: begun[0].lease_left_s == 0.0)  # its own lease is not renewed
-        assert one.lease_state is LeaseState.CONNECTED
+        assert instance.lease_state is LeaseState.CONNECTED
         hangs.set()
 
 
@@ -245,6 +249,6 @@ async def test_a_start_that_blocks_for_a_lease_and_then_raises_costs_the_lease_a
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
-    ) as one:
+    ) as instance:
         await until(lambda: LeaseState.LOST in states)
-        await until(lambda: len(one.running()) == 2)
+        await until(lambda: len(instance.running()) == 2)

@@ -9,10 +9,10 @@ PAGE = (Path(__file__).parents[3] / "docs" / "fencing.md").read_text()
 BLOCKS = dict(re.findall(r"```(?:python|sql) (\w+)\n(.*?)```", PAGE, re.DOTALL))
 
 
-def example(name, **given):
+def example(name, **variables):
     """The names that a Python block defines."""
-    exec(compile(BLOCKS[name], f"fencing.md:{name}", "exec"), given)  # noqa: S102 - our own page
-    return given
+    exec(compile(BLOCKS[name], f"fencing.md:{name}", "exec"), variables)  # noqa: S102 - our own page
+    return variables
 
 
 def token(epoch, key="a", namespace="jobs"):

@@ -25,10 +25,10 @@ TIMEOUT_S = 50
 def program(name, package):
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", *map(str, debian)])
-    found = shutil.which(name, path=path)
-    if found is None:
+    executable = shutil.which(name, path=path)
+    if executable is None:
         pytest.skip(f"{name} is not installed (Debian package {package})")
-    return found
+    return executable
 
 
 def account():

@@ -16,13 +16,13 @@ class Bucket:
         self.before_put = lambda: None
 
     def get(self, name):
-        found = self.bodies.get(name)
-        return None if found is None else (found[0], found[1])
+        stored = self.bodies.get(name)
+        return None if stored is None else (stored[0], stored[1])
 
     def put(self, name, body, etag):
         self.before_put()
-        found = self.bodies.get(name)
-        if etag != (None if found is None else found[1]):
+        stored = self.bodies.get(name)
+        if etag != (None if stored is None else stored[1]):
             return False
         self.writes += 1
         self.bodies[name] = (body, f"etag-{self.writes}")
@@ -136,15 +136,15 @@ class S3:
 
     def get_object(self, *, Bucket, Key):  # noqa: N803 - boto3's names
         assert Bucket == "rooms"
-        found = self.bucket.get(Key)
-        if found is None:
+        stored = self.bucket.get(Key)
+        if stored is None:
             raise self.exceptions.NoSuchKey
 
         class Body:
             def read(self):
-                return found[0]
+                return stored[0]
 
-        return {"Body": Body(), "ETag": found[1]}
+        return {"Body": Body(), "ETag": stored[1]}
 
     def put_object(self, *, Bucket, Key, Body, IfMatch=None, IfNoneMatch=None):  # noqa: N803
         assert Bucket == "rooms"

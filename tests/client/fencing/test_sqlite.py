@@ -100,10 +100,10 @@ def test_concurrent_writers_never_lower_the_epoch(tmp_path):
     with FencingStore(path) as store:
 
         def write(epoch):
-            with FencingStore(path) as mine:
+            with FencingStore(path) as store:
                 for _ in range(20):
                     try:
-                        mine.write(token(epoch), f"w{epoch}")
+                        store.write(token(epoch), f"w{epoch}")
                     except FencedOut:
                         return
 
@@ -114,7 +114,7 @@ def test_concurrent_writers_never_lower_the_epoch(tmp_path):
             thread.join(30)
         assert store.faults() == []
         assert store.accepted()[-1].epoch == 6
-        assert all(one.highest > one.epoch for one in store.refused())
+        assert all(write.highest > write.epoch for write in store.refused())
 
 
 def test_the_test_store_detects_unfenced_writes(tmp_path):

@@ -47,13 +47,13 @@ class Draw:
 
     def name(self, names, likely=()):
         """Pick a name, preferably a likely one, and sometimes misspell it."""
-        name = self.rng.choice(sorted(likely if likely and self.chance(0.8) else names))
-        if self.chance(SLIP_CHANCE / 2):
+        name = self.rng.choice(sorted(likely if likely and self.flip(0.8) else names))
+        if self.flip(SLIP_CHANCE / 2):
             self.has_typo = True
             return name + "x"
         return name
 
-    def chance(self, probability=0.5):
+    def flip(self, probability=0.5):
         return self.rng.random() < probability
 
     def having(self, subject):
@@ -63,7 +63,7 @@ class Draw:
         return self.name(KEYS, self.having(likely))
 
     def file(self, usual, other):
-        return self.rng.choice(other if self.chance(2 * SLIP_CHANCE) else usual)
+        return self.rng.choice(other if self.flip(2 * SLIP_CHANCE) else usual)
 
     def expiry(self, option="--expires-in"):
         hours = self.rng.choice(("never", 1, 2))
@@ -146,7 +146,7 @@ def export(draw):
 
 def import_(draw):
     """Import an old export, or a file that pins many shards to one executor."""
-    if draw.chance(0.4):
+    if draw.flip(0.4):
         file, keys, to = "pins.csv", draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONES])
         draw.cluster.write(file, "key,pinned_to\n" + "".join(f"{key},{to}\n" for key in keys))
         saved = {("shard", key): True for key in keys}
@@ -165,7 +165,7 @@ def import_(draw):
 
 def restore(draw, file=None, *, replace=None):
     file = file or draw.file(BACKUPS, EXPORTS)
-    replace = draw.chance() if replace is None else replace
+    replace = draw.flip() if replace is None else replace
     _, facts = draw.cluster.files.get(file, (None, {}))
     saved = {fact: value for fact, value in facts.items() if fact[0] and fact[1] != "restore"}
     namespaces, effect = {namespace for namespace, *_ in saved}, {}

@@ -199,7 +199,7 @@ class Session:
             result = await cluster.shardctl(line)
         print(f"{result.err}exit {result.status}")
         await cluster.settle()
-        stops = [(executor, key) for executor, what, key in log[logged:] if what == "stop"]
+        stops = [(executor, key) for executor, event, key in log[logged:] if event == "stop"]
         step = Step(name, plan, preview, result, before, cluster.facts(), placement, stops)
         step.check_effect()
         step.check_preview(had_fault=bool(fault))

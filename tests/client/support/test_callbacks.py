@@ -23,12 +23,12 @@ async def test_every_kind_of_callable_is_understood():
         async def __call__(self, word):
             return f"{word} {threading.current_thread() is threading.main_thread()}"
 
-    async def told(word, number):
+    async def describe(word, number):
         return f"{word} {number}"
 
     assert await run_callback(Called(), "object") == "object True"
-    assert await run_callback(functools.partial(told, number=1), "partial") == "partial 1"
-    assert await run_callback(lambda word: told(word, 2), "lambda") == "lambda 2"
+    assert await run_callback(functools.partial(describe, number=1), "partial") == "partial 1"
+    assert await run_callback(lambda word: describe(word, 2), "lambda") == "lambda 2"
     assert await run_callback(lambda: "plain") == "plain"
 
 

@@ -107,7 +107,7 @@ def test_invalid_endpoints_are_rejected(url):
 
 
 @pytest.mark.parametrize(
-    ("given", "urls"),
+    ("text", "urls"),
     [
         (A, (A,)),
         (f"{A}/, b:7070,c,", (A, B, C)),
@@ -116,14 +116,14 @@ def test_invalid_endpoints_are_rejected(url):
         ("a/shards/,https://b", (A + "/shards", "https://b")),
     ],
 )
-def test_endpoints_may_be_one_string_and_omit_the_scheme(given, urls):
-    assert parse_endpoints(given) == urls
+def test_endpoints_may_be_one_string_and_omit_the_scheme(text, urls):
+    assert parse_endpoints(text) == urls
 
 
-@pytest.mark.parametrize("given", ["a:port", "http:/a", "u:p@a", "::1", ":7070", "[::1", [""]])
-def test_a_malformed_address_is_rejected(given):
+@pytest.mark.parametrize("text", ["a:port", "http:/a", "u:p@a", "::1", ":7070", "[::1", [""]])
+def test_a_malformed_address_is_rejected(text):
     with pytest.raises(ValueError, match="invalid endpoint"):
-        parse_endpoints(given)
+        parse_endpoints(text)
 
 
 def test_no_endpoint_at_all_is_refused():

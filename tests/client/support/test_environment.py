@@ -19,15 +19,15 @@ def _clean_environment(monkeypatch):
 
 async def sent(*endpoints, **access):
     """Return the base URL and credentials of an operator's request, without using the network."""
-    seen = []
+    observed = []
 
     class Recorder:
         async def request(self, _method, url, *, headers, **_):
-            seen.append((url.partition("/v1/")[0], headers.get("Authorization")))
+            observed.append((url.partition("/v1/")[0], headers.get("Authorization")))
             return Response(200, {}, b'{"namespaces": []}')
 
     await Operator(*endpoints, transport=Recorder(), **access).namespaces()
-    return seen[0]
+    return observed[0]
 
 
 async def test_the_default_is_a_local_node(monkeypatch):

@@ -14,8 +14,8 @@ from shard_coordinator.testing import LocalCluster
 
 
 def burn(seconds):
-    began = time.thread_time()
-    while (used := time.thread_time() - began) < seconds:
+    started_at = time.thread_time()
+    while (used := time.thread_time() - started_at) < seconds:
         pass
     return used
 
@@ -30,10 +30,10 @@ async def compute(seconds):
 
 def assert_shares(recorder, **used):
     window = recorder.window()
-    found = {key: share / window.cpu_s for (_, key), share in window.shares.items()}
+    shares = {key: share / window.cpu_s for (_, key), share in window.shares.items()}
     total = sum(used.values())
-    assert found == pytest.approx({key: one / total for key, one in used.items()}, abs=0.1)
-    assert sum(found.values()) == pytest.approx(1)
+    assert shares == pytest.approx({key: cpu_s / total for key, cpu_s in used.items()}, abs=0.1)
+    assert sum(shares.values()) == pytest.approx(1)
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
@@ -46,7 +46,7 @@ def test_a_tenant_that_computes_beside_nine_that_wait_is_charged_its_cpu(run):
     async def main():
         recorder = LoadRecorder()
         tenants = {"heavy": compute(0.3)} | {f"io{number}": wait() for number in range(9)}
-        used = await asyncio.gather(*(recorder.measure(*one) for one in tenants.items()))
+        used = await asyncio.gather(*(recorder.measure(*pair) for pair in tenants.items()))
         assert_shares(recorder, **dict(zip(tenants, used, strict=True)))
 
     run(main())
@@ -129,18 +129,18 @@ async def test_a_task_cancelled_before_its_first_step_closes_the_coroutine():
 
 
 async def test_the_previous_task_factory_still_runs_and_is_wrapped_once():
-    loop, made = asyncio.get_running_loop(), []
+    loop, created = asyncio.get_running_loop(), []
 
     def factory(loop, work, **options):
-        made.append(asyncio.Task(work, loop=loop, **options))
-        return made[-1]
+        created.append(asyncio.Task(work, loop=loop, **options))
+        return created[-1]
 
     loop.set_task_factory(factory)
     await LoadRecorder().measure("a", compute(0))
     wrapped = loop.get_task_factory()
     task = asyncio.create_task(LoadRecorder().measure("b", compute(0)))
     await task
-    assert made == [task]
+    assert created == [task]
     assert loop.get_task_factory() is wrapped
 
 
@@ -175,5 +175,5 @@ async def test_the_coordinator_receives_the_measured_loads():
             recorder.measure(executor.owned("waiting"), asyncio.sleep(0.01)),
         )
         await cluster.advance(5)
-        loads = {one.key: one.load async for one in cluster.operator().shards("test")}
+        loads = {shard.key: shard.load async for shard in cluster.operator().shards("test")}
         assert loads["heavy"] > 9 * loads["waiting"]

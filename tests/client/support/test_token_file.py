@@ -17,9 +17,9 @@ NAMESPACES = {"namespaces": []}
 
 @pytest.fixture
 def path(tmp_path):
-    made = tmp_path / "token"
-    write(made, "first")
-    return made
+    token_path = tmp_path / "token"
+    write(token_path, "first")
+    return token_path
 
 
 def write(path, text, mode=0o600):
@@ -36,24 +36,24 @@ class Clock:
 
 def test_a_renewed_file_is_looked_at_once_a_second(path):
     clock = Clock()
-    kept = TokenFile(path, monotonic=clock)
+    token_file = TokenFile(path, monotonic=clock)
     write(path, "second one")
-    assert kept.current() == "first"
+    assert token_file.current() == "first"
     clock.now += CHECK_INTERVAL_S
-    assert kept.current() == "second one"
+    assert token_file.current() == "second one"
 
 
 def test_an_unusable_file_keeps_the_previous_token_and_warns_once(path, caplog):
     clock = Clock()
-    kept = TokenFile(path, monotonic=clock)
+    token_file = TokenFile(path, monotonic=clock)
     path.unlink()
     for _ in range(5):
         clock.now += CHECK_INTERVAL_S
-        assert kept.current() == "first"
+        assert token_file.current() == "first"
     assert caplog.text.count("token_kept") == 1
     write(path, "third")
     clock.now += CHECK_INTERVAL_S
-    assert kept.current() == "third"
+    assert token_file.current() == "third"
 
 
 @pytest.mark.parametrize("mode", [0o620, 0o602, 0o666])
@@ -72,9 +72,9 @@ def test_the_modes_of_mounted_secrets_are_accepted(path, mode):
 @pytest.mark.parametrize("text", ["", "  ", "a\nb", "a\x07", "secret-ü", "x" * 5000])
 def test_a_file_without_a_token_is_refused_and_not_repeated(path, text):
     write(path, text)
-    with pytest.raises(TokenFileError, match="must contain one line") as refused:
+    with pytest.raises(TokenFileError, match="must contain one line") as raised:
         TokenFile(path)
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(raised.value)
 
 
 def test_a_missing_file_is_named(tmp_path):
@@ -83,8 +83,8 @@ def test_a_missing_file_is_named(tmp_path):
 
 
 def test_the_token_is_in_no_repr(path):
-    kept = TokenFile(path)
-    assert "first" not in repr(kept) + str(vars(Connection(["http://h"], token_file=path)))
+    token_file = TokenFile(path)
+    assert "first" not in repr(token_file) + str(vars(Connection(["http://h"], token_file=path)))
 
 
 def test_token_and_token_file_are_mutually_exclusive(path):
@@ -100,13 +100,13 @@ async def test_a_401_reloads_the_token_and_retries(path):
     async with serving(only_second) as node, Operator([node.url], token_file=path) as operator:
         with pytest.raises(errors.Unauthenticated):
             await operator.namespaces()
-        assert len(node.seen) == 1, "the same token is not tried twice"
+        assert len(node.requests) == 1, "the same token is not tried twice"
         write(path, "second one")
         assert await operator.namespaces() == []
 
 
 async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
-    told = []
+    responses = []
     async with (
         serving(problem(401, "unauthenticated")) as behind,
         serving(ok(NAMESPACES)) as node,
@@ -114,11 +114,11 @@ async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
     ):
         for _ in range(3):
             try:
-                told.append(await operator.namespaces())
+                responses.append(await operator.namespaces())
             except errors.Unauthenticated:
-                told.append(None)
-    assert told.count(None) <= 1
-    assert told[-1] == []
+                responses.append(None)
+    assert responses.count(None) <= 1
+    assert responses[-1] == []
 
 
 async def test_every_part_of_the_kit_takes_a_file(path):
@@ -139,7 +139,7 @@ async def test_every_part_of_the_kit_takes_a_file(path):
         with pytest.raises(errors.Forbidden):
             await asyncio.to_thread(ask)
     assert {"Bearer first"} == set(node.header("Authorization"))
-    assert len(node.seen) >= 3
+    assert len(node.requests) >= 3
 
 
 # shardctl
@@ -148,17 +148,17 @@ async def test_every_part_of_the_kit_takes_a_file(path):
 async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(path, monkeypatch):
     monkeypatch.setenv("SHARDCTL_TOKEN", "from-environment")
     async with serving(problem(401, "unauthenticated")) as node:
-        words = ("--endpoints", node.url, "namespace", "list")
-        refused = await asyncio.to_thread(run, *words)
-        await asyncio.to_thread(run, "--token-file", str(path), *words)
+        args = ("--endpoints", node.url, "namespace", "list")
+        result = await asyncio.to_thread(run, *args)
+        await asyncio.to_thread(run, "--token-file", str(path), *args)
     assert node.header("Authorization")[0] == "Bearer from-environment"
     assert set(node.header("Authorization")[1:]) == {"Bearer first"}
-    assert "SHARDCTL_TOKEN" in refused.err
-    assert "from-environment" not in refused.err
+    assert "SHARDCTL_TOKEN" in result.err
+    assert "from-environment" not in result.err
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("argv", "told"),
     [
         (("--token-file", "TOKEN"), "unsafe permissions (mode 0666)"),
         (("--key", "k"), "--key requires --certificate"),
@@ -166,10 +166,10 @@ async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(
         (("--certificate", "TOKEN"), "cannot load the TLS files"),
     ],
 )
-def test_shardctl_says_which_file_is_wrong(path, words, told):
+def test_shardctl_says_which_file_is_wrong(path, argv, told):
     path.chmod(0o666)
-    words = [str(path) if word == "TOKEN" else word for word in words]
-    ended = run(*words, "namespace", "list")
+    argv = [str(path) if args == "TOKEN" else args for args in argv]
+    ended = run(*argv, "namespace", "list")
     assert ended.status == 2
     assert told in ended.err
 
@@ -180,9 +180,9 @@ async def test_no_token_is_logged(path, caplog):
         serving(problem(500, "internal")) as node,
         Operator([node.url], token_file=path, timeout_s=0.2) as operator,
     ):
-        with pytest.raises(errors.ShardCoordinatorError) as refused:
+        with pytest.raises(errors.ShardCoordinatorError) as raised:
             await operator.namespaces()
-    assert "first" not in caplog.text + repr(refused.value) + str(refused.value)
+    assert "first" not in caplog.text + repr(raised.value) + str(raised.value)
     assert os.environ.get("SHARDCTL_TOKEN") is None
 
 

@@ -15,20 +15,20 @@ from shard_coordinator.testing.cluster import SETTLE_S
 from tests.client.fleet import CallbackLog
 
 
-def executor(cluster, diary, name, **options):
-    return diary.executor(cluster.endpoints, cluster.namespace, name, **options)
+def executor(cluster, callback_log, name, **options):
+    return callback_log.executor(cluster.endpoints, cluster.namespace, name, **options)
 
 
 async def test_clients_connect_by_endpoints_without_a_socket():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with (
         LocalCluster(namespace="jobs") as cluster,
         Router(cluster.endpoints, namespace="jobs") as router,
         Operator(cluster.endpoints) as operator,
-        executor(cluster, diary, "e1"),
+        executor(cluster, callback_log, "e1"),
     ):
         await cluster.declare("orders")
-        assert diary.of("orders") == [("e1", "start")]
+        assert callback_log.of("orders") == [("e1", "start")]
         assert cluster.owners() == {"orders": "e1"}
         owner = router.owner("orders")
         assert owner is not None
@@ -39,46 +39,49 @@ async def test_clients_connect_by_endpoints_without_a_socket():
 
 
 async def test_a_fixed_namespace_has_its_shards_from_the_start():
-    diary = CallbackLog()
-    async with LocalCluster(shard_count=4) as cluster, executor(cluster, diary, "e1") as one:
+    callback_log = CallbackLog()
+    async with (
+        LocalCluster(shard_count=4) as cluster,
+        executor(cluster, callback_log, "e1") as instance,
+    ):
         await cluster.settle()
-        assert sorted(one.running()) == ["0", "1", "2", "3"]
+        assert sorted(instance.running()) == ["0", "1", "2", "3"]
 
 
 async def test_a_minute_brings_its_heartbeats_and_takes_no_time():
-    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as one:
+    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as instance:
         wall, sent, began_at = time.monotonic(), cluster.wire.requests_total, cluster.now()
         await asyncio.sleep(60)
         assert cluster.now() - began_at == pytest.approx(60)
         assert cluster.wire.requests_total - sent > 30
-        assert one.lease_state is LeaseState.CONNECTED
+        assert instance.lease_state is LeaseState.CONNECTED
         assert time.monotonic() - wall < 30
 
 
 async def test_a_shard_moves_by_handoff_and_never_overlaps():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, diary, "e1"),
-        executor(cluster, diary, "e2"),
+        executor(cluster, callback_log, "e1"),
+        executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1", "mail": "e2"})
         assert cluster.owners() == {"orders": "e1", "mail": "e2"}
-        diary.lines.clear()
-        before = diary.shards["e1", "orders"].epoch
+        callback_log.lines.clear()
+        before = callback_log.shards["e1", "orders"].epoch
         await cluster.move("orders", "e2")
-        assert diary.of("orders") == [("e1", "stop"), ("e2", "start")]
-        assert diary.shards["e2", "orders"].epoch > before
-        assert diary.shards["e2", "orders"].may_act()
-        assert not diary.shards["e1", "orders"].may_act()
+        assert callback_log.of("orders") == [("e1", "stop"), ("e2", "start")]
+        assert callback_log.shards["e2", "orders"].epoch > before
+        assert callback_log.shards["e2", "orders"].may_act()
+        assert not callback_log.shards["e1", "orders"].may_act()
 
 
 async def test_what_is_pinned_comes_back():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, diary, "e1"),
-        executor(cluster, diary, "e2"),
+        executor(cluster, callback_log, "e1"),
+        executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1"}, is_pinned=True)
         await cluster.expire("e1")
@@ -86,58 +89,58 @@ async def test_what_is_pinned_comes_back():
 
 
 async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     states: list[LeaseState] = []
     async with (
         LocalCluster() as cluster,
-        executor(cluster, diary, "e1", on_lease=states.append) as one,
-        executor(cluster, diary, "e2"),
+        executor(cluster, callback_log, "e1", on_lease=states.append) as instance,
+        executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1"})
-        before = one.incarnation
-        diary.lines.clear()
+        before = instance.incarnation
+        callback_log.lines.clear()
         states.clear()
         await cluster.expire("e1")
         assert states[:2] == [LeaseState.SUSPENDED, LeaseState.LOST]
-        assert diary.of("orders") == [("e1", "stop"), ("e2", "start")]
+        assert callback_log.of("orders") == [("e1", "stop"), ("e2", "start")]
         assert cluster.owners() == {"orders": "e2"}
         await cluster.advance(10)
-        assert one.lease_state is LeaseState.CONNECTED
-        assert one.incarnation != before
+        assert instance.lease_state is LeaseState.CONNECTED
+        assert instance.incarnation != before
 
 
 async def test_lost_heartbeats_suspend_and_heal():
-    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as one:
+    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as instance:
         cluster.drop_heartbeats("e1")
         await cluster.advance(6)
-        assert one.lease_state is LeaseState.SUSPENDED
+        assert instance.lease_state is LeaseState.SUSPENDED
         cluster.heal("e1")
-        await cluster.until(lambda: one.lease_state is LeaseState.CONNECTED, within_s=5)
+        await cluster.until(lambda: instance.lease_state is LeaseState.CONNECTED, within_s=5)
 
 
 async def test_an_executor_that_is_cut_off_is_not_told_what_happens():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, diary, "e1"),
-        executor(cluster, diary, "e2"),
+        executor(cluster, callback_log, "e1"),
+        executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e2"})
-        diary.lines.clear()
+        callback_log.lines.clear()
         cluster.cut("e1")
         await cluster.operator().pin_shard("test", "orders", "e1", reason="test")
         await cluster.advance(5)
-        assert diary.of("orders") == [("e2", "stop")]
+        assert callback_log.of("orders") == [("e2", "stop")]
         cluster.heal("e1")
-        await cluster.until(lambda: ("e1", "start") in diary.of("orders"))
+        await cluster.until(lambda: ("e1", "start") in callback_log.of("orders"))
 
 
 async def test_routers_go_on_while_the_coordinator_is_down_and_executors_stop_in_time():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
         cluster.router() as router,
-        executor(cluster, diary, "e1") as one,
+        executor(cluster, callback_log, "e1") as instance,
     ):
         await cluster.declare("orders")
         cluster.down()
@@ -146,16 +149,16 @@ async def test_routers_go_on_while_the_coordinator_is_down_and_executors_stop_in
         await cluster.advance(30)
         assert router.owner("orders") is not None
         assert router.is_stale
-        assert one.lease_state is LeaseState.LOST
-        assert not diary.shards["e1", "orders"].may_act()
+        assert instance.lease_state is LeaseState.LOST
+        assert not callback_log.shards["e1", "orders"].may_act()
         cluster.up()
-        await cluster.until(one.running)
+        await cluster.until(instance.running)
         await cluster.until(lambda: not router.is_stale)
 
 
 async def test_an_election_moves_nothing_and_ends_no_lease():
-    diary = CallbackLog()
-    async with LocalCluster() as cluster, executor(cluster, diary, "e1") as one:
+    callback_log = CallbackLog()
+    async with LocalCluster() as cluster, executor(cluster, callback_log, "e1") as instance:
         await cluster.declare("orders")
         election = asyncio.create_task(cluster.elect(1.5))
         await cluster.advance(0.5)
@@ -163,29 +166,29 @@ async def test_an_election_moves_nothing_and_ends_no_lease():
             await cluster.operator(timeout_s=0.5).drain_executor("test", "e1", reason="x")
         await election
         await cluster.advance(30)
-        assert one.lease_state is LeaseState.CONNECTED
-        assert diary.of("orders") == [("e1", "start")]
+        assert instance.lease_state is LeaseState.CONNECTED
+        assert callback_log.of("orders") == [("e1", "start")]
 
 
 async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs():
-    diary = CallbackLog()
-    async with LocalCluster() as cluster, executor(cluster, diary, "e1") as one:
+    callback_log = CallbackLog()
+    async with LocalCluster() as cluster, executor(cluster, callback_log, "e1") as instance:
         await cluster.declare("orders")
-        before = one.running()["orders"]
+        before = instance.running()["orders"]
         await cluster.forget()
         await cluster.advance(20)
         assert cluster.owners() == {"orders": "e1"}
-        assert one.running()["orders"] > before
-        assert diary.of("orders") == [("e1", "start")]
+        assert instance.running()["orders"] > before
+        assert callback_log.of("orders") == [("e1", "start")]
 
 
 async def test_several_namespaces_share_a_cluster():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with LocalCluster(namespace="jobs") as cluster:
         await cluster.create_namespace("mail", shard_count=2)
         async with (
-            diary.executor(cluster.endpoints, "jobs", "a"),
-            diary.executor(cluster.endpoints, "mail", "b"),
+            callback_log.executor(cluster.endpoints, "jobs", "a"),
+            callback_log.executor(cluster.endpoints, "mail", "b"),
         ):
             await cluster.declare("orders")
             assert cluster.owners() == {"orders": "a"}
@@ -195,38 +198,38 @@ async def test_several_namespaces_share_a_cluster():
 async def test_the_balancer_works_when_it_is_switched_on():
     quick = {"mode": "on", "interval_s": 1, "cooldown_s": 0, "move_budget_ratio": 1}
     policy = {"initial_hold_s": 0, "join_ramp_ratio": 1, "balancer": quick}
-    loads, diary = dict.fromkeys("01234567", 0.1), CallbackLog()
+    loads, callback_log = dict.fromkeys("01234567", 0.1), CallbackLog()
     async with (
         LocalCluster(shard_count=8, policy=policy) as cluster,
-        executor(cluster, diary, "e1", loads=lambda: loads),
+        executor(cluster, callback_log, "e1", loads=lambda: loads),
     ):
         await cluster.settle()
-        async with executor(cluster, diary, "e2", loads=lambda: loads):
+        async with executor(cluster, callback_log, "e2", loads=lambda: loads):
             await cluster.until(lambda: list(cluster.owners().values()).count("e2") == 4)
 
 
 async def test_the_same_seed_gives_the_same_run():
     async def story():
-        diary = CallbackLog()
+        callback_log = CallbackLog()
         async with (
             LocalCluster(shard_count=6, seed=7) as cluster,
-            cluster.executor("e1", on_start=_noted(diary), on_stop=_noted(diary)),
-            cluster.executor("e2", on_start=_noted(diary), on_stop=_noted(diary)),
+            cluster.executor("e1", on_start=_record(callback_log), on_stop=_record(callback_log)),
+            cluster.executor("e2", on_start=_record(callback_log), on_stop=_record(callback_log)),
         ):
             began_at = cluster.now()
             await cluster.expire("e1")
             await cluster.elect()
             took_s = round(cluster.now() - began_at, 3)
-            return [(what, key) for _, what, key in diary.lines], took_s, cluster.owners()
+            return [(event, key) for _, event, key in callback_log.lines], took_s, cluster.owners()
 
     assert await story() == await story()
 
 
-def _noted(diary):
-    async def note(shard):
-        diary.note("any", str(shard.epoch), shard)
+def _record(callback_log):
+    async def callback(shard):
+        callback_log.record("any", str(shard.epoch), shard)
 
-    return note
+    return callback
 
 
 async def test_an_invalid_policy_raises_and_restores_real_time():
@@ -252,41 +255,41 @@ async def test_exit_disconnects_clients_and_restores_the_lease_clock():
 
 
 async def test_an_executor_that_is_superseded_ends_as_in_production():
-    diary = CallbackLog()
+    callback_log = CallbackLog()
     async with LocalCluster() as cluster:
         with pytest.raises(IncarnationClosed):
-            async with executor(cluster, diary, "e1"), executor(cluster, diary, "e1"):
+            async with executor(cluster, callback_log, "e1"), executor(cluster, callback_log, "e1"):
                 await cluster.advance(30)
 
 
 async def test_after_a_block_beyond_the_lease_nothing_is_acted_on_and_lost_is_told_first():
-    told, diary = [], CallbackLog()
+    lease_states, callback_log = [], CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, diary, "e1", on_lease=told.append) as one,
+        executor(cluster, callback_log, "e1", on_lease=lease_states.append) as instance,
     ):
         await cluster.declare("orders")
-        shard = diary.shards["e1", "orders"]
-        told.clear()
-        diary.lines.clear()
+        shard = callback_log.shards["e1", "orders"]
+        lease_states.clear()
+        callback_log.lines.clear()
         cluster.block(30)
         assert not shard.may_act()
-        assert one.owned("orders") is None
+        assert instance.owned("orders") is None
         await cluster.settle()
-        assert told[0] is LeaseState.LOST
-        assert diary.of("orders")[0] == ("e1", "stop")
-        await cluster.until(lambda: one.owned("orders"))
+        assert lease_states[0] is LeaseState.LOST
+        assert callback_log.of("orders")[0] == ("e1", "stop")
+        await cluster.until(lambda: instance.owned("orders"))
 
 
 async def test_two_clusters_share_the_time_of_a_loop():
-    async with LocalCluster() as one:
-        async with LocalCluster() as other, executor(other, CallbackLog(), "e1") as theirs:
-            await one.advance(60)
-            assert one.now() == other.now()
-            assert theirs.lease_state is LeaseState.CONNECTED
-        async with executor(one, CallbackLog(), "e2") as ours:
-            await one.advance(60)
-            assert ours.lease_state is LeaseState.CONNECTED
+    async with LocalCluster() as local_cluster:
+        async with LocalCluster() as other, executor(other, CallbackLog(), "e1") as other_executor:
+            await local_cluster.advance(60)
+            assert local_cluster.now() == other.now()
+            assert other_executor.lease_state is LeaseState.CONNECTED
+        async with executor(local_cluster, CallbackLog(), "e2") as own_executor:
+            await local_cluster.advance(60)
+            assert own_executor.lease_state is LeaseState.CONNECTED
 
 
 async def test_faults_before_the_start_raise():
@@ -338,8 +341,8 @@ def test_time_passes_when_the_retry_of_a_failed_start_is_due_within_a_rounding_e
 
         async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
             for number in range(6):
-                one = cluster.executor(f"e{number}", on_start=fail, on_stop=fail)
-                await stack.enter_async_context(one)
+                instance = cluster.executor(f"e{number}", on_start=fail, on_stop=fail)
+                await stack.enter_async_context(instance)
             await cluster.declare(*"abcdefghijkl")
             await cluster.advance(START_RETRY_S - SETTLE_S - 1e-12)
             for _ in range(100):  # other tasks keep the loop busy

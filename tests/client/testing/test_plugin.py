@@ -18,7 +18,7 @@ BESIDE_ASYNCIO = (
 )
 
 
-def pytest_of_a_user(folder, files, *options):
+def run_user_tests(folder, files, *options):
     """Run pytest, require success and return its output."""
     plugins = ("-p", "shard_coordinator.testing.plugin", *options, "-p", "no:cacheprovider")
     where = ("--rootdir", str(folder), "-c", os.devnull, "--import-mode=importlib")
@@ -36,18 +36,18 @@ def pytest_of_a_user(folder, files, *options):
 
 
 def test_a_users_tests_need_no_ports_no_sleeps_and_no_other_plugin(tmp_path):
-    assert "6 passed" in pytest_of_a_user(tmp_path, [PLAIN])
+    assert "6 passed" in run_user_tests(tmp_path, [PLAIN])
 
 
 @pytest.mark.slow
 def test_the_same_tests_run_beside_pytest_asyncio_in_strict_mode(tmp_path):
     options = (*BESIDE_ASYNCIO, "-o", "asyncio_mode=strict")
-    assert "6 passed" in pytest_of_a_user(tmp_path, [PLAIN], *options)
+    assert "6 passed" in run_user_tests(tmp_path, [PLAIN], *options)
 
 
 def test_the_same_tests_run_beside_pytest_asyncio_and_services_can_be_async_fixtures(tmp_path):
     options = (*BESIDE_ASYNCIO, "-o", "asyncio_mode=auto")
-    assert "9 passed" in pytest_of_a_user(tmp_path, [PLAIN, WITH_FIXTURES], *options)
+    assert "9 passed" in run_user_tests(tmp_path, [PLAIN, WITH_FIXTURES], *options)
 
 
 def test_pytest_finds_the_plugin_by_its_entry_point():

@@ -30,14 +30,14 @@ def run():
 
 def test_an_hour_takes_no_time_and_passes_in_order(run):
     async def main(times):
-        began_at, told = times.now(), []
+        began_at, times_seen = times.now(), []
 
         async def tell_after(seconds):
             await asyncio.sleep(seconds)
-            told.append((seconds, round(times.now() - began_at, 6)))
+            times_seen.append((seconds, round(times.now() - began_at, 6)))
 
         await asyncio.gather(*map(tell_after, (3600, 1, 60)))
-        return told
+        return times_seen
 
     wall = time.monotonic()
     assert run(main) == [(1, 1.0), (60, 60.0), (3600, 3600.0)]
@@ -119,11 +119,11 @@ def test_the_time_limit_ends_a_stuck_test(run):
             while True:  # noqa: ASYNC110 - as heartbeats do
                 await asyncio.sleep(1)
 
-        beats = asyncio.create_task(beat())
+        heartbeat_task = asyncio.create_task(beat())
         try:
             await asyncio.Event().wait()
         finally:
-            beats.cancel()
+            heartbeat_task.cancel()
 
     with pytest.raises(TimeLimitReached):
         run(main, limit_s=100)

@@ -241,7 +241,7 @@ async def test_unfinished_exports_do_not_block_a_backup(file):
 
 
 def listed(summary):
-    return {one.change: one.items for one in summary.differences}
+    return {difference.change: difference.items for difference in summary.differences}
 
 
 GOLD = views.Pool("gold", prefixes=("gold-",), labels={"tier": "gold"})
@@ -316,7 +316,11 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
             "drain": ["host h1"],
             "create shards": ["c"],
         }
-        harmless = [one.change for one in predicted.differences if not one.is_destructive]
+        harmless = [
+            difference.change
+            for difference in predicted.differences
+            if not difference.is_destructive
+        ]
         assert harmless == ["create shards"]
         assert await saved_state(operator) == before
         assert await operator.restore_backup(file) == predicted

@@ -16,5 +16,9 @@ def false_alarm(
     """Return an alarm that neither a fault nor a slow save of its shard explains, if any."""
     if any(fault in HOLD_ON for fault in faults):
         return None
-    alarms = (one for one in namespace.events if one.kind in ALARMS and one.shard not in late_stops)
-    return next((f"false alarm: {one}" for one in alarms), None)
+    alarms = (
+        event
+        for event in namespace.events
+        if event.kind in ALARMS and event.shard not in late_stops
+    )
+    return next((f"false alarm: {alarm}" for alarm in alarms), None)

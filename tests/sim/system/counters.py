@@ -19,7 +19,7 @@ from coordinator.core.model.events import Event
 from shard_coordinator import Executor
 from shard_coordinator.lease import LeaseState
 from tests.sim.system.loop import WALL_MS, Process
-from tests.sim.system.witness import Life
+from tests.sim.system.ownership import ShardRun
 from tests.sim.world import World
 
 REPORTS: Final = ("stop_failed", "handoff_overdue")
@@ -33,7 +33,7 @@ CLOCK_MARGIN: Final = 0.98
 class _Run:
     """A run of a shard, in simulation time."""
 
-    life: Life
+    run: ShardRun
     loaded: int
     loaded_s: float
     stop_began_s: float = inf
@@ -42,11 +42,11 @@ class _Run:
 
     @property
     def value(self) -> int:
-        return self.loaded + self.life.increments
+        return self.loaded + self.run.increments
 
     def __str__(self) -> str:
-        life = self.life
-        return f"{life.increments} increments of {life.shard.key} on {life.process.name} were lost"
+        run = self.run
+        return f"{run.increments} increments of {run.shard.key} on {run.process.name} were lost"
 
 
 class Counters:
@@ -59,7 +59,7 @@ class Counters:
         self._release_timeout_s = release_timeout_s
         self._saved: dict[str, int] = defaultdict(int)
         self._latest: dict[str, _Run] = {}
-        self._runs: dict[Life, _Run] = {}
+        self._runs: dict[ShardRun, _Run] = {}
         self._killed: set[Process] = set()
         self._lease_lost_s: dict[Process, float] = {}
         self._errors: dict[asyncio.AbstractEventLoop, list[str]] = defaultdict(list)
@@ -79,17 +79,17 @@ class Counters:
         """Record an error in the log of the process with this loop."""
         self._errors[loop].append(text)
 
-    def load(self, life: Life) -> None:
+    def load(self, run: ShardRun) -> None:
         """Load a counter, which must include the increments of the previous run."""
-        key = life.shard.key
+        key = run.shard.key
         if key in self._latest:
             self._check_saved(self._latest[key])
-        self._latest[key] = self._runs[life] = _Run(life, self._saved[key], self._world.now)
+        self._latest[key] = self._runs[run] = _Run(run, self._saved[key], self._world.now)
 
     @contextlib.contextmanager
-    def saving(self, life: Life) -> Iterator[None]:
+    def saving(self, shard_run: ShardRun) -> Iterator[None]:
         """Wrap a stop. The counter is saved if the block completes."""
-        run, key = self._runs[life], life.shard.key
+        run, key = self._runs[shard_run], shard_run.shard.key
         run.stop_began_s, value = self._world.now, run.value
         try:
             yield
@@ -103,8 +103,8 @@ class Counters:
             self.saves += 1
 
     def _check_saved(self, run: _Run) -> None:
-        process = run.life.process
-        if self._saved[run.life.shard.key] == run.value or process in self._killed:
+        process = run.run.process
+        if self._saved[run.run.shard.key] == run.value or process in self._killed:
             return
         if self._has_lost_lease(run):
             return
@@ -115,14 +115,14 @@ class Counters:
             self._broken = f"{run} at {self._world.now:.3f} s: its stop {stop}"
 
     def _has_lost_lease(self, run: _Run) -> bool:
-        process = run.life.process
+        process = run.run.process
         if self._lease_lost_s.get(process, -inf) >= run.loaded_s:
             return True
         # A paused process has not noticed yet.
         return process.is_alive and self.executors[process].lease_state is LeaseState.LOST
 
     def _cause_of_loss(self, run: _Run) -> str | None:
-        process, now = run.life.process, self._world.now
+        process, now = run.run.process, self._world.now
         if run.has_raised:
             return "its stop raised"
         if not process.is_alive:
@@ -131,7 +131,7 @@ class Counters:
         earlier = (
             other
             for other in self._runs.values()
-            if other.life.process is process and other.stop_ended_s >= since_s
+            if other.run.process is process and other.stop_ended_s >= since_s
         )
         longest_s = max(min(now, other.stop_ended_s) - other.stop_began_s for other in earlier)
         is_hung = longest_s >= CLOCK_MARGIN * self._release_timeout_s
@@ -140,7 +140,7 @@ class Counters:
     def broken_promise(self, events: Sequence[Event] | None) -> str | None:
         """Return the first unjustified or unreported loss. `events` is None if some were lost."""
         for run in self._latest.values():
-            if run.life.is_over:
+            if run.run.is_over:
                 self._check_saved(run)
         unreported = (
             f"{run} because {cause}, and the operator was not told"
@@ -150,7 +150,7 @@ class Counters:
         return self._broken or next(unreported, None)
 
     def _is_reported(self, run: _Run, cause: str, events: Sequence[Event] | None) -> bool:
-        process, key = run.life.process, run.life.shard.key
+        process, key = run.run.process, run.run.shard.key
         if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
         if not process.is_alive:  # no node may have been reachable until the exit
@@ -162,6 +162,6 @@ class Counters:
             key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
             for event in events or ()
             if event.kind in REPORTS
-            and event.executor == run.life.executor
+            and event.executor == run.run.executor
             and event.at_ms >= since_ms
         )

@@ -4,14 +4,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from tests.sim.system import rules
-from tests.sim.system.mix import IDLE_TTLS_S, draw_mix
+from tests.sim.system.config import IDLE_TTLS_S, draw_config
 from tests.sim.system.system import Outcome, Scenario
 
 
 def scenario_of(seed: int, only: Collection[int] | None = None) -> Scenario:
     """Build the scenario of a seed."""
     idle_ttl_s = IDLE_TTLS_S[seed % len(IDLE_TTLS_S)]
-    return Scenario(seed, only, replace(draw_mix(seed), idle_ttl_s=idle_ttl_s))
+    return Scenario(seed, only, replace(draw_config(seed), idle_ttl_s=idle_ttl_s))
 
 
 def run_seed(

@@ -9,28 +9,34 @@ from typing import Final
 from tests.sim.disk import Fault
 from tests.sim.faults import Event
 from tests.sim.system.members import MemberChanges
-from tests.sim.system.nodes import NodePlace, transfer
-from tests.sim.system.orders import ORDERS, Orders
-from tests.sim.system.programs import NAMESPACE, ExecutorProgram, Mood, OperatorProgram, Program
+from tests.sim.system.nodes import NodeHost, transfer
+from tests.sim.system.actions import ACTIONS, OperatorActions
+from tests.sim.system.programs import (
+    NAMESPACE,
+    CallbackFaults,
+    ExecutorProgram,
+    OperatorProgram,
+    Program,
+)
 from tests.sim.system.replicas import Replicas
 from tests.sim.system.script import AIMS, DISKS, MEMORY, NODES
-from tests.sim.system.wires import Wires
+from tests.sim.system.network import SimNetwork
 from tests.sim.world import World
 
 AIM_INTERVAL_S: Final = 0.05
 
 
 @dataclass(slots=True)
-class Cast:
+class FaultTargets:
     """The possible targets of faults."""
 
     world: World
-    wires: Wires
-    nodes: dict[str, NodePlace]
+    network: SimNetwork
+    nodes: dict[str, NodeHost]
     executors: dict[str, ExecutorProgram]
     routers: dict[str, Program]
     operator: OperatorProgram
-    orders: Orders
+    actions: OperatorActions
     replicas: Replicas
     lease_s: float
     aim: str | None
@@ -42,32 +48,35 @@ class Injector:
     It wipes nodes only when all have caught up.
     """
 
-    def __init__(self, cast: Cast) -> None:
-        self.cast = cast
-        self.changes = MemberChanges(cast.nodes, cast.operator)
+    def __init__(self, targets: FaultTargets) -> None:
+        self.targets = targets
+        self.changes = MemberChanges(targets.nodes, targets.operator)
         self.crashes = 0
         self.partitions = 0
         self.is_over = False
         self._wipe_others: Callable[[], None] | None = None
         """Completes the `stale_survivor` fault that is in progress."""
 
-    def carry_out(self, event: Event) -> None:
+    def inject(self, event: Event) -> None:
         """Run one line, if it is allowed now."""
         if self.is_over:
             return
-        if event.kind in ORDERS:
-            self.cast.operator.order(self.cast.orders.of(event))
-        elif self.cast.aim and event.kind in NODES | MEMORY | DISKS:
-            self._aim(event, self.cast.world.now + 2 * self.cast.lease_s)
+        if event.kind in ACTIONS:
+            self.targets.operator.submit(self.targets.actions.of(event))
+        elif self.targets.aim and event.kind in NODES | MEMORY | DISKS:
+            self._aim(event, self.targets.world.now + 2 * self.targets.lease_s)
         else:
             getattr(self, f"_{event.kind}")(event)
 
     def _aim(self, event: Event, deadline_s: float) -> None:
         """Inject a node fault once all nodes see the operation in progress, or at the deadline."""
-        nodes = [place.node for place in self.cast.nodes.values() if place.node]
+        nodes = [host.node for host in self.targets.nodes.values() if host.node]
         namespaces = [node.store.state.namespaces.get(NAMESPACE) for node in nodes]
-        is_due = all(one and AIMS[self.cast.aim].is_in_progress(one) for one in namespaces)
-        if not is_due and self.cast.world.now < deadline_s:
+        is_due = all(
+            namespace and AIMS[self.targets.aim].is_in_progress(namespace)
+            for namespace in namespaces
+        )
+        if not is_due and self.targets.world.now < deadline_s:
             self._later(AIM_INTERVAL_S, lambda: self._aim(event, deadline_s))
         else:
             getattr(self, f"_{event.kind}")(event)
@@ -77,17 +86,17 @@ class Injector:
         if self._wipe_others:
             self._wipe_others()
         self.is_over = True
-        cast = self.cast
-        cast.wires.heal()
-        for place in cast.nodes.values():
-            if place.disk is not None:
-                place.disk.is_full, place.disk.fault = False, None
-            place.resume()
-            place.boot()
-        for program in (*cast.executors.values(), *cast.routers.values(), cast.operator):
+        targets = self.targets
+        targets.network.heal()
+        for host in targets.nodes.values():
+            if host.disk is not None:
+                host.disk.is_full, host.disk.fault = False, None
+            host.resume()
+            host.boot()
+        for program in (*targets.executors.values(), *targets.routers.values(), targets.operator):
             program.request_faults.clear()
-        for program in cast.executors.values():
-            program.mood = Mood()
+        for program in targets.executors.values():
+            program.callback_faults = CallbackFaults()
             for process in list(program.alive):
                 process.resume()
             program.ensure()
@@ -97,31 +106,33 @@ class Injector:
             if not self.is_over:
                 call()
 
-        self.cast.world.after(span_s, unless_over)
+        self.targets.world.after(span_s, unless_over)
 
     # Network faults.
 
     def _sever(self, event: Event) -> None:
-        self.cast.wires.sever_between(*event.names)
+        self.targets.network.sever_between(*event.names)
 
     def _cut(self, pairs: list[tuple[str, str]], span_s: float) -> None:
         self.partitions += 1
-        wires = self.cast.wires
+        network = self.targets.network
         for here, there in pairs:
-            wires.block(here, there)
-            self._later(span_s, lambda here=here, there=there: wires.unblock(here, there))
+            network.block(here, there)
+            self._later(span_s, lambda here=here, there=there: network.unblock(here, there))
 
     def _block_pair(self, event: Event) -> None:
-        one, other = event.names
-        self._cut([(one, other), (other, one)], event.span_s)
+        first, other = event.names
+        self._cut([(first, other), (other, first)], event.span_s)
 
     def _block_one_way(self, event: Event) -> None:
-        one, other = event.names
-        self._cut([(one, other)], event.span_s)
+        first, other = event.names
+        self._cut([(first, other)], event.span_s)
 
     def _isolate(self, alone: str, span_s: float) -> None:
-        others = [name for name in self.cast.nodes if name != alone]
-        self._cut([(alone, one) for one in others] + [(one, alone) for one in others], span_s)
+        others = [name for name in self.targets.nodes if name != alone]
+        self._cut(
+            [(alone, other) for other in others] + [(other, alone) for other in others], span_s
+        )
 
     def _isolate_node(self, event: Event) -> None:
         """Partition a node from its peers. Clients can still reach it."""
@@ -132,19 +143,19 @@ class Injector:
 
     def _lose_one_way(self, event: Event) -> None:
         pair = (event.names[0], event.names[1])
-        losses = self.cast.wires.losses
+        losses = self.targets.network.losses
         losses[pair] = event.share * 0.5
         self._later(event.span_s, lambda: losses.pop(pair, None))
 
     def _slow_one_way(self, event: Event) -> None:
         pair = (event.names[0], event.names[1])
-        slow = self.cast.wires.slow
-        slow[pair] = event.share * self.cast.lease_s
+        slow = self.targets.network.slow
+        slow[pair] = event.share * self.targets.lease_s
         self._later(event.span_s, lambda: slow.pop(pair, None))
 
     def _swallow_answers(self, event: Event) -> None:
         pair = (event.names[0], event.names[1])
-        swallowed = self.cast.wires.swallowed
+        swallowed = self.targets.network.swallowed
         swallowed.add(pair)
         self._later(event.span_s / 2, lambda: swallowed.discard(pair))
 
@@ -155,68 +166,68 @@ class Injector:
 
     def _hang_polls(self, event: Event) -> None:
         """Hold back the long polls of one executor, or of all clients. Heartbeats continue."""
-        executors = self.cast.executors
+        executors = self.targets.executors
         is_all = event.share > 0.7
         for name in executors if is_all else event.names[:1]:
             self._hang_requests(executors[name], "/assignments", event.span_s)
-        for router in self.cast.routers.values() if is_all else ():
+        for router in self.targets.routers.values() if is_all else ():
             self._hang_requests(router, "/routing", event.span_s)
 
     def _hang_acks(self, event: Event) -> None:
-        self._hang_requests(self.cast.executors[event.names[0]], "/acks", event.span_s)
+        self._hang_requests(self.targets.executors[event.names[0]], "/acks", event.span_s)
 
     # Node faults.
 
     def _pause_node(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        process = place.process
+        host = self.targets.nodes[event.names[0]]
+        process = host.process
         if process is not None and not process.is_paused:
             process.pause()
             self._later(event.span_s, process.resume)
 
     def _transfer(self, event: Event) -> None:
-        for place in self.cast.nodes.values():
-            place.order(lambda node: transfer(node, event.names[0]))
+        for host in self.targets.nodes.values():
+            host.submit(lambda node: transfer(node, event.names[0]))
 
     def _compact(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        place.order(lambda node: node.consensus._raft.engine.forceLogCompaction())
+        host = self.targets.nodes[event.names[0]]
+        host.submit(lambda node: node.consensus._raft.engine.forceLogCompaction())
 
-    def _may_forget(self, name: str) -> bool:
+    def _may_wipe(self, name: str) -> bool:
         """Allow one failure at a time. A node counts as failed until it has caught up."""
-        places = self.cast.nodes.values()
-        return self.cast.nodes[name].is_up and all(
-            place.remembers and not place.is_leaving for place in places
+        hosts = self.targets.nodes.values()
+        return self.targets.nodes[name].is_up and all(
+            host.has_state and not host.is_leaving for host in hosts
         )
 
     def _down(self, name: str, span_s: float) -> None:
-        place = self.cast.nodes[name]
-        if place.is_up:
+        host = self.targets.nodes[name]
+        if host.is_up:
             self.crashes += 1
-            place.kill()
-            self._later(span_s / 2, place.boot)
+            host.kill()
+            self._later(span_s / 2, host.boot)
 
     def _forget(self, event: Event) -> None:
-        if self._may_forget(event.names[0]):
+        if self._may_wipe(event.names[0]):
             self._down(event.names[0], event.span_s)
 
     def _lose_all(self, event: Event) -> None:
         """Wipe all nodes, so that ownership must be rebuilt from executors' claims."""
-        if all(place.is_up and place.is_admitted for place in self.cast.nodes.values()):
-            self._wipe(list(self.cast.nodes), event.span_s)
+        if all(host.is_up and host.is_admitted for host in self.targets.nodes.values()):
+            self._wipe(list(self.targets.nodes), event.span_s)
 
     def _wipe(self, names: list[str], span_s: float) -> None:
         """Restart nodes that have no disks."""
         for name in names:
             self._down(name, span_s)
-        if 2 * len(names) > len(self.cast.nodes):
-            self.cast.replicas.record_loss()
+        if 2 * len(names) > len(self.targets.nodes):
+            self.targets.replicas.record_loss()
 
     def _forget_two(self, event: Event) -> None:
         """Restart two nodes empty. With a high `share`, they are followers with `--bootstrap`."""
-        if not self._may_forget(event.names[0]):
+        if not self._may_wipe(event.names[0]):
             return
-        nodes, has_flag = self.cast.nodes, event.share > 0.7 and self._is_calm()
+        nodes, has_flag = self.targets.nodes, event.share > 0.7 and self._is_fully_connected()
         others = self._followers() if has_flag else [n for n in nodes if n != event.names[0]]
         for name in others[:2]:
             nodes[name].bootstrap = has_flag
@@ -226,35 +237,37 @@ class Injector:
         """Pause or isolate a follower for up to a few leases. Then wipe all other nodes."""
         followers = self._followers()
         name = followers[event.number % len(followers)]
-        if self._wipe_others or not self._may_forget(name):
+        if self._wipe_others or not self._may_wipe(name):
             return
 
         def wipe_others() -> None:
             self._wipe_others = None
-            if self._may_forget(name):
-                self._wipe([other for other in self.cast.nodes if other != name], 0.2)
+            if self._may_wipe(name):
+                self._wipe([other for other in self.targets.nodes if other != name], 0.2)
 
         self._wipe_others = wipe_others
         self._later(event.span_s, wipe_others)
         lag = self._pause_node if event.share < 0.5 else self._isolate_node
         lag(replace(event, names=(name,), span_s=event.span_s + 0.01))
 
-    def _is_calm(self) -> bool:
+    def _is_fully_connected(self) -> bool:
         """Whether all nodes can reach each other, which `--bootstrap` needs to be harmless."""
-        wires, places = self.cast.wires, self.cast.nodes.values()
-        is_paused = any(place.process and place.process.is_paused for place in places)
-        return not (is_paused or wires.blocked or wires.slow or wires.losses or wires.swallowed)
+        network, hosts = self.targets.network, self.targets.nodes.values()
+        is_paused = any(host.process and host.process.is_paused for host in hosts)
+        return not (
+            is_paused or network.blocked or network.slow or network.losses or network.swallowed
+        )
 
     def _clocks_back(self, event: Event) -> None:
         """Wipe all nodes, and restart them with their clocks ten minutes back."""
         self._lose_all(event)
-        for place in self.cast.nodes.values():
-            place.machine.wall_off_s -= 600.0
+        for host in self.targets.nodes.values():
+            host.machine.wall_off_s -= 600.0
 
     def _old_journals(self, event: Event) -> None:
         """Copy all journals now. Later, kill all nodes and restart them from the copies."""
-        nodes = self.cast.nodes
-        copies = {name: deepcopy(place.disk) for name, place in nodes.items()}
+        nodes = self.targets.nodes
+        copies = {name: deepcopy(host.disk) for name, host in nodes.items()}
 
         finished = self.changes.finished
 
@@ -262,33 +275,33 @@ class Injector:
             if self.changes.started != finished:
                 return  # the copies belong to other members
             for name, disk in copies.items():
-                self._down(name, event.share * 4 * self.cast.lease_s)
+                self._down(name, event.share * 4 * self.targets.lease_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
-            self.cast.replicas.record_rollback()
+            self.targets.replicas.record_rollback()
 
-        if all(place.remembers for place in self.changes.members):
-            self._later(event.span_s * self.cast.lease_s, restore)
+        if all(host.has_state for host in self.changes.members):
+            self._later(event.span_s * self.targets.lease_s, restore)
 
     def _change_member(self, event: Event) -> None:
         self.changes.toggle(event.names[0])
 
     def _followers(self) -> list[str]:
-        places = self.cast.nodes.values()
-        return [place.name for place in places if not (place.node and place.node.leader.is_leading)]
+        hosts = self.targets.nodes.values()
+        return [host.name for host in hosts if not (host.node and host.node.leader.is_leading)]
 
     def _close_leader_api(self, event: Event) -> None:
-        wires = self.cast.wires
-        for name in sorted(self.cast.nodes.keys() - self._followers()):
-            address = self.cast.nodes[name].settings.api_address
-            wires.close_port(address)
-            reopen = partial(wires.closed_ports.discard, address)
-            self._later(event.span_s * self.cast.lease_s, reopen)
+        network = self.targets.network
+        for name in sorted(self.targets.nodes.keys() - self._followers()):
+            address = self.targets.nodes[name].settings.api_address
+            network.close_port(address)
+            reopen = partial(network.closed_ports.discard, address)
+            self._later(event.span_s * self.targets.lease_s, reopen)
 
     def _freeze_follower(self, event: Event) -> None:
         followers = self._followers()
         name = followers[int(event.share * len(followers))]
-        self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.cast.lease_s))
+        self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.targets.lease_s))
 
     def _flap(self, event: Event) -> None:
         """Change the leader six times, every 0.7 leases."""
@@ -297,39 +310,39 @@ class Injector:
             self._transfer(replace(event, names=tuple(self._followers())))
 
         for turn in range(6):
-            self._later(0.7 * turn * self.cast.lease_s, change)
+            self._later(0.7 * turn * self.targets.lease_s, change)
 
     def _crash(self, event: Event) -> None:
         self._down(event.names[0], event.span_s)
 
     def _crash_all(self, event: Event) -> None:
-        for name in self.cast.nodes:
+        for name in self.targets.nodes:
             self._down(name, event.span_s)
 
     def _restart_node(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        if place.process is None or (place.disk is None and not self._may_forget(place.name)):
+        host = self.targets.nodes[event.names[0]]
+        if host.process is None or (host.disk is None and not self._may_wipe(host.name)):
             return
-        place.stop()
+        host.stop()
         self.crashes += 1
         # Restart after the graceful stop, even if the recovery phase has begun by then.
-        place.process.gone.append(lambda: self.cast.world.after(event.span_s / 2, place.boot))
+        host.process.on_exit.append(lambda: self.targets.world.after(event.span_s / 2, host.boot))
 
     def _power_cut(self, event: Event) -> None:
-        disk = self.cast.nodes[event.names[0]].disk
-        if disk is not None and self.cast.nodes[event.names[0]].is_up:
+        disk = self.targets.nodes[event.names[0]].disk
+        if disk is not None and self.targets.nodes[event.names[0]].is_up:
             self.crashes += 1
             disk.arm(Fault.CUT_BEFORE if event.share < 0.5 else Fault.CUT_AFTER)
 
     def _disk_breaks(self, event: Event) -> None:
-        place = self.cast.nodes[event.names[0]]
-        if place.disk is not None and place.is_up:
+        host = self.targets.nodes[event.names[0]]
+        if host.disk is not None and host.is_up:
             self.crashes += 1
-            place.has_broken_disk = True
-            place.disk.arm(Fault.BROKEN, keeps=event.share < 0.5)
+            host.has_broken_disk = True
+            host.disk.arm(Fault.BROKEN, keeps=event.share < 0.5)
 
     def _disk_full(self, event: Event) -> None:
-        disk = self.cast.nodes[event.names[0]].disk
+        disk = self.targets.nodes[event.names[0]].disk
         if disk is not None:
             disk.is_full = True
             self._later(event.span_s, lambda: setattr(disk, "is_full", False))
@@ -337,63 +350,63 @@ class Injector:
     # Client program faults.
 
     def _pause_executor(self, event: Event) -> None:
-        for process in self.cast.executors[event.names[0]].alive[-1:]:
+        for process in self.targets.executors[event.names[0]].alive[-1:]:
             process.pause()
             self._later(event.span_s, process.resume)
 
     def _suspend_executor(self, event: Event) -> None:
         """Suspend an executor's machine. Timers stop, but the lease clock keeps running."""
-        for process in self.cast.executors[event.names[0]].alive[-1:]:
+        for process in self.targets.executors[event.names[0]].alive[-1:]:
             process.suspend()
             self._later(event.span_s, process.resume)
 
     def _crash_executor(self, event: Event) -> None:
         self.crashes += 1
-        self.cast.executors[event.names[0]].crash()
+        self.targets.executors[event.names[0]].crash()
 
     def _crash_twice(self, event: Event) -> None:
         """Crash an executor, and its next process at about the time of its first heartbeat."""
-        program = self.cast.executors[event.names[0]]
+        program = self.targets.executors[event.names[0]]
         program.crash()
         program.boot()
         self.crashes += 2
         self._later(0.2 * event.share, program.crash)
 
     def _leave_executor(self, event: Event) -> None:
-        self.cast.executors[event.names[0]].leave()
+        self.targets.executors[event.names[0]].leave()
 
     def _deploy_executor(self, event: Event) -> None:
         """Stop an executor and restart it soon with the next version."""
-        program = self.cast.executors[event.names[0]]
+        program = self.targets.executors[event.names[0]]
         program.version = "2"
         program.leave(back_within_s=event.span_s)
 
     def _twin_executor(self, event: Event) -> None:
         """Start a second process under the same name, as a faulty supervisor might."""
-        program = self.cast.executors[event.names[0]]
+        program = self.targets.executors[event.names[0]]
         if len(program.alive) < 2:
             program.boot()
 
-    def _in_mood(self, event: Event, mood: Mood) -> None:
-        program = self.cast.executors[event.names[0]]
-        program.mood = mood
-        self._later(event.span_s, lambda: setattr(program, "mood", Mood()))
+    def _set_callback_faults(self, event: Event, faults: CallbackFaults) -> None:
+        program = self.targets.executors[event.names[0]]
+        program.callback_faults = faults
+        self._later(event.span_s, lambda: setattr(program, "callback_faults", CallbackFaults()))
 
     def _hang(self, event: Event) -> None:
-        hang_s = (0.5 + 6.0 * event.share) * self.cast.lease_s
-        self._in_mood(event, Mood(hangs=0.7, hang_s=hang_s))
+        hang_s = (0.5 + 6.0 * event.share) * self.targets.lease_s
+        self._set_callback_faults(event, CallbackFaults(hangs=0.7, hang_s=hang_s))
 
     def _fail(self, event: Event) -> None:
-        self._in_mood(event, Mood(fails=0.3 + 0.7 * event.share))
+        self._set_callback_faults(event, CallbackFaults(fails=0.3 + 0.7 * event.share))
 
     def _slow(self, event: Event) -> None:
-        self._in_mood(event, Mood(slow_s=event.share * self.cast.lease_s))
+        self._set_callback_faults(event, CallbackFaults(slow_s=event.share * self.targets.lease_s))
 
     def _block(self, event: Event) -> None:
-        block_s = (0.2 + 2.5 * event.share) * self.cast.lease_s
-        self._in_mood(event, Mood(blocks=0.5, block_s=block_s))
+        block_s = (0.2 + 2.5 * event.share) * self.targets.lease_s
+        self._set_callback_faults(event, CallbackFaults(blocks=0.5, block_s=block_s))
 
     def _crash_router(self, event: Event) -> None:
         del event
-        for router in self.cast.routers.values():
+        for router in self.targets.routers.values():
             router.crash()

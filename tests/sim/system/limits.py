@@ -13,14 +13,14 @@ from coordinator.core.controller.health import backed_off
 from coordinator.core.model.shard import Shard
 from tests.core.limit_checks import checked_assignments, needless_wait
 from tests.sim.system import rules
-from tests.sim.system.calm import Calm
-from tests.sim.system.mix import BOOT_S, Mix, draw_mix
+from tests.sim.system.config import BOOT_S, SimConfig, draw_config
+from tests.sim.system.convergence import ConvergenceChecker
 from tests.sim.system.programs import NAMESPACE
 from tests.sim.system.system import Outcome, Scenario
 
 
 @dataclass(frozen=True)
-class LimitedMix(Mix):
+class LimitedConfig(SimConfig):
     limits: dict[str, object] = field(default_factory=dict)
 
     @property
@@ -28,14 +28,14 @@ class LimitedMix(Mix):
         return super().policy | self.limits
 
 
-def draw_limits(rng: random.Random, mix: Mix) -> dict[str, object]:
+def draw_limits(rng: random.Random, config: SimConfig) -> dict[str, object]:
     """Draw policy fields that range from too tight for the shards to generous."""
     pools = [
         {"name": "eu", "prefixes": ["1"], "keys": ["2", "5"], "zones": ["eu"]},
         {"name": "big", "keys": ["0", "10"], "labels": {"size": "big"}},
         {"name": "default"},
     ]
-    share = ceil(mix.shards / mix.executors)
+    share = ceil(config.shards / config.executors)
     return {
         "pools": [
             pool | {"when_empty": rng.choice(["wait", "anywhere"])}
@@ -47,13 +47,13 @@ def draw_limits(rng: random.Random, mix: Mix) -> dict[str, object]:
     }
 
 
-class LimitedCalm(Calm):
+class LimitedConvergenceChecker(ConvergenceChecker):
     def may_wait(self, shard: Shard) -> bool:
         return shard.fate is None
 
-    def lacks(self) -> str | None:
-        if lacking := super().lacks():
-            return lacking
+    def unmet_condition(self) -> str | None:
+        if unmet := super().unmet_condition():
+            return unmet
         leader, namespace = self.leader(), self.namespace()
         now = next(p.machine.monotonic() for p in self._nodes.values() if p.node is leader)
         soft = leader.leader.current().soft_state(namespace, now)
@@ -62,10 +62,12 @@ class LimitedCalm(Calm):
 
 class LimitedScenario(Scenario):
     def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
-        rng, mix = random.Random(f"limits {seed}"), replace(draw_mix(seed), idle_ttl_s=None)
-        super().__init__(seed, only, LimitedMix(**asdict(mix), limits=draw_limits(rng, mix)))
-        self.calm = LimitedCalm(
-            self.nodes, self.executors, self.routers, self.operator, self.witness
+        rng, config = random.Random(f"limits {seed}"), replace(draw_config(seed), idle_ttl_s=None)
+        super().__init__(
+            seed, only, LimitedConfig(**asdict(config), limits=draw_limits(rng, config))
+        )
+        self.convergence = LimitedConvergenceChecker(
+            self.nodes, self.executors, self.routers, self.operator, self.checker
         )
         memory = {key: rng.choice([5, 10, 20, 50]) for key in self.keys}
         for program in self.executors.values():
@@ -77,11 +79,11 @@ class LimitedScenario(Scenario):
                 "max_memory": rng.choice([None, None, 60]),
             }
         for _ in range(2):
-            at_s = BOOT_S + rng.uniform(0.0, 0.75 * mix.faults_s)
-            self.world.at(at_s, self._change_limits, draw_limits(rng, mix))
+            at_s = BOOT_S + rng.uniform(0.0, 0.75 * config.faults_s)
+            self.world.at(at_s, self._change_limits, draw_limits(rng, config))
 
     def _change_limits(self, limits: dict[str, object]) -> None:
-        self.operator.order(lambda operator: operator.change_policy(NAMESPACE, limits))
+        self.operator.submit(lambda operator: operator.change_policy(NAMESPACE, limits))
 
 
 def run_seed(
@@ -90,5 +92,5 @@ def run_seed(
     """Run one seed with the named rules disabled."""
     with rules.left_out(without):
         scenario = LimitedScenario(seed, only)
-        with checked_assignments(scenario.witness.fail):
+        with checked_assignments(scenario.checker.fail):
             return scenario.run()

@@ -73,12 +73,12 @@ class Process:
         self.network = network
         self.is_alive = True
         self.is_paused = False
-        self.looked: Callable[[], None] = lambda: None
+        self.after_iteration: Callable[[], None] = lambda: None
         """Observer hook, called after each loop iteration."""
         self.lost_power: Callable[[], None] = self.kill
-        self.broke: Callable[[str], None] = lambda _what: None
+        self.on_error: Callable[[str], None] = lambda _what: None
         """Called when a callback raises, which production callbacks must never do."""
-        self.gone: list[Callable[[], None]] = []
+        self.on_exit: list[Callable[[], None]] = []
         """Called once when the process ends."""
         self._waiting: list[tuple[bool, Callable[..., None], tuple[Any, ...]]] = []
         self._asleep_since_s: float | None = None
@@ -117,16 +117,16 @@ class Process:
             self._asleep_since_s = None
         waiting, self._waiting = self._waiting, []
         if self.world.rng.random() < 0.5:
-            waiting.sort(key=lambda one: not one[0])
+            waiting.sort(key=lambda item: not item[0])
         for is_io, call, args in waiting:
             self.receive(call, *args, is_io=is_io)
-        self.loop.go_on()
+        self.loop.run_ready()
 
     def kill(self) -> None:
         """Kill the process. None of its callbacks run afterwards."""
         if self.is_alive:
             self.is_alive = False
-            for call in self.gone:
+            for call in self.on_exit:
                 call()
 
 
@@ -157,13 +157,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         except PowerCut:
             self._process.lost_power()
         except Exception as error:  # noqa: BLE001 - told as a fault of the product
-            self._process.broke(f"{error!r}")
+            self._process.on_error(f"{error!r}")
         finally:
             asyncio._set_running_loop(None)
         if self._process.is_alive:
-            self._process.looked()
+            self._process.after_iteration()
 
-    def go_on(self) -> None:
+    def run_ready(self) -> None:
         """Schedule a loop iteration if there is work."""
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
@@ -178,13 +178,13 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 handle._run()  # type: ignore[attr-defined]
             if self._process.is_paused or not self._process.is_alive:
                 return
-        self.go_on()
+        self.run_ready()
 
     def _watch_turns(self) -> None:
         self._turns = self._turns + 1 if self._turned_at == self._world.now else 0
         self._turned_at = self._world.now
         if self._turns > TURNS_AT_ONCE_MAX:
-            self._process.broke("its loop turns without end")
+            self._process.on_error("its loop turns without end")
             self._process.kill()
 
     def slept(self, seconds: float) -> None:
@@ -210,7 +210,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
-        self.go_on()
+        self.run_ready()
         return handle
 
     call_soon_threadsafe = call_soon
@@ -287,7 +287,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if isinstance(error, PowerCut):
             self._process.lost_power()
         elif self._process.is_alive:
-            self._process.broke(f"{context.get('message')}: {error!r}")
+            self._process.on_error(f"{context.get('message')}: {error!r}")
 
     # Sockets.
 
@@ -332,7 +332,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def close_all(self, farewells: Sequence[Coroutine[Any, Any, Any]] = ()) -> None:
         """End all tasks after a run, so that none triggers a pending-task warning."""
         self._process.is_alive = False
-        self._process.looked = lambda: None
+        self._process.after_iteration = lambda: None
         asyncio._set_running_loop(self)
         try:
             for farewell in farewells:

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from shard_coordinator import Operator, ShardCoordinatorError
-from tests.sim.system.nodes import NodePlace
+from tests.sim.system.nodes import NodeHost
 from tests.sim.system.programs import OperatorProgram
 
 RETRY_S: Final = 0.2
@@ -17,60 +17,60 @@ RETRY_S: Final = 0.2
 class MemberChanges:
     """The membership changes of one run. The operator repeats each until it is committed."""
 
-    def __init__(self, nodes: Mapping[str, NodePlace], operator: OperatorProgram) -> None:
+    def __init__(self, nodes: Mapping[str, NodeHost], operator: OperatorProgram) -> None:
         self._nodes, self._operator = nodes, operator
-        self._addresses = {name: place.settings.node.peers[name] for name, place in nodes.items()}
+        self._addresses = {
+            name: node_host.settings.node.peers[name] for name, node_host in nodes.items()
+        }
         self.started = 0
         self.finished = 0
         self._version = 0
-        for place in self.members:
-            self._list_members(place)
+        for host in self.members:
+            self._list_members(host)
 
     @property
-    def members(self) -> list[NodePlace]:
+    def members(self) -> list[NodeHost]:
         """The nodes that should be running."""
-        return [place for place in self._nodes.values() if place.is_member]
+        return [host for host in self._nodes.values() if host.is_member]
 
     def toggle(self, name: str) -> None:
         """Remove a member, or add a node that is none."""
-        place = self._nodes[name]
-        if self.started == self.finished and self.members != [place]:
+        host = self._nodes[name]
+        if self.started == self.finished and self.members != [host]:
             self.started += 1
-            change = self._remove if place.is_member else self._add
-            self._operator.order(lambda operator: change(operator, place))
+            change = self._remove if host.is_member else self._add
+            self._operator.submit(lambda operator: change(operator, host))
 
-    async def _add(self, operator: Operator, place: NodePlace) -> None:
-        api, raft = place.settings.api_url, self._addresses[place.name]
-        while not any(place.name in listed.addresses for listed in self._committed()):
+    async def _add(self, operator: Operator, host: NodeHost) -> None:
+        api, raft = host.settings.api_url, self._addresses[host.name]
+        while not any(host.name in listed.addresses for listed in self._committed()):
             with contextlib.suppress(ShardCoordinatorError):
-                await operator.add_member(place.name, api=api, raft=raft)
+                await operator.add_member(host.name, api=api, raft=raft)
             await asyncio.sleep(RETRY_S)
-        place.is_member, place.is_being_removed = True, False
-        place.disk.wipe()
-        self._list_members(place)
-        place.world.after(0.0, place.boot)
-        while not any(place.name in listed.voters for listed in self._committed()):  # noqa: ASYNC110
+        host.is_member, host.is_being_removed = True, False
+        host.disk.wipe()
+        self._list_members(host)
+        host.world.after(0.0, host.boot)
+        while not any(host.name in listed.voters for listed in self._committed()):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S)
         self.finished += 1
 
-    async def _remove(self, operator: Operator, place: NodePlace) -> None:
-        place.is_being_removed = True
-        while all(place.name in listed.addresses for listed in self._committed()):
+    async def _remove(self, operator: Operator, host: NodeHost) -> None:
+        host.is_being_removed = True
+        while all(host.name in listed.addresses for listed in self._committed()):
             with contextlib.suppress(ShardCoordinatorError):
-                await operator.remove_member(place.name)
+                await operator.remove_member(host.name)
             await asyncio.sleep(RETRY_S)
-        place.is_member = False
-        place.world.after(0.0, place.kill)
+        host.is_member = False
+        host.world.after(0.0, host.kill)
         self.finished += 1
 
     def _committed(self) -> list:
         """The committed member lists of the running nodes that know the latest change."""
-        lists = [
-            place.node.consensus._raft.quorum.committed for place in self.members if place.node
-        ]
+        lists = [host.node.consensus._raft.quorum.committed for host in self.members if host.node]
         self._version = max([self._version, *(listed.version for listed in lists)])
         return [listed for listed in lists if listed.version == self._version]
 
-    def _list_members(self, place: NodePlace) -> None:
+    def _list_members(self, host: NodeHost) -> None:
         peers = {member.name: self._addresses[member.name] for member in self.members}
-        place.settings = replace(place.settings, node=replace(place.settings.node, peers=peers))
+        host.settings = replace(host.settings, node=replace(host.settings.node, peers=peers))

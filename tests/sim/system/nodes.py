@@ -21,7 +21,7 @@ from coordinator.node import Node, StartError
 from tests.sim.cluster import SmallParts
 from tests.sim.disk import SimDisk
 from tests.sim.system.loop import Machine, Process
-from tests.sim.system.wires import Wires
+from tests.sim.system.network import SimNetwork
 from tests.sim.world import World
 
 API_PORT = 7070
@@ -94,13 +94,13 @@ def consensus_of(
     return OnSimDisk
 
 
-class NodePlace:
+class NodeHost:
     """A cluster member: its machine, its disk and its current process."""
 
     def __init__(
         self,
         world: World,
-        wires: Wires,
+        network: SimNetwork,
         machine: Machine,
         settings: Settings,
         *,
@@ -116,7 +116,7 @@ class NodePlace:
         self.node: Node | None = None
         self.process: Process | None = None
         self.has_broken_disk = False
-        self.lives = 0
+        self.boots = 0
         self.is_member = True
         self.is_being_removed = False
         self.bootstrap = False
@@ -125,7 +125,7 @@ class NodePlace:
         """Every process started so far, with its node."""
         self.on_applied: Callable[[Node], None] = lambda _node: None
         """Called after each batch of entries that the node applies."""
-        self._wires = wires
+        self._network = network
         self.settings = settings
         self._seed = seed
         self._make = make
@@ -144,7 +144,7 @@ class NodePlace:
         return self.node is not None and not self.node.consensus._raft.is_quarantined
 
     @property
-    def remembers(self) -> bool:
+    def has_state(self) -> bool:
         """Whether it is admitted and knows of an election, possibly as the only node that does."""
         return self.is_admitted and self.node is not None and self.node.consensus.status().term > 0
 
@@ -156,20 +156,20 @@ class NodePlace:
             self.disk.fault = None
         self.has_broken_disk = False
         self.is_leaving = False
-        self.lives += 1
-        self.process = process = Process(self.machine, f"{self.name}.{self.lives}", self._wires)
+        self.boots += 1
+        self.process = process = Process(self.machine, f"{self.name}.{self.boots}", self._network)
         process.lost_power = self._lose_power
-        process.broke = lambda what: self._failed(f"{process.name}: {what}")
-        process.gone.append(self._is_gone)
+        process.on_error = lambda message: self._failed(f"{process.name}: {message}")
+        process.on_exit.append(self._on_exit)
         process.receive(lambda: process.start(self._live(process), "life"))
 
     async def _live(self, process: Process) -> None:
         try:
-            what = await self._run_node(process)
+            message = await self._run_node(process)
         except StartError as error:
-            what = str(error)
-        if not self.has_broken_disk and not (self.is_being_removed and REMOVED in what):
-            self._failed(f"{process.name} ends itself: {what}")
+            message = str(error)
+        if not self.has_broken_disk and not (self.is_being_removed and REMOVED in message):
+            self._failed(f"{process.name} ends itself: {message}")
         self._lose_power()
 
     async def _run_node(self, process: Process) -> str:
@@ -187,7 +187,7 @@ class NodePlace:
         assert node.fatal is not None
         return await node.fatal
 
-    def _is_gone(self) -> None:
+    def _on_exit(self) -> None:
         self.process = self.node = None
 
     def kill(self) -> None:
@@ -228,11 +228,11 @@ class NodePlace:
         for process, node in self.past:
             process.loop.close_all([node.app[APP_CONTEXT].forwarder.close()])
 
-    def order(self, what: Callable[[Node], Any]) -> None:
+    def submit(self, action: Callable[[Node], Any]) -> None:
         """Run an action on the node, if it is running."""
         node, process = self.node, self.process
         if node is not None and process is not None and node.fatal is not None:
-            process.receive(lambda: what(node))
+            process.receive(lambda: action(node))
 
 
 def settings_of(names: Sequence[str], addresses: Sequence[str], namespaces: str) -> list[Settings]:

@@ -16,28 +16,28 @@ from shard_coordinator.transport import Response
 from tests.sim.system.counters import Counters
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.transport import RequestFaults, SimTransport
-from tests.sim.system.wires import Wires
-from tests.sim.system.witness import TableWatch, Witness
+from tests.sim.system.network import SimNetwork
+from tests.sim.system.ownership import OwnershipChecker, TableChecker
 
 NAMESPACE: Final = "jobs"
 RESTART_S: Final = (0.05, 1.5)
 """The range of a supervisor's restart delay."""
-ORDER_S: Final = 6.0
+ACTION_TIMEOUT_S: Final = 6.0
 """Timeout of an operator action."""
 
-Order = Callable[[Operator], Coroutine[Any, Any, Any]]
+Action = Callable[[Operator], Coroutine[Any, Any, Any]]
 
 
 @dataclass(slots=True)
-class Surroundings:
+class SharedContext:
     """State shared by all programs."""
 
-    wires: Wires
-    witness: Witness
+    network: SimNetwork
+    checker: OwnershipChecker
     endpoints: list[str]
     seed: str
     stray_ratio: float
-    answered: Callable[[str, Response], None]
+    on_response: Callable[[str, Response], None]
     has_warmup: bool
     leave_timeout_s: float
     counters: Counters
@@ -52,25 +52,25 @@ class Surroundings:
 class Program:
     """A named program on its own machine, restarted when it exits."""
 
-    def __init__(self, around: Surroundings, machine: Machine, name: str) -> None:
-        self.around = around
+    def __init__(self, context: SharedContext, machine: Machine, name: str) -> None:
+        self.context = context
         self.machine = machine
         self.world = machine.world
         self.name = name
-        self.lives = 0
+        self.boots = 0
         self.alive: list[Process] = []
         self.is_wanted = True
-        self.request_faults = RequestFaults(around.stray_ratio)
+        self.request_faults = RequestFaults(context.stray_ratio)
 
     def boot(self) -> Process:
         """Start a process, even if another is running."""
-        self.lives += 1
-        process = Process(self.machine, f"{self.name}.{self.lives}", self.around.wires)
-        process.broke = lambda what: self.around.witness.fail(f"{process.name}: {what}")
-        process.gone.append(lambda: self._is_gone(process))
-        self.around.processes.append(process)
+        self.boots += 1
+        process = Process(self.machine, f"{self.name}.{self.boots}", self.context.network)
+        process.on_error = lambda message: self.context.checker.fail(f"{process.name}: {message}")
+        process.on_exit.append(lambda: self._on_exit(process))
+        self.context.processes.append(process)
         self.alive.append(process)
-        rng = random.Random(f"{self.around.seed} {process.name}")
+        rng = random.Random(f"{self.context.seed} {process.name}")
         process.receive(lambda: process.start(self._run(process, rng), "life"))
         return process
 
@@ -78,16 +78,16 @@ class Program:
         try:
             await self.live(process, rng)
         except ShardCoordinatorError as error:
-            self.around.witness.note(f"{process.name} ends: {type(error).__name__}")
+            self.context.checker.log(f"{process.name} ends: {type(error).__name__}")
         process.kill()
 
     async def live(self, process: Process, rng: random.Random) -> None:
         """The program's main coroutine."""
         raise NotImplementedError
 
-    def _is_gone(self, process: Process) -> None:
+    def _on_exit(self, process: Process) -> None:
         self.alive.remove(process)
-        self.around.witness.is_gone(process)
+        self.context.checker.record_exit(process)
         if not self.alive:
             self.world.after(self.world.rng.uniform(*RESTART_S), self.ensure)
 
@@ -99,16 +99,18 @@ class Program:
     def crash(self) -> None:
         """Kill the newest process."""
         if self.alive:
-            self.around.counters.record_kill(self.alive[-1])
+            self.context.counters.record_kill(self.alive[-1])
             self.alive[-1].kill()
 
     def transport(self, process: Process) -> SimTransport:
         """Create a process's transport to the nodes."""
-        return SimTransport(process, faults=self.request_faults, answered=self.around.answered)
+        return SimTransport(
+            process, faults=self.request_faults, on_response=self.context.on_response
+        )
 
 
 @dataclass(slots=True)
-class Mood:
+class CallbackFaults:
     """An executor's current callback faults, as fractions of calls and durations in seconds."""
 
     fails: float = 0.0
@@ -123,10 +125,10 @@ class ExecutorProgram(Program):
     """An executor whose callbacks can be made to misbehave."""
 
     def __init__(
-        self, around: Surroundings, machine: Machine, name: str, loads: dict[str, float]
+        self, context: SharedContext, machine: Machine, name: str, loads: dict[str, float]
     ) -> None:
-        super().__init__(around, machine, name)
-        self.mood = Mood()
+        super().__init__(context, machine, name)
+        self.callback_faults = CallbackFaults()
         self.hangs_until_s = 0.0
         self.version = "1"
         self.options: dict[str, Any] = {}
@@ -143,15 +145,15 @@ class ExecutorProgram(Program):
             process.receive(self._ask_to_leave, process, back_within_s)
 
     def _ask_to_leave(self, process: Process, back_within_s: float | None) -> None:
-        asked = self._leaving.get(process)
-        if asked is not None and not asked.done():
-            asked.set_result(back_within_s)
+        leave_request = self._leaving.get(process)
+        if leave_request is not None and not leave_request.done():
+            leave_request.set_result(back_within_s)
 
     async def live(self, process: Process, rng: random.Random) -> None:
         """Join, run the assigned shards, and leave on request."""
         self._leaving[process] = leaving = asyncio.get_running_loop().create_future()
-        witness = self.around.witness
-        process.looked = lambda: witness.look(process)
+        checker = self.context.checker
+        process.after_iteration = lambda: checker.check(process)
         incarnations = iter(range(1_000_000))
 
         async def start(shard: Shard) -> None:
@@ -165,22 +167,22 @@ class ExecutorProgram(Program):
 
         def on_lease(state: LeaseState) -> None:
             if state is LeaseState.LOST:
-                self.around.counters.record_lease_loss(process)
+                self.context.counters.record_lease_loss(process)
 
         executor = Executor(
-            self.around.endpoints,
+            self.context.endpoints,
             namespace=NAMESPACE,
             name=self.name,
             on_start=start,
             on_stop=stop,
-            on_prepare=prepare if self.around.has_warmup else None,
+            on_prepare=prepare if self.context.has_warmup else None,
             on_lease=on_lease,
-            max_concurrent_callbacks=self.around.concurrent_callbacks,
+            max_concurrent_callbacks=self.context.concurrent_callbacks,
             host=self.machine.name,
             address=f"{self.machine.name}:80",
             version=self.version,
-            lock_dir=self.around.lock_dir,
-            leave_timeout_s=self.around.leave_timeout_s,
+            lock_dir=self.context.lock_dir,
+            leave_timeout_s=self.context.leave_timeout_s,
             join_timeout_s=60.0,
             transport=self.transport(process),
             rng=rng,
@@ -188,55 +190,55 @@ class ExecutorProgram(Program):
             mint=lambda: f"{process.name.replace('.', '-')}-{next(incarnations)}",
             **self.options,
         )
-        self.around.counters.executors[process] = executor
+        self.context.counters.executors[process] = executor
         if (lock := executor._components.lock) is not None:
-            process.gone.append(lock.close)  # as the kernel does
+            process.on_exit.append(lock.close)  # as the kernel does
         async with executor:
             await executor.leave(back_within_s=await leaving)
 
     async def _behave(self, process: Process, rng: random.Random) -> None:
-        mood = self.mood
-        await asyncio.sleep(rng.uniform(0.0, mood.slow_s))
+        faults = self.callback_faults
+        await asyncio.sleep(rng.uniform(0.0, faults.slow_s))
         drawn = rng.random()
-        if drawn < mood.blocks:
+        if drawn < faults.blocks:
             process.pause()
-            self.world.after(mood.block_s, process.resume)
+            self.world.after(faults.block_s, process.resume)
             await asyncio.sleep(0)
-        elif drawn < mood.blocks + mood.hangs:
-            self.hangs_until_s = max(self.hangs_until_s, self.world.now + mood.hang_s)
-            await asyncio.sleep(mood.hang_s)
-        elif drawn < mood.blocks + mood.hangs + mood.fails:
+        elif drawn < faults.blocks + faults.hangs:
+            self.hangs_until_s = max(self.hangs_until_s, self.world.now + faults.hang_s)
+            await asyncio.sleep(faults.hang_s)
+        elif drawn < faults.blocks + faults.hangs + faults.fails:
             raise RuntimeError("it does not work today")
 
     async def _start(self, process: Process, shard: Shard, rng: random.Random) -> None:
-        witness = self.around.witness
-        life = witness.begins(process, self.name, shard)
-        self.around.counters.load(life)
+        checker = self.context.checker
+        run = checker.record_start(process, self.name, shard)
+        self.context.counters.load(run)
         try:
             await self._behave(process, rng)
         except BaseException:
-            witness.ends(life)
+            checker.record_end(run)
             raise
         shard.set_load(self._loads.get(shard.key, 1.0))
         if shard.key in self.memory:
             shard.set_memory(self.memory[shard.key])
-        witness.started(life)
+        checker.started(run)
         if self.work is not None:
             process.start(self.work(shard, rng), "work")
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
-        witness = self.around.witness
-        life = witness.life_of(process, shard)
-        if life is None:  # only prepared
+        checker = self.context.checker
+        run = checker.run_of(process, shard)
+        if run is None:  # only prepared
             await self._behave(process, rng)
             return
-        witness.note(f"{process.name} stops {shard.key}")
+        checker.log(f"{process.name} stops {shard.key}")
         try:
-            with self.around.counters.saving(life):
-                await asyncio.sleep(self.around.save_s * rng.uniform(0.5, 1.0))
+            with self.context.counters.saving(run):
+                await asyncio.sleep(self.context.save_s * rng.uniform(0.5, 1.0))
                 await self._behave(process, rng)
         finally:
-            witness.ends(life)
+            checker.record_end(run)
 
 
 class RouterProgram(Program):
@@ -246,11 +248,11 @@ class RouterProgram(Program):
 
     async def live(self, process: Process, rng: random.Random) -> None:
         """Run a router, starting with an empty table."""
-        watch = TableWatch(self.around.witness, process.name)
+        watch = TableChecker(self.context.checker, process.name)
         self.router = router = Router(
-            self.around.endpoints,
+            self.context.endpoints,
             namespace=NAMESPACE,
-            on_change=watch.look,
+            on_change=watch.check,
             transport=self.transport(process),
             rng=rng,
             clock=self.machine.monotonic,
@@ -263,9 +265,9 @@ class RouterProgram(Program):
 class OperatorProgram(Program):
     """Performs operator actions and reverts them all at the end."""
 
-    def __init__(self, around: Surroundings, machine: Machine, name: str) -> None:
-        super().__init__(around, machine, name)
-        self.orders = 0
+    def __init__(self, context: SharedContext, machine: Machine, name: str) -> None:
+        super().__init__(context, machine, name)
+        self.actions = 0
         self.refused = 0
         self.is_undone = False
         self._pending = 0
@@ -274,25 +276,25 @@ class OperatorProgram(Program):
     async def live(self, process: Process, rng: random.Random) -> None:
         """Wait for actions to perform."""
         self._operator = Operator(
-            self.around.endpoints,
-            timeout_s=ORDER_S,
+            self.context.endpoints,
+            timeout_s=ACTION_TIMEOUT_S,
             transport=self.transport(process),
             rng=rng,
             monotonic=self.machine.monotonic,
         )
         await asyncio.get_running_loop().create_future()
 
-    def order(self, what: Order) -> None:
+    def submit(self, action: Action) -> None:
         """Perform an action. Its effects are checked elsewhere."""
         operator = self._operator
         if operator is None or not self.alive:
             return
 
         async def give() -> None:
-            self.orders += 1
+            self.actions += 1
             self._pending += 1
             try:
-                await what(operator)
+                await action(operator)
             except ShardCoordinatorError:
                 self.refused += 1
             finally:
@@ -300,13 +302,13 @@ class OperatorProgram(Program):
 
         self.alive[-1].receive(lambda: self.alive[-1].start(give(), "order"))
 
-    def undo(self, steps: Sequence[Sequence[Order]]) -> None:
+    def undo(self, steps: Sequence[Sequence[Action]]) -> None:
         """Perform each step's actions concurrently, retrying until they are accepted or refused."""
 
-        async def until_answered(what: Order, operator: Operator) -> None:
+        async def until_decided(action: Action, operator: Operator) -> None:
             while True:
                 try:
-                    await what(operator)
+                    await action(operator)
                 except errors.Unavailable:
                     await asyncio.sleep(0.1)
                 except ShardCoordinatorError:
@@ -318,7 +320,7 @@ class OperatorProgram(Program):
             while self._pending:  # noqa: ASYNC110 - a retry could otherwise follow its own undo
                 await asyncio.sleep(0.1)
             for step in steps:
-                await asyncio.gather(*(until_answered(what, operator) for what in step))
+                await asyncio.gather(*(until_decided(action, operator) for action in step))
             self.is_undone = True
 
         operator, process = self._operator, self.alive[-1]

@@ -8,7 +8,7 @@ from typing import Final
 
 from shard_coordinator.transport import TransportFailed
 from tests.sim.system.loop import Machine, Process
-from tests.sim.system.programs import NAMESPACE, Program, Surroundings
+from tests.sim.system.programs import NAMESPACE, Program, SharedContext
 from tests.sim.system.replicas import Replicas
 from tests.sim.system.transport import SimTransport
 
@@ -22,9 +22,9 @@ class Reader(Program):
     """Sends lookups without waiting for earlier ones. They create no shards."""
 
     def __init__(
-        self, around: Surroundings, machine: Machine, keys: Sequence[str], replicas: Replicas
+        self, context: SharedContext, machine: Machine, keys: Sequence[str], replicas: Replicas
     ) -> None:
-        super().__init__(around, machine, machine.name)
+        super().__init__(context, machine, machine.name)
         self._keys = keys
         self._replicas = replicas
 
@@ -33,7 +33,7 @@ class Reader(Program):
         transport = self.transport(process)
         while True:
             await asyncio.sleep(rng.uniform(0.0, PAUSE_MAX_S))
-            endpoint, key = rng.choice(self.around.endpoints), rng.choice(self._keys)
+            endpoint, key = rng.choice(self.context.endpoints), rng.choice(self._keys)
             process.start(self._look_up(transport, endpoint, key), "lookup")
 
     async def _look_up(self, transport: SimTransport, endpoint: str, key: str) -> None:

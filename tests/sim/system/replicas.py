@@ -112,8 +112,8 @@ class Replicas:
         """Check a lookup that found the shard missing, parked or unassigned."""
         self._check(start, self._last_unowned.get(key), f"no owner of {key}, which had one")
 
-    def _check(self, start: ReadStart, position: Position | None, what: str) -> None:
+    def _check(self, start: ReadStart, position: Position | None, description: str) -> None:
         if start.rollbacks == self._rollbacks:
             self.reads += 1
             if position is None or position < start.position:
-                self._fail(f"a linearizable lookup returned {what}")
+                self._fail(f"a linearizable lookup returned {description}")

@@ -37,10 +37,10 @@ class Rule:
     """Maps the original attribute to its replacement."""
 
 
-def _superseded_at_once(former: Any) -> Any:
+def _superseded_at_once(original: Any) -> Any:
     def supersede(draft: Transaction, record: Executor, command: JoinExecutor) -> None:
         holder = record.predecessor or record.incarnation
-        former(draft, record, replace(command, predecessor_dead=holder))
+        original(draft, record, replace(command, predecessor_dead=holder))
 
     return supersede
 
@@ -49,21 +49,21 @@ def _unstretched(_: Any) -> Any:
     return lambda _self, received_at, ttl_s: received_at + ttl_s
 
 
-def _little_grace(former: Any) -> Any:
+def _little_grace(original: Any) -> Any:
     # Allow time for a heartbeat. Otherwise all executors would count as unresponsive, and the
     # mass-failure guard would mask the missing rule.
-    return lambda self, known, ttl_s, now: former(self, known, ttl_s / 3, now)
+    return lambda self, known, ttl_s, now: original(self, known, ttl_s / 3, now)
 
 
 def _unconfirmed(_: Any) -> Any:
     def confirm(
         self: ConsensusNode,
-        told: ConfirmationCallback,
+        callback: ConfirmationCallback,
         *,
         timeout_s: float = 2.0,
         patience_s: float = 0.0,
     ) -> Confirmation:
-        confirmation = self._confirmations.request(told, timeout_s, patience_s)
+        confirmation = self._confirmations.request(callback, timeout_s, patience_s)
         term = int(self._raft.engine.term)
         self._loop.call_soon(self._confirmations._deliver, confirmation, term)
         return confirmation
@@ -71,17 +71,17 @@ def _unconfirmed(_: Any) -> Any:
     return confirm
 
 
-def _taken_for_stopped(former: Any) -> Any:
+def _taken_for_stopped(original: Any) -> Any:
     def track(self: SoftState, namespace: Any, now: float) -> None:
-        former(self, namespace, now)
+        original(self, namespace, now)
         for handoff in self.handoffs.overdue:
             self.handoffs.overdue[handoff] = now - 1e6
 
     return track
 
 
-def _always_renewed(former: Any) -> Any:
-    return lambda *args: former(*args)._replace(not_renewed=())
+def _always_renewed(original: Any) -> Any:
+    return lambda *args: original(*args)._replace(not_renewed=())
 
 
 def _answered_while_closing(_: Any) -> Any:
@@ -116,9 +116,9 @@ def _settled_at_once(_: Any) -> Any:
     return old_leases_end_at
 
 
-def _closed_at_once(former: Any) -> Any:
+def _closed_at_once(original: Any) -> Any:
     def window_ends_at(namespace: Any, soft: SoftState, now: float) -> float | None:
-        return None if former(namespace, soft, now) is None else now
+        return None if original(namespace, soft, now) is None else now
 
     return window_ends_at
 
@@ -217,7 +217,7 @@ def left_out(names: Sequence[str]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for name in names:
             rule = RULES[name]
-            former = getattr(rule.owner, rule.name)
-            setattr(rule.owner, rule.name, rule.without(former))
-            stack.callback(setattr, rule.owner, rule.name, former)
+            original = getattr(rule.owner, rule.name)
+            setattr(rule.owner, rule.name, rule.without(original))
+            stack.callback(setattr, rule.owner, rule.name, original)
         yield

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from coordinator.core.state.namespace import NamespaceState
 from tests.sim.faults import Event
-from tests.sim.system.mix import BOOT_S, Mix
-from tests.sim.system.orders import ORDERS
+from tests.sim.system.actions import ACTIONS
+from tests.sim.system.config import BOOT_S, SimConfig
 
 SPANS_S: Final = (0.2, 0.6, 1.5, 3.0)
 LEASES: Final = (0.3, 0.8, 1.5, 3.0)
@@ -24,8 +24,8 @@ BURST_RATIO: Final = 0.25
 BURST_GAP_S: Final = (0.0, 0.1)
 
 # How likely a seed is to use each kind, and how often it then does.
-EXECUTOR_WIRES: Final = {"isolate_executor": 5, "hang_polls": 6, "hang_acks": 2}
-WIRES: Final = EXECUTOR_WIRES | {
+EXECUTOR_NETWORK_FAULTS: Final = {"isolate_executor": 5, "hang_polls": 6, "hang_acks": 2}
+NETWORK_FAULTS: Final = EXECUTOR_NETWORK_FAULTS | {
     "sever": 4,
     "block_pair": 3,
     "block_one_way": 4,
@@ -107,46 +107,48 @@ def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dic
     return {kind: weights[kind] for kind in ranked[:count]}
 
 
-def choose_kinds(rng: random.Random, mix: Mix) -> dict[str, float]:
+def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
     """Choose the kinds of one seed, with their relative frequencies."""
-    orders = {kind: weight for kind, weight in ORDERS.items() if kind != "retire" or mix.is_open}
+    actions = {
+        kind: weight for kind, weight in ACTIONS.items() if kind != "retire" or config.is_open
+    }
     kinds = (
-        _choose(rng, WIRES, rng.randint(0, 3))
+        _choose(rng, NETWORK_FAULTS, rng.randint(0, 3))
         | _choose(rng, NODES, rng.randint(0, 2))
-        | _choose(rng, DISKS if mix.has_disks else MEMORY, rng.randint(1, 3))
+        | _choose(rng, DISKS if config.has_disks else MEMORY, rng.randint(1, 3))
         | _choose(rng, PROGRAMS, rng.randint(0, 3))
-        | _choose(rng, orders, rng.randint(0, 4))
+        | _choose(rng, actions, rng.randint(0, 4))
         | {rng.choice(MOVES): USUAL_WEIGHT}
     )
-    if mix.aim is not None:
-        kinds[rng.choice(AIMS[mix.aim].causes)] = USUAL_WEIGHT
+    if config.aim is not None:
+        kinds[rng.choice(AIMS[config.aim].causes)] = USUAL_WEIGHT
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
         if not kinds.keys().isdisjoint(LOSE_STATE):
-            kinds.pop("lease", None)  # a restore would lengthen it again; see `Orders`
+            kinds.pop("lease", None)  # a restore would lengthen it again; see `OperatorActions`
     return kinds
 
 
-def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[Event, ...]:
+def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -> tuple[Event, ...]:
     """Generate the script of a seed."""
     rng = random.Random(f"system faults {seed}")
-    weights = choose_kinds(rng, mix)
+    weights = choose_kinds(rng, config)
     events: list[Event] = []
-    at_s = BOOT_S + mix.quiet_s + rng.uniform(0.0, 1.0)
-    while at_s < BOOT_S + mix.faults_s:
+    at_s = BOOT_S + config.quiet_s + rng.uniform(0.0, 1.0)
+    while at_s < BOOT_S + config.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         node, other = rng.sample(nodes, 2)
         executor, to = rng.sample(executors, 2)
         # The remote end is equally likely to be a node or an executor.
         far = rng.choice([other, executor])
         near_names = (node, far) if rng.random() < 0.5 else (far, node)
-        about_executor = kind in PROGRAMS or kind in ORDERS or kind in EXECUTOR_WIRES
-        span_s = rng.choice(LEASES) * mix.lease_s if about_executor else rng.choice(SPANS_S)
+        about_executor = kind in PROGRAMS or kind in ACTIONS or kind in EXECUTOR_NETWORK_FAULTS
+        span_s = rng.choice(LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
         if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
-            span_s = max(LEASES) * mix.lease_s
+            span_s = max(LEASES) * config.lease_s
         if about_executor:
             names: tuple[str, ...] = (executor, to)
-        elif kind in WIRES and kind != "isolate_node":
+        elif kind in NETWORK_FAULTS and kind != "isolate_node":
             names = near_names
         else:
             names = (node,)
@@ -160,9 +162,9 @@ def draw(seed: int, mix: Mix, nodes: list[str], executors: list[str]) -> tuple[E
                 share=rng.random(),
             )
         )
-        at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else mix.fault_every_s))
-    if mix.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
-        at_s = BOOT_S + mix.faults_s * rng.uniform(0.5, 0.9)
+        at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else config.fault_every_s))
+    if config.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
+        at_s = BOOT_S + config.faults_s * rng.uniform(0.5, 0.9)
         kind, names = rng.choice(STOP_ALL), tuple(rng.sample(executors, 2))
-        events.append(Event(len(events), at_s, kind, names, 2 * mix.lease_s, 0.0))
+        events.append(Event(len(events), at_s, kind, names, 2 * config.lease_s, 0.0))
     return tuple(sorted(events, key=lambda event: event.at_s))

@@ -8,7 +8,7 @@ import pytest
 from coordinator.consensus import ConsensusNode
 from shard_coordinator.executor.runner import ShardRunner
 from tests.sim.system.replicas import Replicas
-from tests.sim.system.test_rules import HUNG_STOPS, Sight, line, play, scenario_of
+from tests.sim.system.test_rules import HUNG_STOPS, RuleCase, line, play, scenario_of
 
 pytestmark = pytest.mark.long
 
@@ -23,9 +23,9 @@ def test_a_follower_that_answers_without_asking_the_leader_is_detected(monkeypat
 
     slow = [line(5.5, "slow_one_way", f"n1 {name}", 6.0, 0.1) for name in ("n2", "n3")]
     moves = [line(6.0 + n / 2, "move_many", f"e3 e{1 + n % 2}", share=n / 10) for n in range(8)]
-    sight = Sight([line(5.0, "transfer", "n1"), *slow, *moves], mix={"has_reads": True})
+    case = RuleCase([line(5.0, "transfer", "n1"), *slow, *moves], config={"has_reads": True})
     monkeypatch.setattr(ConsensusNode, "when_current", answer_at_once)
-    assert any("linearizable lookup" in (play(sight, seed) or "") for seed in range(1, 9))
+    assert any("linearizable lookup" in (play(case, seed) or "") for seed in range(1, 9))
 
 
 def test_a_replica_that_differs_is_detected_during_the_run():
@@ -33,34 +33,34 @@ def test_a_replica_that_differs_is_detected_during_the_run():
         node.store.state.next_epoch += 1
 
     moves = [line(6.0 + n, "move_many", f"e3 e{1 + n % 2}", share=n / 10) for n in range(4)]
-    scenario = scenario_of(Sight(moves), 1)
-    scenario.world.at(5.0, scenario.nodes["n2"].order, skip_an_epoch)
-    assert "differ at index" in scenario.run().what
+    scenario = scenario_of(RuleCase(moves), 1)
+    scenario.world.at(5.0, scenario.nodes["n2"].submit, skip_an_epoch)
+    assert "differ at index" in scenario.run().violation
 
 
 def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
     monkeypatch.setattr(Replicas, "record_loss", lambda _: None)
-    assert "no state was lost" in play(Sight([line(5.0, "lose_all", span_s=0.2)]), 1)
+    assert "no state was lost" in play(RuleCase([line(5.0, "lose_all", span_s=0.2)]), 1)
 
 
 @pytest.mark.parametrize("kind", ["drain", "leave_executor", "deploy_executor"])
 def test_more_stops_than_can_run_at_once_lose_nothing(kind):
-    mix = {"shards": 24, "save_leases": 0.15, "concurrent_callbacks": 1, "faults_s": 10.0}
-    scenario = scenario_of(Sight([line(7.0, kind, "e1 e2")], mix=mix), 1)
+    config = {"shards": 24, "save_leases": 0.15, "concurrent_callbacks": 1, "faults_s": 10.0}
+    scenario = scenario_of(RuleCase([line(7.0, kind, "e1 e2")], config=config), 1)
     outcome = scenario.run()
-    assert outcome.what is None
+    assert outcome.violation is None
     assert outcome.saves == outcome.starts - 24 >= 4
 
 
 def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
     script = [line(6.9, "fail", "e1 e2", share=1.0), line(7.0, "drain", "e1 e2")]
-    sight = Sight(script, mix={"faults_s": 7.0})
-    assert play(sight, 1) is None
+    case = RuleCase(script, config={"faults_s": 7.0})
+    assert play(case, 1) is None
     monkeypatch.setattr(ShardRunner, "report_failure", lambda *_: None)
-    assert "the operator was not told" in play(sight, 1)
+    assert "the operator was not told" in play(case, 1)
 
 
 def test_a_restart_before_the_stop_has_had_its_time_is_detected():
     scenario = scenario_of(HUNG_STOPS, 1)
     scenario.counters._release_timeout_s = inf
-    assert "its stop was not given its time" in scenario.run().what
+    assert "its stop was not given its time" in scenario.run().violation

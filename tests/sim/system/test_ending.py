@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize("seed", range(2))
 def test_shards_end_and_return(seed):
-    assert run_seed(seed).what is None
+    assert run_seed(seed).violation is None
 
 
 def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
@@ -19,9 +19,9 @@ def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
         txn.shards[shard.key] = None
 
     monkeypatch.setattr(retirement, "release_for", delete)
-    assert any(" starts " in (run_seed(seed).what or "") for seed in range(5))
+    assert any(" starts " in (run_seed(seed).violation or "") for seed in range(5))
 
 
 def test_a_shard_that_never_times_out_is_detected(monkeypatch):
     monkeypatch.setattr(Activity, "close_if_idle", lambda *_: False)
-    assert "remaining shards" in run_seed(0, only=()).what
+    assert "remaining shards" in run_seed(0, only=()).violation

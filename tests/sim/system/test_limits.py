@@ -11,14 +11,14 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize("seed", range(3))
 def test_limits_hold(seed):
-    assert run_seed(seed).what is None
+    assert run_seed(seed).violation is None
 
 
 def test_ignored_limits_are_detected(monkeypatch):
     monkeypatch.setattr(Room, "obstacle", lambda *_: None)
-    assert any("against" in (run_seed(seed).what or "") for seed in range(5))
+    assert any("against" in (run_seed(seed).violation or "") for seed in range(5))
 
 
 def test_needless_waiting_is_detected(monkeypatch):
     monkeypatch.setattr(UnassignedShards, "up_to", lambda *_: iter(()))
-    assert "has room" in run_seed(0, only=()).what
+    assert "has room" in run_seed(0, only=()).violation

@@ -22,7 +22,7 @@ def only_n3_survives(behind_s, lost_s):
 def test_an_executor_whose_restart_was_lost_is_not_superseded():
     script = [*only_n3_survives(8.0, 13.0), line(9.5, "crash_executor", "e1 e2")]
     scenario = run(*script, lease_s=4.0)
-    assert (recoveries(scenario), scenario.executors["e1"].lives) == (1, 2)
+    assert (recoveries(scenario), scenario.executors["e1"].boots) == (1, 2)
 
 
 def test_a_successor_keeps_what_it_got_in_lost_entries():
@@ -35,6 +35,6 @@ def test_a_successor_keeps_what_it_got_in_lost_entries():
 @pytest.mark.parametrize("order", ["drain", "park"])
 def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(order):
     hangs = [line(7.0, "hang", f"{name} e1", 2.0, 1.0) for name in ("e1", "e2", "e3")]
-    orders = [line(7.1, order, "e1 e2", share=n / 4) for n in range(4)]
-    scenario = run(*hangs, *orders, line(12.0, "crash_all", span_s=0.1), has_disks=True)
+    actions = [line(7.1, order, "e1 e2", share=n / 4) for n in range(4)]
+    scenario = run(*hangs, *actions, line(12.0, "crash_all", span_s=0.1), has_disks=True)
     assert recoveries(scenario) == 0

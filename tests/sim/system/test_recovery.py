@@ -3,24 +3,24 @@
 import pytest
 
 from coordinator.core.model.events import EventKind
-from tests.sim.system.test_rules import Sight, line, scenario_of
+from tests.sim.system.test_rules import RuleCase, line, scenario_of
 
 pytestmark = pytest.mark.long
 
 FAULT_S = 12.0
 
 
-def run(*script, **mix):
+def run(*script, **config):
     """Run a script that must violate no invariant."""
-    scenario = scenario_of(Sight(script, mix={"faults_s": 16.0, **mix}), 1)
-    assert scenario.run().what is None
+    scenario = scenario_of(RuleCase(script, config={"faults_s": 16.0, **config}), 1)
+    assert scenario.run().violation is None
     return scenario
 
 
 def times(scenario, verb, since=FAULT_S, until=18.0):
     """When shards started or stopped in a period."""
-    assert float(scenario.witness.lines[0].split()[0]) < since, "the history was truncated"
-    lines = (text.split() for text in scenario.witness.lines)
+    assert float(scenario.checker.lines[0].split()[0]) < since, "the history was truncated"
+    lines = (text.split() for text in scenario.checker.lines)
     return [float(at) for at, *words in lines if verb in words and since < float(at) < until]
 
 
@@ -53,8 +53,8 @@ def test_a_restart_from_current_journals_changes_nothing():
 def test_a_rolling_restart_withholds_no_assignments():
     restarts = [line(8.0 + 1.5 * n, "restart_node", f"n{n}", 0.1) for n in (1, 2, 3)]
     scenario = run(*restarts, has_disks=True)
-    for place in scenario.nodes.values():
-        assert (place.lives, place.past[-1][1].leader.restart.hold_ends) == (2, {})
+    for host in scenario.nodes.values():
+        assert (host.boots, host.past[-1][1].leader.restart.hold_ends) == (2, {})
 
 
 def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards():
@@ -93,7 +93,7 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
     names = ("n2", "n3", "n4", "n5", "n1", "n2")
     changes = [line(FAULT_S + 2.5 * n, "change_member", name) for n, name in enumerate(names)]
     scenario = run(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
-    assert [place.name for place in scenario.injector.changes.members] == ["n3", "n4", "n5"]
+    assert [host.name for host in scenario.injector.changes.members] == ["n3", "n4", "n5"]
     assert not times(scenario, "stops", until=30.0)
 
 

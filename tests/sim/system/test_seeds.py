@@ -31,8 +31,8 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert summary["crashes"] > 15
     assert summary["partitions"] > 8
     assert summary["moves"] > 30
-    assert summary["orders"] > 30
-    assert summary["answers"] > 1500
+    assert summary["actions"] > 30
+    assert summary["responses"] > 1500
     assert summary["terms"] > 10
     assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
@@ -43,7 +43,7 @@ def test_a_seed_repeats_exactly_in_another_process():
         "import json, logging; from dataclasses import asdict; logging.disable(50);"
         "from tests.sim.system.system import run_seed; print(json.dumps(asdict(run_seed(2))))"
     )
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONHASHSEED": "7"},
         capture_output=True,
@@ -51,4 +51,4 @@ def test_a_seed_repeats_exactly_in_another_process():
         check=True,
         timeout=60,
     )
-    assert json.loads(told.stdout) == asdict(run_seed(2))
+    assert json.loads(output.stdout) == asdict(run_seed(2))

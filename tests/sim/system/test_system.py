@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.faults import Event
-from tests.sim.system.mix import BOOT_S
+from tests.sim.system.config import BOOT_S
 from tests.sim.system.system import Scenario
 from tests.sim.system.test_rules import CALM
 
@@ -21,22 +21,22 @@ def line(kind, at_s, *names, span_s=1.0, share=0.0):
 
 def played(*events):
     """Run only these faults, and count shard starts and moves after the first one."""
-    scenario = Scenario(1, only=(), mix=MIX)
+    scenario = Scenario(1, only=(), config=MIX)
     scenario.script = list(events)
     before = {}
 
     def note():
-        before.update(starts=scenario.witness.starts, moves=scenario.witness.moves)
+        before.update(starts=scenario.checker.starts, moves=scenario.checker.moves)
 
     scenario.world.at(events[0].at_s - 0.001, note)
     outcome = scenario.run()
-    assert outcome.what is None
+    assert outcome.violation is None
     return scenario, outcome.starts - before["starts"], outcome.moves - before["moves"]
 
 
 def test_losing_all_nodes_stops_and_moves_no_shard():
     scenario, starts, moves = played(line("lose_all", END_S - 2.0, span_s=0.4))
-    assert all(place.lives == 2 for place in scenario.nodes.values())
+    assert all(host.boots == 2 for host in scenario.nodes.values())
     assert (starts, moves) == (0, 0)
 
 

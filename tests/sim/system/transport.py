@@ -35,7 +35,7 @@ class RequestFaults:
         self.hung.clear()
 
 
-class Answering(asyncio.Protocol):
+class ClientConnection(asyncio.Protocol):
     """A connection that carries one request at a time and buffers its response."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Answering(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
 
-    async def ask(self, request: bytes) -> Response:
+    async def request(self, request: bytes) -> Response:
         """Return the full response. Raises ConnectionResetError if the connection closes first."""
         if not self.is_open:
             raise ConnectionResetError("the connection was closed")
@@ -57,9 +57,9 @@ class Answering(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        answer = _parsed(self._received)
-        if answer is not None and self._waiter is not None and not self._waiter.done():
-            response, self._received = answer
+        parsed = _parse_response(self._received)
+        if parsed is not None and self._waiter is not None and not self._waiter.done():
+            response, self._received = parsed
             self._waiter.set_result(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -76,8 +76,8 @@ class SimTransport:
     ) -> None:
         self._process = process
         self._faults = faults
-        self._answered = answered
-        self._idle: dict[str, Answering] = {}
+        self._on_response = answered
+        self._idle: dict[str, ClientConnection] = {}
         self._strays: set[asyncio.Task[None]] = set()
 
     async def request(
@@ -91,7 +91,7 @@ class SimTransport:
     ) -> Response:
         """Return the node's response, or raise `TransportFailed`."""
         authority, _, path = url.removeprefix("http://").partition("/")
-        request = _written(method, f"/{path}", authority, headers, body)
+        request = _encode_request(method, f"/{path}", authority, headers, body)
         if method == "POST" and self._process.world.rng.random() < self._faults.stray_ratio:
             self._stray(authority, request)
         route, was_sent = path.partition("?")[0], False
@@ -100,33 +100,33 @@ class SimTransport:
                 await self._wait_while_hung(route)
                 link = await self._link(authority, timeout_s)
                 was_sent = True
-                response = await self._exchanged(link, authority, request)
+                response = await self._exchange(link, authority, request)
                 await self._wait_while_hung(route)
         except TimeoutError as error:
-            what = f"no answer within {timeout_s:.3g} s"
-            raise TransportFailed(what, was_sent=was_sent, has_timed_out=was_sent) from error
+            message = f"no answer within {timeout_s:.3g} s"
+            raise TransportFailed(message, was_sent=was_sent, has_timed_out=was_sent) from error
         except OSError as error:
             raise TransportFailed(str(error), was_sent=was_sent) from error
-        self._answered(f"{method} {route}", response)
+        self._on_response(f"{method} {route}", response)
         return response
 
     async def _wait_while_hung(self, route: str) -> None:
         while route.endswith(tuple(self._faults.hung)):  # noqa: ASYNC110 - set from another loop
             await asyncio.sleep(HUNG_CHECK_S)
 
-    async def _link(self, authority: str, timeout_s: float) -> Answering:
+    async def _link(self, authority: str, timeout_s: float) -> ClientConnection:
         idle = self._idle.pop(authority, None)
         if idle is not None and idle.is_open:
             return idle
         host, _, port = authority.partition(":")
         async with timeout(min(CONNECT_TIMEOUT_S, timeout_s)):
-            _, link = await self._process.loop.create_connection(Answering, host, int(port))
-        assert isinstance(link, Answering)
+            _, link = await self._process.loop.create_connection(ClientConnection, host, int(port))
+        assert isinstance(link, ClientConnection)
         return link
 
-    async def _exchanged(self, link: Answering, authority: str, request: bytes) -> Response:
+    async def _exchange(self, link: ClientConnection, authority: str, request: bytes) -> Response:
         try:
-            response = await link.ask(request)
+            response = await link.request(request)
         except BaseException:
             link.transport.abort()  # a late response must not be matched to the next request
             raise
@@ -144,7 +144,7 @@ class SimTransport:
             with contextlib.suppress(OSError, TimeoutError):
                 async with timeout(STRAY_S):
                     link = await self._link(authority, STRAY_S)
-                    await self._exchanged(link, authority, request)
+                    await self._exchange(link, authority, request)
 
         delay_s = self._process.world.rng.uniform(0.0, STRAY_S)
         task = self._process.loop.create_task(again(delay_s))
@@ -158,7 +158,7 @@ class SimTransport:
         self._idle.clear()
 
 
-def _written(
+def _encode_request(
     method: str, target: str, host: str, headers: Mapping[str, str], body: bytes | None
 ) -> bytes:
     lines = [f"{method} {target} HTTP/1.1", f"Host: {host}"]
@@ -168,7 +168,7 @@ def _written(
     return "\r\n".join([*lines, "", ""]).encode() + (body or b"")
 
 
-def _parsed(received: bytes) -> tuple[Response, bytes] | None:
+def _parse_response(received: bytes) -> tuple[Response, bytes] | None:
     """Return the first response and the remaining bytes, or None if it is incomplete."""
     head, separator, rest = received.partition(b"\r\n\r\n")
     if not separator:

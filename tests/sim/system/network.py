@@ -24,14 +24,14 @@ class _Listening(asyncio.AbstractServer):
 
     sockets: tuple[Any, ...] = ()
 
-    def __init__(self, wires: "Wires", address: tuple[str, int], process: Process) -> None:
-        self._wires = wires
+    def __init__(self, network: "SimNetwork", address: tuple[str, int], process: Process) -> None:
+        self._network = network
         self._address = address
         self.process = process
 
     def close(self) -> None:
-        if self._wires.listening.get(self._address, (None, None))[0] is self:
-            del self._wires.listening[self._address]
+        if self._network.listening.get(self._address, (None, None))[0] is self:
+            del self._network.listening[self._address]
 
     async def start_serving(self) -> None:
         """Do nothing: the server accepts connections from its creation."""
@@ -43,9 +43,9 @@ class _Listening(asyncio.AbstractServer):
 class End(asyncio.Transport):
     """One endpoint of a connection."""
 
-    def __init__(self, wires: "Wires", process: Process, peer: Machine) -> None:
+    def __init__(self, network: "SimNetwork", process: Process, peer: Machine) -> None:
         super().__init__()
-        self._wires = wires
+        self._network = network
         self.process = process
         self.peer_machine = peer
         self.address: tuple[str, int] | None = None
@@ -100,7 +100,7 @@ class End(asyncio.Transport):
             self.protocol.eof_received()
             if not self.is_over:
                 self.is_over = True
-                self._wires.post(self, END)
+                self._network.post(self, END)
                 self.protocol.connection_lost(None)
         else:
             self.is_over = True
@@ -110,7 +110,7 @@ class End(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         if not self.is_over and data:
-            self._wires.post(self, bytes(data))
+            self._network.post(self, bytes(data))
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
@@ -118,7 +118,7 @@ class End(asyncio.Transport):
     def _leave(self, item: str) -> None:
         if not self.is_over:
             self.is_over = True
-            self._wires.post(self, item)
+            self._network.post(self, item)
             if self.protocol is not None:
                 self.process.loop.call_soon(self.protocol.connection_lost, None)
 
@@ -158,7 +158,7 @@ class End(asyncio.Transport):
         pass
 
 
-class Wires:
+class SimNetwork:
     """All connections. A direction between two machines can be cut, lossy or slow."""
 
     def __init__(self, world: World, delay_s: tuple[float, float]) -> None:
@@ -188,16 +188,16 @@ class Wires:
             raise OSError(98, "address already in use")
         server = _Listening(self, (host, port), process)
         self.listening[host, port] = (server, came)
-        process.gone.append(server.close)
+        process.on_exit.append(server.close)
         return server
 
     def dial(self, process: Process, host: str, port: int) -> "asyncio.Future[Any]":
         """Connect or fail with ConnectionRefusedError. Stays pending during a partition."""
         future: asyncio.Future[Any] = process.loop.create_future()
-        self._knock(process, (host, port), future)
+        self._send_syn(process, (host, port), future)
         return future
 
-    def _knock(
+    def _send_syn(
         self, process: Process, address: tuple[str, int], future: "asyncio.Future[Any]"
     ) -> None:
         if future.done() or not process.is_alive:
@@ -205,28 +205,28 @@ class Wires:
         here, there = process.machine.name, self.hosts[address[0]].name
         is_cut = (here, there) in self.blocked or (there, here) in self.blocked
         if is_cut or address in self.closed_ports:
-            self.world.after(SYN_AGAIN_S, self._knock, process, address, future)
+            self.world.after(SYN_AGAIN_S, self._send_syn, process, address, future)
         else:
-            self.world.after(self._transit_s(here, there), self._knocked, process, address, future)
+            self.world.after(self._transit_s(here, there), self._on_syn, process, address, future)
 
-    def _knocked(
+    def _on_syn(
         self, process: Process, address: tuple[str, int], future: "asyncio.Future[Any]"
     ) -> None:
         machine = self.hosts[address[0]]
         back_s = self._transit_s(machine.name, process.machine.name)
-        found = self.listening.get(address)
-        if found is None:
-            refused = ConnectionRefusedError(111, "connection refused")
-            self.world.after(back_s, process.receive, _settle, future, None, refused)
+        stored = self.listening.get(address)
+        if stored is None:
+            error = ConnectionRefusedError(111, "connection refused")
+            self.world.after(back_s, process.receive, _settle, future, None, error)
             return
-        server, came = found
+        server, came = stored
         mine, theirs = End(self, process, machine), End(self, server.process, process.machine)
         mine.other, theirs.other = theirs, mine
         theirs.address = address
         for end in (mine, theirs):
             if end.process not in self._ends:
                 self._ends[end.process] = {}
-                end.process.gone.append(lambda gone=end.process: self._process_gone(gone))
+                end.process.on_exit.append(lambda gone=end.process: self._process_gone(gone))
             self._ends[end.process][end] = None
         theirs.last_s = self.world.now + back_s
         server.process.receive(came, theirs, is_io=True)
@@ -300,11 +300,11 @@ class Wires:
                 self.world.rng.uniform(0.0, 0.05), side.process.receive, side.take, RESET
             )
 
-    def sever_between(self, one: str, other: str) -> None:
+    def sever_between(self, first: str, other: str) -> None:
         """Break all connections between two machines."""
         for ends in list(self._ends.values()):
             for end in list(ends):
-                if {end.process.machine.name, end.peer_machine.name} == {one, other}:
+                if {end.process.machine.name, end.peer_machine.name} == {first, other}:
                     self.sever(end)
 
     def _process_gone(self, process: Process) -> None:

@@ -13,12 +13,12 @@ from typing import Final
 from shard_coordinator import Operator, errors
 from shard_coordinator.transfer.records import ShardRecord
 from tests.sim.faults import Event
+from tests.sim.system.config import SimConfig
 from tests.sim.system.loop import Machine
-from tests.sim.system.mix import Mix
-from tests.sim.system.programs import NAMESPACE, Order
+from tests.sim.system.programs import NAMESPACE, Action
 
 # How likely a seed is to use each action, and how often it then does.
-ORDERS: Final = {
+ACTIONS: Final = {
     "drain": 3,
     "undrain": 2,
     "brief_drain": 3,
@@ -41,62 +41,64 @@ ORDERS: Final = {
     "backup": 0.5,
     "restore": 2,
 }
-WHY: Final = "sim"
+REASON: Final = "sim"
 
 
-class Orders:
+class OperatorActions:
     """Turns script lines into actions, and remembers what must be reverted."""
 
-    def __init__(self, keys: Sequence[str], mix: Mix, machine: Machine, folder: Path) -> None:
+    def __init__(
+        self, keys: Sequence[str], config: SimConfig, machine: Machine, folder: Path
+    ) -> None:
         self.may_lengthen_lease = True
         """False if state may be lost. A recovery does not wait for a lease that only the lost
         entries allowed, which is a documented limit."""
         self._keys = keys
-        self._mix = mix
+        self._config = config
         self._machine = machine
         self._backup = folder / "backup"
         self._marked: dict[str, None] = {}
         """The shards that may be pinned or parked."""
         self._has_restored = False
 
-    def of(self, event: Event) -> Order:
+    def of(self, event: Event) -> Action:
         """Return a script line's action, on one of its executors or a shard chosen by `share`."""
         name, to = event.names or ("", "")
         key, span_s = self._keys[int(event.share * len(self._keys))], event.span_s
         if event.kind in ("pin", "brief_pin", "park"):
             self._marked[key] = None
-        orders: dict[str, Order] = {
-            "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=WHY, force=True),
+        actions: dict[str, Action] = {
+            "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=REASON, force=True),
             "undrain": lambda o: o.undrain_executor(NAMESPACE, name),
             "brief_drain": lambda o: o.drain_executor(
-                NAMESPACE, name, reason=WHY, force=True, expires_in_s=max(1.0, span_s)
+                NAMESPACE, name, reason=REASON, force=True, expires_in_s=max(1.0, span_s)
             ),
             "cordon": lambda o: o.cordon_executor(NAMESPACE, name),
             "uncordon": lambda o: o.uncordon_executor(NAMESPACE, name),
-            "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=WHY, force=True),
+            "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=REASON, force=True),
             "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
-            "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=WHY),
+            "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=REASON),
             "move_many": lambda o: self._move_many(o, event),
-            "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=WHY),
+            "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=REASON),
             "brief_pin": lambda o: o.pin_shard(
-                NAMESPACE, key, to, reason=WHY, expires_in_s=max(1.0, span_s)
+                NAMESPACE, key, to, reason=REASON, expires_in_s=max(1.0, span_s)
             ),
             "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
-            "park": lambda o: o.drain_shard(NAMESPACE, key, reason=WHY),
+            "park": lambda o: o.drain_shard(NAMESPACE, key, reason=REASON),
             "unpark": lambda o: o.undrain_shard(NAMESPACE, key),
             "retire": lambda o: o.retire_shard(NAMESPACE, key),
-            "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=WHY),
+            "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=REASON),
             "lease": lambda o: self._change_lease(o, event),
-            "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=WHY),
+            "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=REASON),
             "import": lambda o: self._import(o, event),
             "backup": lambda o: o.save_backup(self._backup, force=True),
             "restore": self._restore,
         }
-        return orders[event.kind]
+        return actions[event.kind]
 
     async def _change_lease(self, operator: Operator, event: Event) -> None:
         is_longer = self.may_lengthen_lease and event.share > 0.6
-        lease_s = self._mix.lease_s * (1.5 if is_longer else 0.5)
+        lease_s = self._config.lease_s * (1.5 if is_longer else 0.5)
         fields = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
         await operator.change_policy(NAMESPACE, fields)
 
@@ -105,7 +107,7 @@ class Orders:
         keys = random.Random(event.share).sample(self._keys, min(6, ceil(len(self._keys) / 3)))
         for key in keys:
             with contextlib.suppress(errors.Refused):
-                await operator.move_shard(NAMESPACE, key, event.names[1], reason=WHY)
+                await operator.move_shard(NAMESPACE, key, event.names[1], reason=REASON)
 
     async def _import(self, operator: Operator, event: Event) -> None:
         """Import some shards in random order, with preferred owners and pins of one expiry."""
@@ -117,8 +119,8 @@ class Orders:
         for key in keys:
             owner = rng.choice(event.names)
             pin = {"pin": owner, "pin_until_ms": until_ms} if rng.random() < 0.7 else {}
-            records.append(ShardRecord(key, owner, temporary=self._mix.is_open or None, **pin))
-        await operator.import_shards(NAMESPACE, records, join_timeout_s=self._mix.lease_s)
+            records.append(ShardRecord(key, owner, temporary=self._config.is_open or None, **pin))
+        await operator.import_shards(NAMESPACE, records, join_timeout_s=self._config.lease_s)
 
     async def _restore(self, operator: Operator) -> None:
         if self._backup.exists():
@@ -130,10 +132,10 @@ class Orders:
         if self._has_restored:
             await self._restore(operator)
 
-    def reverting(self, executors: Sequence[str]) -> list[list[Order]]:
+    def reverting(self, executors: Sequence[str]) -> list[list[Action]]:
         """Return the steps that revert every action."""
 
-        def each(verbs: Sequence[str], names: Sequence[str]) -> list[Order]:
+        def each(verbs: Sequence[str], names: Sequence[str]) -> list[Action]:
             return [
                 lambda o, verb=verb, name=name: getattr(o, verb)(NAMESPACE, name)
                 for name in names
@@ -144,5 +146,5 @@ class Orders:
         return [
             [self._finish_restore],
             each(verbs, executors) + each(("unpin_shard", "undrain_shard"), list(self._marked)),
-            [lambda o: o.change_policy(NAMESPACE, self._mix.policy)],
+            [lambda o: o.change_policy(NAMESPACE, self._config.policy)],
         ]

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Final
 
+from tests.sim.system.lookups import USE_S
 from tests.sim.system.programs import NAMESPACE
-from tests.sim.system.visitor import USE_S
 
 BOOT_S: Final = 2.0
 """All processes have started by this time."""
@@ -17,7 +17,7 @@ IDLE_TTLS_S: Final = (0.5, 1.0, 2.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Mix:
+class SimConfig:
     """The random parameters of one seed."""
 
     delay_s: tuple[float, float]
@@ -103,11 +103,11 @@ class Mix:
         return 6.0 + leases * self.lease_s + ending_s
 
 
-def draw_mix(seed: int) -> Mix:
+def draw_config(seed: int) -> SimConfig:
     """Draw the parameters of a seed."""
     rng = random.Random(f"system mix {seed}")
     lease_s = rng.choice([1.0, 2.0, 3.0])
-    return Mix(
+    return SimConfig(
         # A heartbeat and its probe take up to six hops, which must fit in a quarter of the lease.
         delay_s=rng.choice(
             [(0.0002, 0.002), (0.0002, 0.002), (0.001, 0.02), (0.001, lease_s / 40)]
@@ -138,12 +138,12 @@ def draw_mix(seed: int) -> Mix:
     )
 
 
-def namespace_table(mix: Mix) -> str:
+def namespace_table(config: SimConfig) -> str:
     """Return the namespace's entry for the node settings."""
     return f"""
 [namespaces.{NAMESPACE}]
-{mix.kind_settings}
-policy = {_inline(mix.policy)}
+{config.kind_settings}
+policy = {_inline(config.policy)}
 """
 
 
@@ -151,5 +151,5 @@ def _inline(value: object) -> str:
     if isinstance(value, list):
         return f"[{', '.join(map(_inline, value))}]"
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {_inline(one)}" for key, one in value.items()) + " }"
+        return "{ " + ", ".join(f"{key} = {_inline(item)}" for key, item in value.items()) + " }"
     return str(value).lower() if isinstance(value, bool) else repr(value)

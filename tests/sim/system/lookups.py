@@ -19,21 +19,21 @@ USE_S: Final = 1.5
 """The longest request."""
 
 
-class Visitor(Program):
+class LookupWorkload(Program):
     """Looks up random keys during the faults, and then each key once."""
 
     keys: Sequence[str] = ()
-    is_calm: Callable[[], bool]
+    have_faults_ended: Callable[[], bool]
     is_done = False
 
     async def live(self, process: Process, rng: random.Random) -> None:
         common = {"rng": rng, "transport": self.transport(process)}
-        clock, endpoints = self.machine.monotonic, self.around.endpoints
+        clock, endpoints = self.machine.monotonic, self.context.endpoints
         router = Router(endpoints, namespace=NAMESPACE, clock=clock, **common)
         operator = Operator(endpoints, monotonic=clock, **common)
 
         async def visit(key: str) -> None:
-            while not self.is_calm():
+            while not self.have_faults_ended():
                 await asyncio.sleep(rng.uniform(0.0, 2.0))
                 with contextlib.suppress(ShardCoordinatorError):
                     await router.lookup(key, timeout_s=2.0)

@@ -13,7 +13,7 @@ class Violation(AssertionError):  # noqa: N818 - what a checker raises
     """An invariant was violated. The message says which one and where."""
 
 
-class Ledger:
+class ConsensusChecker:
     """A record of all leaders, applied entries and client responses."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Ledger:
         self.lost_from: int | None = None
         """The first index of the latest loss of committed entries."""
 
-    def loses_majority(self, index: int, term: int) -> None:
+    def record_majority_loss(self, index: int, term: int) -> None:
         """Forget what no surviving node knows: entries above `index` and terms above `term`."""
         if max(self.entries) > index:
             self.lost_from = index + 1
@@ -40,25 +40,25 @@ class Ledger:
         self.recoveries = {i for i in self.recoveries if i <= index}
         self.acknowledged = {c: i for c, i in self.acknowledged.items() if i <= index}
         self.highest_acknowledged = min(self.highest_acknowledged, index)
-        self.leaders = {t: life for t, life in self.leaders.items() if t <= term}
+        self.leaders = {t: node_id for t, node_id in self.leaders.items() if t <= term}
         self.ready_s = {t: at for t, at in self.ready_s.items() if t <= term}
 
-    def leads(self, life: str, term: int) -> None:
+    def check_leader(self, node_id: str, term: int) -> None:
         """Check that only one process ever leads a term."""
-        former = self.leaders.setdefault(term, life)
-        if former != life:
-            raise Violation(f"two leaders in term {term}: {former} and {life}")
+        previous = self.leaders.setdefault(term, node_id)
+        if previous != node_id:
+            raise Violation(f"two leaders in term {term}: {previous} and {node_id}")
 
     def is_ready(self, term: int, now_s: float) -> None:
         """Record when a term's leader became able to commit."""
         self.ready_s.setdefault(term, now_s)
 
-    def applied(self, life: str, index: int, entry: Any) -> None:
+    def applied(self, node_id: str, index: int, entry: Any) -> None:
         """Check that the entry applied at an index never changes."""
-        former = self.entries.setdefault(index, entry)
-        if former != entry:
+        previous = self.entries.setdefault(index, entry)
+        if previous != entry:
             raise Violation(
-                f"{life} replaces the committed entry {index}: {former!r:.60} by {entry!r:.60}"
+                f"{node_id} replaces the committed entry {index}: {previous!r:.60} by {entry!r:.60}"
             )
         members, _ = decode_entry(entry[0])
         if members is not None and members.version > self.members.version:
@@ -66,41 +66,45 @@ class Ledger:
                 raise Violation(f"entry {index} changes more than one voter")
             self.members = members
 
-    def reports_loss(self, life: str) -> None:
+    def check_loss_reported(self, node_id: str) -> None:
         """Check that a loss of committed entries was reported before any request is served."""
         if self.lost_from is not None and max(self.recoveries, default=0) < self.lost_from:
-            raise Violation(f"{life} serves without reporting the loss of entry {self.lost_from}")
+            raise Violation(
+                f"{node_id} serves without reporting the loss of entry {self.lost_from}"
+            )
 
-    def holds(self, life: str, index: int, digest: bytes) -> None:
+    def check_state_hash(self, node_id: str, index: int, digest: bytes) -> None:
         """Check that nodes at the same applied index have the same state."""
         if self.hashes.setdefault(index, digest) != digest:
-            raise Violation(f"{life} holds another state than others at index {index}")
+            raise Violation(f"{node_id} holds another state than others at index {index}")
 
-    def acknowledges(self, command: int, index: int) -> None:
+    def record_acknowledged(self, command: int, index: int) -> None:
         """Record a response that a command was applied at this index."""
         self.acknowledged[command] = index
         self.highest_acknowledged = max(self.highest_acknowledged, index)
 
-    def refuses(self, command: int) -> None:
+    def record_refused(self, command: int) -> None:
         """Record a response that a command will never be applied."""
         self.refused.add(command)
 
-    def confirms(
-        self, life: str, term: int, *, asked_s: float, must_hold: int, applied: int
+    def check_confirmation(
+        self, node_id: str, term: int, *, asked_s: float, must_hold: int, applied: int
     ) -> None:
         """Check that a confirmed leader was current and up to date when the request began."""
         later = [t for t, at in self.ready_s.items() if t > term and at < asked_s]
         if later:
-            raise Violation(f"{life} confirmed term {term} when term {min(later)} was leading")
+            raise Violation(f"{node_id} confirmed term {term} when term {min(later)} was leading")
         if applied < must_hold:
-            raise Violation(f"{life} confirmed at {applied}, but {must_hold} was acknowledged")
+            raise Violation(f"{node_id} confirmed at {applied}, but {must_hold} was acknowledged")
         self.confirmed_terms += 1
 
-    def settles(self, life: str, commands: set[int]) -> None:
+    def check_final_commands(self, node_id: str, commands: set[int]) -> None:
         """Check that the final state has every acknowledged command and no rejected one."""
         missing = sorted(set(self.acknowledged) - commands)
         if missing:
-            raise Violation(f"{life} lost {len(missing)} acknowledged commands, first {missing[0]}")
+            raise Violation(
+                f"{node_id} lost {len(missing)} acknowledged commands, first {missing[0]}"
+            )
         present = sorted(self.refused & commands)
         if present:
-            raise Violation(f"{life} applied the refused command {present[0]}")
+            raise Violation(f"{node_id} applied the refused command {present[0]}")

@@ -6,34 +6,34 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.node import Node
 from tests.sim.system.alarms import false_alarm
-from tests.sim.system.nodes import NodePlace
+from tests.sim.system.lookups import DECLARED, LookupWorkload
+from tests.sim.system.nodes import NodeHost
+from tests.sim.system.ownership import OwnershipChecker
 from tests.sim.system.programs import (
     NAMESPACE,
     ExecutorProgram,
     OperatorProgram,
     RouterProgram,
 )
-from tests.sim.system.visitor import DECLARED, Visitor
-from tests.sim.system.witness import Witness
 
 
-class Calm:
+class ConvergenceChecker:
     """Inspects the whole system without advancing time."""
 
     def __init__(
         self,
-        nodes: Mapping[str, NodePlace],
+        nodes: Mapping[str, NodeHost],
         executors: Mapping[str, ExecutorProgram],
         routers: Mapping[str, RouterProgram],
         operator: OperatorProgram,
-        witness: Witness,
+        checker: OwnershipChecker,
     ) -> None:
         self._nodes = nodes
         self._executors = executors
         self._routers = routers
         self._operator = operator
-        self._witness = witness
-        self.visitor: Visitor | None = None
+        self._checker = checker
+        self.lookups: LookupWorkload | None = None
         """Set in an open namespace."""
 
     def leader(self) -> Node | None:
@@ -43,7 +43,7 @@ class Calm:
 
     def highest_term(self) -> int:
         """Return the highest term among running nodes."""
-        nodes = [place.node for place in self._nodes.values() if place.node]
+        nodes = [host.node for host in self._nodes.values() if host.node]
         return max((node.consensus.status().term for node in nodes), default=0)
 
     def namespace(self) -> NamespaceState | None:
@@ -51,26 +51,26 @@ class Calm:
         leader = self.leader()
         return None if leader is None else leader.store.state.namespaces.get(NAMESPACE)
 
-    def lacks(self) -> str | None:
+    def unmet_condition(self) -> str | None:
         """Return why the system has not converged, or None if it has."""
         if not self._operator.is_undone:
             return "the operator has not reverted its actions"
         if self.leader() is None:
             return "there is not one leader"
-        if not all(place.is_admitted for place in self._nodes.values() if place.is_member):
+        if not all(host.is_admitted for host in self._nodes.values() if host.is_member):
             return "a node is not admitted"
         if (namespace := self.namespace()) is None:
             return "there is no namespace"
         return (
-            self._lacks_owners(namespace)
-            or self._lacks_agreement(namespace)
-            or self._lacks_retirements(namespace)
+            self._check_owners(namespace)
+            or self._check_agreement(namespace)
+            or self._check_retirements(namespace)
         )
 
-    def _lacks_retirements(self, namespace: NamespaceState) -> str | None:
-        if self.visitor is None:
+    def _check_retirements(self, namespace: NamespaceState) -> str | None:
+        if self.lookups is None:
             return None
-        if not self.visitor.is_done:
+        if not self.lookups.is_done:
             return "a key was not served again"
         keys = sorted(namespace.shards)
         return None if keys == [DECLARED] else f"the remaining shards are {keys}"
@@ -79,10 +79,10 @@ class Calm:
         """Whether a converged system may leave this shard without an owner."""
         return False
 
-    def _lacks_owners(self, namespace: NamespaceState) -> str | None:
+    def _check_owners(self, namespace: NamespaceState) -> str | None:
         if set(namespace.executors) != set(self._executors):
             return f"executors {sorted(namespace.executors)}"
-        acting = self._witness.acting()
+        acting = self._checker.acting()
         for key, shard in sorted(namespace.shards.items()):
             if key in namespace.in_flight:
                 return f"the handoff of {key} is open: {shard}"
@@ -94,11 +94,9 @@ class Calm:
                 return f"{key} runs as {acting.get(key)}, not as {shard}"
         return None
 
-    def _lacks_agreement(self, namespace: NamespaceState) -> str | None:
+    def _check_agreement(self, namespace: NamespaceState) -> str | None:
         applied = {
-            place.node.consensus.status().applied_index
-            for place in self._nodes.values()
-            if place.node
+            host.node.consensus.status().applied_index for host in self._nodes.values() if host.node
         }
         if len(applied) != 1:
             return f"nodes are at {sorted(applied)}"
@@ -114,14 +112,12 @@ class Calm:
                 return f"the table of {program.name} is another one"
         return None
 
-    def judge(self, faults: Iterable[str]) -> None:
+    def check_final_state(self, faults: Iterable[str]) -> None:
         """Check that all nodes have the same final state and that no alarm was false."""
-        digests = {
-            place.node.store._machine.digest() for place in self._nodes.values() if place.node
-        }
+        digests = {host.node.store._machine.digest() for host in self._nodes.values() if host.node}
         if len(digests) != 1:
-            self._witness.fail("the states differ at one index")
+            self._checker.fail("the states differ at one index")
         namespace = self.namespace()
-        alarm = namespace and false_alarm(namespace, faults, self._witness.late_stops)
+        alarm = namespace and false_alarm(namespace, faults, self._checker.late_stops)
         if alarm:
-            self._witness.fail(alarm)
+            self._checker.fail(alarm)

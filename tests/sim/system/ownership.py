@@ -19,7 +19,7 @@ LINES_MAX: Final = 400
 
 
 @dataclass(eq=False, slots=True)
-class Life:
+class ShardRun:
     """One run of a shard in one process, as seen by its callbacks."""
 
     process: Process
@@ -33,7 +33,7 @@ class Life:
     """One for each loop iteration in which the started shard could act."""
 
 
-class Witness:
+class OwnershipChecker:
     """Observes every process that may act on shards."""
 
     def __init__(self, world: World) -> None:
@@ -47,8 +47,8 @@ class Witness:
         """The shards that started while a running process had not finished stopping them."""
         self.lines: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
-        self._lives: dict[str, dict[Life, None]] = {}
-        self._of: dict[Process, dict[Life, None]] = {}
+        self._runs_by_key: dict[str, dict[ShardRun, None]] = {}
+        self._runs_by_process: dict[Process, dict[ShardRun, None]] = {}
         self._epochs: dict[str, tuple[int, Process]] = {}
         """The highest epoch at which each shard was started, and by which process."""
         self._fences: dict[str, int] = {}
@@ -60,34 +60,34 @@ class Witness:
         """A hash of the recorded history. The same seed gives the same digest."""
         return self._digest.hexdigest()
 
-    def fail(self, what: str) -> None:
+    def fail(self, message: str) -> None:
         """Record a violation. Only the first is kept."""
         if self.violation is None:
-            self.violation = f"{self.world.now:.3f} s: {what}"
-            self.note(f"VIOLATION {what}")
+            self.violation = f"{self.world.now:.3f} s: {message}"
+            self.log(f"VIOLATION {message}")
 
-    def went_back(self, what: str) -> None:
+    def record_epoch_regression(self, message: str) -> None:
         """Record that an epoch decreased or was used twice."""
         if not self.epochs_may_drop:
-            self.fail(what)
+            self.fail(message)
 
-    def note(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Append a line to the history."""
-        told = f"{self.world.now:.6f} {line}"
-        self._digest.update(told.encode())
-        self.lines.append(told)
+        entry = f"{self.world.now:.6f} {line}"
+        self._digest.update(entry.encode())
+        self.lines.append(entry)
         if len(self.lines) > LINES_MAX:
             del self.lines[: LINES_MAX // 2]
 
     # Reports from callbacks.
 
-    def begins(self, process: Process, executor: str, shard: Shard) -> Life:
+    def record_start(self, process: Process, executor: str, shard: Shard) -> ShardRun:
         """Record a call of `on_start` and check that no other owner conflicts with it."""
         key, epoch = shard.key, shard.epoch
-        self.note(f"{process.name} starts {key} under {epoch}")
+        self.log(f"{process.name} starts {key} under {epoch}")
         self.starts += 1
-        lives = self._lives.setdefault(key, {})
-        for other in list(lives):
+        runs = self._runs_by_key.setdefault(key, {})
+        for other in list(runs):
             if other.is_over or other.shard is shard:
                 continue
             if other.process is process:
@@ -101,111 +101,113 @@ class Witness:
                 )
         highest, where = self._epochs.get(key, (0, process))
         if epoch < highest or (epoch == highest and where is not process):
-            self.went_back(
+            self.record_epoch_regression(
                 f"{process.name} starts {key} under {epoch} after {highest} on {where.name}"
             )
         self._epochs[key] = (max(epoch, highest), process)
         if self._owner.setdefault(key, executor) != executor:
             self.moves += 1
             self._owner[key] = executor
-        life = next((life for life in lives if life.shard is shard), None)
-        if life is None:
-            life = Life(process, executor, shard)
-            lives[life] = None
-            self._of.setdefault(process, {})[life] = None
-        life.is_over = False
-        return life
+        run = next((shard_run for shard_run in runs if shard_run.shard is shard), None)
+        if run is None:
+            run = ShardRun(process, executor, shard)
+            runs[run] = None
+            self._runs_by_process.setdefault(process, {})[run] = None
+        run.is_over = False
+        return run
 
-    def started(self, life: Life) -> None:
+    def started(self, run: ShardRun) -> None:
         """Record that `on_start` has finished."""
-        life.is_started = True
-        self.note(f"{life.process.name} runs {life.shard.key}")
+        run.is_started = True
+        self.log(f"{run.process.name} runs {run.shard.key}")
 
-    def ends(self, life: Life) -> None:
+    def record_end(self, run: ShardRun) -> None:
         """Record that a shard's last callback is about to return."""
-        self.note(f"{life.process.name} stopped {life.shard.key}")
-        life.is_over = True
+        self.log(f"{run.process.name} stopped {run.shard.key}")
+        run.is_over = True
 
-    def life_of(self, process: Process, shard: Shard) -> Life | None:
+    def run_of(self, process: Process, shard: Shard) -> ShardRun | None:
         """Return the record for a shard handle."""
-        return next((one for one in self._of.get(process, {}) if one.shard is shard), None)
+        return next(
+            (run for run in self._runs_by_process.get(process, {}) if run.shard is shard), None
+        )
 
-    def is_gone(self, process: Process) -> None:
+    def record_exit(self, process: Process) -> None:
         """Record that a process has exited and no longer acts on any shard."""
-        for life in self._of.pop(process, {}):
-            life.is_over = True
-            self._lives[life.shard.key].pop(life, None)
+        for run in self._runs_by_process.pop(process, {}):
+            run.is_over = True
+            self._runs_by_key[run.shard.key].pop(run, None)
 
     # Checks after each loop iteration of a process.
 
-    def look(self, process: Process) -> None:
+    def check(self, process: Process) -> None:
         """Check for concurrent owners, stale epochs, and acting after the last callback."""
-        mine = self._of.get(process)
-        if not mine:
+        runs = self._runs_by_process.get(process)
+        if not runs:
             return
-        for life in list(mine):
-            shard = life.shard
+        for run in list(runs):
+            shard = run.shard
             if not shard.may_act():
-                if life.is_over:
-                    del mine[life]
-                    del self._lives[shard.key][life]
+                if run.is_over:
+                    del runs[run]
+                    del self._runs_by_key[shard.key][run]
                 continue
-            if life.is_over:
+            if run.is_over:
                 self.fail(f"{process.name} may act on {shard.key} although its callbacks are over")
-            life.increments += life.is_started
-            self._check_alone(life)
+            run.increments += run.is_started
+            self._check_alone(run)
             fence = self._fences.get(shard.key, 0)
             if shard.epoch < fence:
-                self.went_back(
+                self.record_epoch_regression(
                     f"{process.name} acts on {shard.key} under {shard.epoch} after {fence}"
                 )
             self._fences[shard.key] = max(fence, shard.epoch)
 
-    def _check_alone(self, life: Life) -> None:
-        for other in self._lives[life.shard.key]:
-            if other is not life and other.process.is_alive and other.shard.may_act():
+    def _check_alone(self, run: ShardRun) -> None:
+        for other in self._runs_by_key[run.shard.key]:
+            if other is not run and other.process.is_alive and other.shard.may_act():
                 self.fail(
-                    f"{life.process.name} (epoch {life.shard.epoch}) and {other.process.name} "
-                    f"(epoch {other.shard.epoch}) may both act on {life.shard.key}"
+                    f"{run.process.name} (epoch {run.shard.epoch}) and {other.process.name} "
+                    f"(epoch {other.shard.epoch}) may both act on {run.shard.key}"
                 )
 
     def acting(self) -> dict[str, tuple[str, int]]:
         """Map each running shard that may act now to its executor and epoch."""
         return {
-            key: (life.executor, life.shard.epoch)
-            for key, lives in self._lives.items()
-            for life in lives
-            if life.is_started and not life.is_over and life.shard.may_act()
+            key: (run.executor, run.shard.epoch)
+            for key, runs in self._runs_by_key.items()
+            for run in runs
+            if run.is_started and not run.is_over and run.shard.may_act()
         }
 
 
-class TableWatch:
+class TableChecker:
     """Checks that a router's cursor and shard epochs never decrease."""
 
-    def __init__(self, witness: Witness, name: str) -> None:
-        self._witness = witness
+    def __init__(self, checker: OwnershipChecker, name: str) -> None:
+        self._checker = checker
         self._name = name
         self._cluster_id = ""
         self._revision = -1
         self._epochs: dict[str, int] = {}
         self.router: Callable[[], Router | None] = lambda: None
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check the table after a change."""
         router = self.router()
         if router is None or router.cursor is None:
             return
         cursor = router.cursor
         if cursor.cluster_id == self._cluster_id and cursor.revision < self._revision:
-            self._witness.fail(
+            self._checker.fail(
                 f"the table of {self._name} went back to {cursor.revision} from {self._revision}"
             )
         self._cluster_id, self._revision = cursor.cluster_id, cursor.revision
         for key, owner in router.owners().items():
             known = self._epochs.get(key, 0)
             if owner.epoch < known:
-                self._witness.went_back(
+                self._checker.record_epoch_regression(
                     f"{self._name} is told epoch {owner.epoch} of {key} after {known}"
                 )
             self._epochs[key] = owner.epoch
-        self._witness.note(f"{self._name} is at {cursor.revision}")
+        self._checker.log(f"{self._name} is at {cursor.revision}")
