@@ -16,6 +16,7 @@ import random
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
@@ -50,7 +51,7 @@ class Group(msgspec.Struct, frozen=True):
     namespace: str
     executors: int
     source: str = "127.0.0.1"
-    """The loopback address to connect from."""
+    """The first executor's loopback address. Each has its own, as it would in production."""
     shard_load: float = 0.005123456789012345
     """The load of every shard. Each executor has a capacity of 1."""
     join_s: float = 4.0
@@ -86,13 +87,14 @@ class SimulatedExecutor:
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
         self._rng = random.Random(self._path)
+        source = str(IPv4Address(group.source) + number)
         self._heartbeats = Client(
             group.heartbeat_urls or group.urls,
             self._rng,
-            source=group.source,
+            source=source,
             follows_leader=not group.heartbeat_urls,
         )
-        self._polls = Client(group.urls, self._rng, source=group.source)
+        self._polls = Client(group.urls, self._rng, source=source)
         self._tasks: list[asyncio.Task[None]] = []
         self._joined = asyncio.Event()
         self._sequence = 0
