@@ -1,12 +1,16 @@
-"""The code blocks of docs/fencing.md, and tokens to call them with."""
+"""The code blocks of docs/fencing.md, the fence's migration, and tokens to call them with."""
 
 import re
 from pathlib import Path
 
 from shard_coordinator.fencing import Token
 
-PAGE = (Path(__file__).parents[3] / "docs" / "fencing.md").read_text()
+DOCS = Path(__file__).parents[3] / "docs"
+PAGE = (DOCS / "fencing.md").read_text()
 BLOCKS = dict(re.findall(r"```(?:python|sql) (\w+)\n(.*?)```", PAGE, re.DOTALL))
+(MIGRATION,) = re.findall(
+    r"```sql migration\n(.*?)```", (DOCS / "upgrade.md").read_text(), re.DOTALL
+)
 
 
 def example(name, **variables):

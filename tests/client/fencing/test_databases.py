@@ -9,7 +9,7 @@ import pytest
 from shard_coordinator import FencedOut
 from shard_coordinator.fencing import SqlFence
 from tests.client.fencing.clients import WrappedCursor, on
-from tests.client.fencing.examples import BLOCKS, token
+from tests.client.fencing.examples import MIGRATION, token
 
 RELEASED_SCHEMA = (
     "CREATE TABLE IF NOT EXISTS shard_fence (namespace VARCHAR(63) NOT NULL,"
@@ -138,7 +138,7 @@ def test_the_migration_keeps_epochs_and_separates_keys(db, charset):
     db.admit(token(7, "acmé"))
     with pytest.raises(FencedOut):
         db.admit(token(5, "Acmé"))
-    db.run(BLOCKS["migration"])
+    db.run(MIGRATION)
     with pytest.raises(FencedOut):
         db.admit(token(5, "acmé"))
     assert_keys_are_independent(db)

@@ -13,7 +13,7 @@ from tests.client.fencing.examples import BLOCKS, PAGE, example, token
 
 def test_the_page_has_no_untested_block():
     python = {"sql", "async", "conditional", "redis", "objects", "s3", "service"}
-    assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout", "migration"}
+    assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout"}
     assert PAGE.count("```") == 2 * len(BLOCKS)
 
 
