@@ -32,7 +32,7 @@ UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
 
 def block(section: str, holds: str, page: str = GUIDE) -> str:
     """Return the section's first bash block that contains `holds`."""
-    text = page.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    text = page.split(f"\n## {section}\n")[1].split("\n## ", maxsplit=1)[0]
     return next(one for one in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if holds in one)
 
 
