@@ -13,14 +13,22 @@ from coordinator.metrics.definitions import (
 from coordinator.metrics.namespaces import EXECUTORS_MAX, NAMESPACES_MAX
 
 PAGE = Path(__file__).parents[2] / "docs" / "metrics.md"
+SCOPES = {"": "", "leader only": ", leader only", "leader only, resets each term": ", per term"}
+"""The endings of help texts, and what each adds to the title of its table."""
 
 
 def section(title: str, table: Definitions, suffix: str = "") -> str:
-    rows = [
-        f"| `{name}{suffix}` | {', '.join(f'`{label}`' for label in labels)} | {text} |"
-        for name, (text, labels) in table.items()
-    ]
-    return "\n".join([f"## {title}\n", "| Name | Labels | Description |", "|---|---|---|", *rows])
+    rows: dict[str, list[str]] = {}
+    for name, (text, labels) in table.items():
+        description, _, scope = text.rpartition("; ")
+        if scope not in SCOPES:
+            description, scope = text, ""
+        series = f"{name}{suffix}{{{','.join(labels)}}}".removesuffix("{}")
+        rows.setdefault(title + SCOPES[scope], []).append(f"| `{series}` | {description} |")
+    return "\n\n".join(
+        "\n".join([f"## {heading}\n", "| Series | Description |", "|---|---|", *lines])
+        for heading, lines in rows.items()
+    )
 
 
 def tables() -> str:
