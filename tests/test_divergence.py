@@ -13,7 +13,7 @@ from coordinator.core import commands as c
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
 from coordinator.store.codec import FORMATS, Formats
-from tests.api.nodes import calling
+from tests.api.nodes import api_client
 from tests.client.cli_run import run
 from tests.store.encoding import encode_entry
 from tests.test_upgrade import EVERY, Fleet, same
@@ -42,11 +42,13 @@ class Cluster(Fleet):
             await self.is_ready(name)
         await self.led_by("n1")
         policy = {"initial_hold_s": 0, "lease_ttl_s": 300}
-        assert (await self.ask("n1", "PUT", JOBS, {"kind": "open", "policy": policy})).status == 201
+        assert (
+            await self.request("n1", "PUT", JOBS, {"kind": "open", "policy": policy})
+        ).status == 201
         await close_window(self.nodes.values(), "jobs")
-        async with calling(self.nodes["n1"]) as caller:
+        async with api_client(self.nodes["n1"]) as caller:
             await caller.join(JOBS, "e1", "e2")
-        await self.ask("n1", "POST", f"{JOBS}/balance/pause", {})
+        await self.request("n1", "POST", f"{JOBS}/balance/pause", {})
 
     def jobs(self, name="n1"):
         return self.nodes[name].store.state.namespaces["jobs"]
@@ -62,7 +64,7 @@ class Cluster(Fleet):
         for fields in ({"pin": "e1"}, {"pin": "e1", "pin_until_ms": until_ms}):
             for start in range(0, count, 500):
                 body = {"shards": [{"key": key, **fields} for key in keys[start : start + 500]]}
-                assert (await self.ask("n1", "POST", f"{JOBS}/import", body)).status == 200
+                assert (await self.request("n1", "POST", f"{JOBS}/import", body)).status == 200
             await until(lambda: len(self.jobs().owned("e1")) == count)
         return until_ms
 
@@ -103,7 +105,7 @@ class Cluster(Fleet):
         return await asyncio.to_thread(run, "--endpoints", url, "cluster", "check")
 
     async def status_of(self, name, path):
-        return (await self.ask(name, "GET", path)).status
+        return (await self.request(name, "GET", path)).status
 
 
 @pytest.fixture
@@ -153,7 +155,7 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
 @pytest.mark.usefixtures("_frequent_rounds")
 async def test_equal_nodes_raise_no_alarm_and_keep_their_format(cluster, caplog):
     await cluster.begin()
-    await cluster.ask("n1", "POST", f"{JOBS}/shards", {"keys": ["a", "b"]})
+    await cluster.request("n1", "POST", f"{JOBS}/shards", {"keys": ["a", "b"]})
     await cluster.agrees()
     await cluster.restart_from_snapshot("n2")
     await cluster.upgrade("n1", FORMATS)
@@ -161,7 +163,7 @@ async def test_equal_nodes_raise_no_alarm_and_keep_their_format(cluster, caplog)
     leader = await until(cluster.leader)
     store = cluster.nodes[leader].store
     assert store.state.format == 1
-    shown = (await cluster.ask(leader, "GET", "/v1/cluster")).body["nodes"]
+    shown = (await cluster.request(leader, "GET", "/v1/cluster")).body["nodes"]
     assert [node["has_same_state"] for node in shown if node["node"] != leader] == [True, True]
     await store.execute(c.RecoverCluster(cluster_id="next", epoch_base=1, at_ms=0))
     await cluster.agrees()
@@ -191,7 +193,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
     assert "n1 and n3 have different states" in result.out
     assert "n3 is outvoted" in result.out
     assert [await cluster.status_of(name, "/readyz") for name in ("n2", "n3")] == [200, 503]
-    metrics = (await cluster.ask("n3", "GET", "/metrics")).raw
+    metrics = (await cluster.request("n3", "GET", "/metrics")).raw
     assert b"state_has_diverged 1.0" in metrics
     assert b"state_is_outvoted 1.0" in metrics
 
@@ -220,13 +222,13 @@ async def test_an_outvoted_leader_resigns_and_serves_nothing_of_its_own(cluster)
     await until(lambda: cluster.leader() in ("n2", "n3"))
     assert cluster.comparison("n1").is_outvoted
     await until(lambda: cluster.nodes["n1"].consensus.status().leader == cluster.leader())
-    events = [(await cluster.ask(name, "GET", f"{JOBS}/events")).body for name in ("n1", "n2")]
+    events = [(await cluster.request(name, "GET", f"{JOBS}/events")).body for name in ("n1", "n2")]
     assert events[0] == events[1]
 
     # It is elected when it has the only complete log, but just passes that on.
     await cluster.led_by("n2")
     await cluster.stop("n3")
-    await cluster.ask("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
+    await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
     await cluster.nodes.pop("n2").stop()
     terms_led = cluster.nodes["n1"].store.stats.leaderships
     for path in ("/routing", "/shards/k1/owner", "/executors/e1/assignments?incarnation=e1-a", ""):

@@ -16,7 +16,7 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.node import Node
 from coordinator.store.codec import FORMAT, Formats, encode_snapshot
 from coordinator.store.store import StateMachine
-from tests.api.nodes import calling, ready, settings_of
+from tests.api.nodes import api_client, ready, settings_of
 from tests.clock import StallFreeClock
 from tests.waiting import until
 
@@ -49,12 +49,12 @@ class Fleet:
         await self.is_ready(name)
 
     async def is_ready(self, name):
-        async with calling(self.nodes[name]) as caller:
+        async with api_client(self.nodes[name]) as caller:
             await ready(caller)
 
-    async def ask(self, name, method, path, body=None):
-        async with calling(self.nodes[name]) as caller:
-            return await caller.ask(method, path, body)
+    async def request(self, name, method, path, body=None):
+        async with api_client(self.nodes[name]) as caller:
+            return await caller.request(method, path, body)
 
     def leader(self):
         leading = [name for name, node in self.nodes.items() if node.leader.is_leading]
@@ -96,33 +96,33 @@ async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_nod
 ):
     names = sorted(fleet.settings)
     ns = "/v1/namespaces/upgraded"
-    assert (await fleet.ask("n1", "PUT", ns, {"kind": "open"})).status == 201
-    assert (await fleet.ask("n1", "POST", f"{ns}/balance/pause", {})).status == 200
+    assert (await fleet.request("n1", "PUT", ns, {"kind": "open"})).status == 201
+    assert (await fleet.request("n1", "POST", f"{ns}/balance/pause", {})).status == 200
 
     # Upgrade one node at a time. Old commands keep working.
     for count, name in enumerate(names):
         if count:
             leader = await fleet.led_by(*names[:count])
-            refused = await fleet.ask(leader, "POST", f"{ns}/balance/resume", {})
+            refused = await fleet.request(leader, "POST", f"{ns}/balance/resume", {})
             assert (refused.status, refused.reason) == (409, "conflict")
             assert "Upgrade every node first" in refused.body["detail"]
-            dry = await fleet.ask(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
+            dry = await fleet.request(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
             assert dry.status == 409
         await fleet.upgrade(name)
         declared = {"keys": [f"while {name} was upgraded"]}
-        assert (await fleet.ask(name, "POST", f"{ns}/shards", declared)).status == 201
+        assert (await fleet.request(name, "POST", f"{ns}/shards", declared)).status == 201
         assert fleet.nodes[name].consensus.status().format_in_force == FORMAT
 
     # The format stays unusable while a node is down: it could return with any version.
     leader = await fleet.led_by(*names)
     away = next(name for name in names if name != leader)
     await fleet.stop(away)
-    assert (await fleet.ask(leader, "POST", f"{ns}/balance/resume", {})).status == 409
+    assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 409
     await fleet.start(away, NEW)
     await fleet.is_ready(away)
     leader = await fleet.led_by(*names)
-    assert (await fleet.ask(leader, "POST", f"{ns}/balance/resume", {})).status == 200
-    shown = (await fleet.ask(leader, "GET", "/v1/cluster")).body
+    assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 200
+    shown = (await fleet.request(leader, "GET", "/v1/cluster")).body
     assert shown["format"] == FORMAT + 1
     assert [node["formats"] for node in shown["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
 
@@ -139,7 +139,7 @@ async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_nod
     await until(lambda: is_said(caplog, told))
     await asyncio.sleep(0.5)
     assert not fleet.nodes[away].consensus.status().has_quorum
-    assert (await fleet.ask(away, "GET", "/readyz")).status == 503
+    assert (await fleet.request(away, "GET", "/readyz")).status == 503
     await fleet.upgrade(away)
     await until(lambda: same(fleet))
 

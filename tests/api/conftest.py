@@ -4,7 +4,7 @@ import pytest
 import pytest_asyncio
 
 from coordinator.node import Node
-from tests.api.nodes import Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -20,7 +20,7 @@ async def node() -> AsyncIterator[Node]:
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def api(node: Node) -> AsyncIterator[Caller]:
-    async with calling(node) as caller:
+async def api(node: Node) -> AsyncIterator[ApiClient]:
+    async with api_client(node) as caller:
         await ready(caller)
         yield caller

@@ -24,12 +24,12 @@ class Keys:
     def add(self, label: str, **fields: Any) -> str:
         secret = generate_token()
         self.secrets[label] = secret
-        told = {"sha256": hash_token(secret).hex(), **fields}
-        self._lines[label] = ", ".join(f"{key} = {toml(value)}" for key, value in told.items())
+        entry = {"sha256": hash_token(secret).hex(), **fields}
+        self._lines[label] = ", ".join(f"{key} = {toml(value)}" for key, value in entry.items())
         self.write()
         return secret
 
-    def withdraw(self, label: str) -> None:
+    def revoke(self, label: str) -> None:
         del self._lines[label]
         self.write()
 

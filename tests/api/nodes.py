@@ -62,7 +62,7 @@ def settings_of(count: int = 1, extra: str = "", api_port: int | None = None) ->
 
 
 @dataclass(slots=True)
-class Answer:
+class ApiResponse:
     """A response, checked against the OpenAPI document when it came in."""
 
     status: int
@@ -84,7 +84,7 @@ class Answer:
 
 
 @dataclass(slots=True)
-class Caller:
+class ApiClient:
     """A client of one node that validates every response against the OpenAPI document."""
 
     base: str
@@ -92,7 +92,7 @@ class Caller:
     _counter: int = field(default=0)
     _made: list[str] = field(default_factory=list)
 
-    async def ask(
+    async def request(
         self,
         method: str,
         path: str,
@@ -100,7 +100,7 @@ class Caller:
         *,
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> ApiResponse:
         sent = dict(headers or {})
         if body is not None:
             data = json.dumps(body).encode()
@@ -109,16 +109,16 @@ class Caller:
         async with self.session.request(
             method, URL(self.base + path, encoded=True), data=data, headers=sent
         ) as response:
-            answer = Answer(response.status, response.headers, await response.read())
+            reply = ApiResponse(response.status, response.headers, await response.read())
         # The nodes share this loop, so a slow schema check could cause an election.
-        await asyncio.to_thread(check_answer, method, path, answer)
-        return answer
+        await asyncio.to_thread(check_response, method, path, reply)
+        return reply
 
-    async def get(self, path: str, **headers: str) -> Answer:
-        return await self.ask("GET", path, headers=headers)
+    async def get(self, path: str, **headers: str) -> ApiResponse:
+        return await self.request("GET", path, headers=headers)
 
-    async def post(self, path: str, body: Any = None, **headers: str) -> Answer:
-        return await self.ask("POST", path, {} if body is None else body, headers=headers)
+    async def post(self, path: str, body: Any = None, **headers: str) -> ApiResponse:
+        return await self.request("POST", path, {} if body is None else body, headers=headers)
 
     async def namespace(
         self,
@@ -134,8 +134,8 @@ class Caller:
         body: dict[str, Any] = {"kind": kind, "policy": {**QUICK, **policy}}
         if shards is not None:
             body["shard_count"] = shards
-        answer = await self.ask("PUT", f"/v1/namespaces/{name}", body)
-        assert answer.status == 201, answer.raw
+        response = await self.request("PUT", f"/v1/namespaces/{name}", body)
+        assert response.status == 201, response.raw
         if not is_recovering:
             await close_window(_RUNNING, name)
         await self._delete_oldest()
@@ -147,10 +147,12 @@ class Caller:
         if len(self._made) >= NAMESPACES_KEPT:
             path = self._made.pop(0)
             name = path.rpartition("/")[2]
-            answer = await self.ask("DELETE", f"{path}?confirm={name}&force=true")
-            assert answer.status in {204, 404}, answer.raw
+            response = await self.request("DELETE", f"{path}?confirm={name}&force=true")
+            assert response.status in {204, 404}, response.raw
 
-    async def beat(self, ns: str, executor: str, sequence: int = 1, **fields: Any) -> Answer:
+    async def heartbeat(
+        self, ns: str, executor: str, sequence: int = 1, **fields: Any
+    ) -> ApiResponse:
         body = {
             "incarnation": f"{executor}-a",
             "sequence": sequence,
@@ -163,21 +165,21 @@ class Caller:
 
     async def join(self, ns: str, *executors: str, **fields: Any) -> None:
         for executor in executors:
-            answer = await self.beat(ns, executor, **fields)
-            assert answer.status == 200, answer.raw
+            response = await self.heartbeat(ns, executor, **fields)
+            assert response.status == 200, response.raw
 
     async def owner(self, ns: str, key: str) -> dict[str, Any]:
-        answer = await self.get(f"{ns}/shards/{key}/owner")
-        assert answer.status == 200, answer.raw
-        owner: dict[str, Any] = answer.body
+        response = await self.get(f"{ns}/shards/{key}/owner")
+        assert response.status == 200, response.raw
+        owner: dict[str, Any] = response.body
         return owner
 
     async def release(self, ns: str, executor: str) -> int:
         """Acknowledge the executor's pending releases and return their number."""
-        answer = await self.get(f"{ns}/executors/{executor}/assignments?incarnation={executor}-a")
+        response = await self.get(f"{ns}/executors/{executor}/assignments?incarnation={executor}-a")
         released = [
             {"key": line["key"], "epoch": line["epoch"]}
-            for line in answer.body["assignments"]
+            for line in response.body["assignments"]
             if line["state"] == "release"
         ]
         acked = await self.post(
@@ -201,32 +203,32 @@ def route_of(method: str, path: str) -> Route | None:
     return None
 
 
-def check_answer(method: str, path: str, answer: Answer) -> None:
+def check_response(method: str, path: str, response: ApiResponse) -> None:
     """Assert that the OpenAPI document describes this response."""
-    assert answer.headers["X-Request-Id"], (method, path)
+    assert response.headers["X-Request-Id"], (method, path)
     route = route_of(method, path)
     if route is None:
-        assert answer.reason in {"route_not_found", "method_not_allowed"}
+        assert response.reason in {"route_not_found", "method_not_allowed"}
         return
-    if answer.reason is not None:
-        assert answer.reason in error_reasons(route), (method, path, answer.raw)
-        validate("#/components/schemas/Problem", answer.body)
-        assert answer.body["status"] == answer.status
-        assert answer.body["instance"] == answer.headers["X-Request-Id"]
+    if response.reason is not None:
+        assert response.reason in error_reasons(route), (method, path, response.raw)
+        validate("#/components/schemas/Problem", response.body)
+        assert response.body["status"] == response.status
+        assert response.body["instance"] == response.headers["X-Request-Id"]
         return
     responses = DOCUMENT["paths"][route.path][route.method.lower()]["responses"]
-    assert str(answer.status) in responses, (method, path, answer.status, answer.raw)
-    content = responses[str(answer.status)].get("content")
+    assert str(response.status) in responses, (method, path, response.status, response.raw)
+    content = responses[str(response.status)].get("content")
     if content is None or method == "HEAD":
-        assert answer.raw == b""
+        assert response.raw == b""
         return
-    media = answer.headers["Content-Type"].partition(";")[0]
+    media = response.headers["Content-Type"].partition(";")[0]
     if route.response is not None:
         assert media in content, (method, path, media)
         pointer = f"#/paths/{route.path.replace('~', '~0').replace('/', '~1')}"
-        pointer += f"/{route.method.lower()}/responses/{answer.status}"
+        pointer += f"/{route.method.lower()}/responses/{response.status}"
         pointer += f"/content/{media.replace('/', '~1')}/schema"
-        validate(pointer, answer.body)
+        validate(pointer, response.body)
 
 
 def validate(pointer: str, instance: Any) -> None:
@@ -244,7 +246,7 @@ def validate(pointer: str, instance: Any) -> None:
 async def running(*settings: Settings) -> AsyncIterator[list[Node]]:
     """Nodes that have been started, stopped at the end."""
     clock = StallFreeClock() if len(settings) > 1 else None
-    nodes = [Node(each, clock=clock) for each in settings]
+    nodes = [Node(node_settings, clock=clock) for node_settings in settings]
     try:
         for node in nodes:
             await node.start()
@@ -258,20 +260,20 @@ async def running(*settings: Settings) -> AsyncIterator[list[Node]]:
 
 
 @contextlib.asynccontextmanager
-async def calling(node: Node) -> AsyncIterator[Caller]:
+async def api_client(node: Node) -> AsyncIterator[ApiClient]:
     async with aiohttp.ClientSession(
         auto_decompress=False, skip_auto_headers=("Accept-Encoding",)
     ) as session:
-        yield Caller(node.settings.api_url, session)
+        yield ApiClient(node.settings.api_url, session)
 
 
-async def polling(caller: Caller, count: int) -> None:
+async def wait_for_polls(caller: ApiClient, count: int) -> None:
     """Wait until exactly `count` requests are waiting in the caller's node."""
     (node,) = (item for item in _RUNNING if item.settings.api_url == caller.base)
     await until(lambda: node.app[APP_CONTEXT].polls.count == count)
 
 
-async def ready(caller: Caller) -> None:
+async def ready(caller: ApiClient) -> None:
     async def is_ready() -> bool:
         return (await caller.get("/readyz")).status == 200
 
@@ -279,6 +281,6 @@ async def ready(caller: Caller) -> None:
     await until(lambda: _knows_leader(caller))
 
 
-async def _knows_leader(caller: Caller) -> bool:
-    answer = await caller.get("/v1/namespaces?consistency=linearizable")
-    return answer.status == 200
+async def _knows_leader(caller: ApiClient) -> bool:
+    response = await caller.get("/v1/namespaces?consistency=linearizable")
+    return response.status == 200

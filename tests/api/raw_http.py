@@ -11,23 +11,23 @@ import pytest
 
 from coordinator.api import FAST_PATH
 from coordinator.node import Node
-from tests.api.nodes import Answer
+from tests.api.nodes import ApiResponse
 
 VARIES = {"date", "x-request-id", "x-leader-contact-seconds"}
 
 
 def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
-    found: Counter[bool] = Counter()
+    counts: Counter[bool] = Counter()
     fast_path = node.app[FAST_PATH]
     take = fast_path.take
 
-    def counting(*asked: Any) -> Any:
-        took = take(*asked)
-        found[took is not None] += 1
+    def counting(*args: Any) -> Any:
+        took = take(*args)
+        counts[took is not None] += 1
         return took
 
     monkeypatch.setattr(fast_path, "take", counting)
-    return found
+    return counts
 
 
 def escaped(path: str) -> str:
@@ -37,9 +37,9 @@ def escaped(path: str) -> str:
     return "/".join(parts)
 
 
-def comparable(response: Answer) -> tuple[int, bytes, dict[str, str]]:
-    told = {name: text for name, text in response.headers.items() if name.lower() not in VARIES}
-    return response.status, response.raw, told
+def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
+    headers = {name: text for name, text in response.headers.items() if name.lower() not in VARIES}
+    return response.status, response.raw, headers
 
 
 def raw_get(path: str, name: str) -> bytes:
@@ -61,7 +61,7 @@ async def raw_connection(
 
 async def read_request_ids(reader: asyncio.StreamReader, count: int) -> list[str]:
     """Read `count` responses, assert that each is a 200, and return their request ids."""
-    found = []
+    ids = []
     async with asyncio.timeout(20):
         for _ in range(count):
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -71,5 +71,5 @@ async def read_request_ids(reader: asyncio.StreamReader, count: int) -> list[str
             assert length is not None
             assert name is not None
             await reader.readexactly(int(length[1]))
-            found.append(name[1])
-    return found
+            ids.append(name[1])
+    return ids

@@ -149,7 +149,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     ],
     "dry_run": [calls.dry_run(calls.retire_shard(NS, "a"))],
 }
-EVERY = [(name, call) for name, made in SAMPLES.items() for call in made]
+EVERY = [(name, call) for name, calls in SAMPLES.items() for call in calls]
 
 
 def test_every_request_of_the_client_is_sampled():
@@ -172,7 +172,7 @@ def test_every_request_of_the_client_is_sampled():
     assert public - helpers == set(SAMPLES)
 
 
-def taken_by(call: Call[Any]) -> Route:
+def route_for(call: Call[Any]) -> Route:
     route = route_of(call.method, call.path)
     assert route is not None, (call.method, call.path)
     return route
@@ -180,7 +180,7 @@ def taken_by(call: Call[Any]) -> Route:
 
 @pytest.mark.parametrize(("name", "call"), EVERY)
 def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
-    route = taken_by(call)
+    route = route_for(call)
     parameters = {parameter.name: parameter for parameter in route.parameters}
     sent = dict(parse_qsl(call.target.partition("?")[2]))
     assert set(sent) <= set(parameters), name
@@ -197,7 +197,7 @@ def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
 
 @pytest.mark.parametrize(("name", "call"), EVERY)
 def test_client_call_options_match_the_route(name: str, call: Call[Any]):
-    route = taken_by(call)
+    route = route_for(call)
     assert call.is_mutation <= route.is_action, name
     assert call.needs_leader or route.leader.value != "must" or route.method == "GET", name
 
@@ -206,38 +206,38 @@ def structs(kind: Any) -> list[type[msgspec.Struct]]:
     """The records inside a type."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return [kind]
-    return [found for part in get_args(kind) for found in structs(part)]
+    return [struct for part in get_args(kind) for struct in structs(part)]
 
 
-def missing(ours: Any, theirs: Any, at: str) -> list[str]:
+def missing_fields(ours: Any, theirs: Any, at: str) -> list[str]:
     """Fields that the client reads and the node does not send."""
     if ours in (views.Policy, views.BalancerPolicy, views.HandoffPolicy):
         return []  # fields with defaults may come from newer nodes
     theirs_by_name = {field.name: field for field in msgspec.structs.fields(theirs)}
-    found = []
+    missing_paths = []
     for field in msgspec.structs.fields(ours):
         path = f"{at}.{field.name}"
         match = theirs_by_name.get(field.name)
         if match is None:
-            found.append(path)
+            missing_paths.append(path)
             continue
         for inner, outer in zip(structs(field.type), structs(match.type), strict=False):
-            found += missing(inner, outer, path)
-    return found
+            missing_paths += missing_fields(inner, outer, path)
+    return missing_paths
 
 
 @pytest.mark.parametrize(("name", "call"), EVERY)
 def test_the_node_sends_every_field_the_client_reads(name: str, call: Call[Any]):
-    route = taken_by(call)
+    route = route_for(call)
     if call.answer is type(None):
         assert 204 in route.statuses, name
         return
     theirs = DryRunResponse if name == "dry_run" else route.response
-    assert missing(call.answer, theirs, call.answer.__name__) == []
+    assert missing_fields(call.answer, theirs, call.answer.__name__) == []
 
 
 def test_the_client_reads_every_field_of_a_problem():
-    assert missing(protocol.Problem, Problem, "Problem") == []
+    assert missing_fields(protocol.Problem, Problem, "Problem") == []
 
 
 def test_the_client_sends_no_field_of_a_heartbeat_that_the_node_refuses():
@@ -254,8 +254,8 @@ def test_the_client_sends_no_field_of_a_heartbeat_that_the_node_refuses():
     ],
 )
 def test_the_client_knows_the_nodes_defaults(ours: type, theirs: type):
-    told = json.loads(msgspec.json.encode(theirs()))
+    node_defaults = json.loads(msgspec.json.encode(theirs()))
     read = json.loads(msgspec.json.encode(ours()))
-    plain = {name for name in told if not isinstance(told[name], dict)}
-    assert set(told) <= set(read)
-    assert {name: read[name] for name in plain} == {name: told[name] for name in plain}
+    plain = {name for name in node_defaults if not isinstance(node_defaults[name], dict)}
+    assert set(node_defaults) <= set(read)
+    assert {name: read[name] for name in plain} == {name: node_defaults[name] for name in plain}

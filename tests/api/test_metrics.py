@@ -14,7 +14,7 @@ from coordinator.metrics.definitions import PREFIX
 from coordinator.metrics.namespaces import listed_executors
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
 from tests.metrics.test_alerts import PROMTOOL, promtool
 from tests.waiting import until
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 Samples = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
-async def scrape(api: Caller) -> Samples:
+async def scrape(api: ApiClient) -> Samples:
     text = (await api.get("/metrics")).raw.decode()
     return {
         (sample.name.removeprefix(PREFIX), frozenset(sample.labels.items())): sample.value
@@ -44,7 +44,7 @@ class AdvancedClock(SystemClock):
 
 
 async def test_executor_load_is_absent_when_unknown(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await api.namespace(lease_ttl_s=60)
     name = ns.rpartition("/")[2]
@@ -58,13 +58,13 @@ async def test_executor_load_is_absent_when_unknown(
     }
     process = {"event_loop_lag_s": 0.125}
     await asyncio.sleep(0.05)  # a mean needs a nonzero interval
-    assert (await api.beat(ns, "e1", 2, shards=held, process=process)).status == 200
+    assert (await api.heartbeat(ns, "e1", 2, shards=held, process=process)).status == 200
     samples = await scrape(api)
-    mine = {"namespace": name, "executor": "e1"}
-    assert value_of(samples, "executor_load", **mine) == pytest.approx(2.0 * len(held))
-    assert value_of(samples, "executor_shards", **mine) == len(held)
-    assert value_of(samples, "executor_loop_lag_seconds", **mine) == 0.125
-    age_s = value_of(samples, "executor_heartbeat_age_seconds", **mine)
+    labels = {"namespace": name, "executor": "e1"}
+    assert value_of(samples, "executor_load", **labels) == pytest.approx(2.0 * len(held))
+    assert value_of(samples, "executor_shards", **labels) == len(held)
+    assert value_of(samples, "executor_loop_lag_seconds", **labels) == 0.125
+    age_s = value_of(samples, "executor_heartbeat_age_seconds", **labels)
     assert age_s is not None
     assert 0.0 <= age_s < 30.0
     assert 0 < len(held) < 4
@@ -81,12 +81,12 @@ async def test_executor_load_is_absent_when_unknown(
     assert 0.4 < left <= 1.0
     monkeypatch.setattr(node.app[APP_CONTEXT].metrics, "_clock", AdvancedClock())
     samples = await scrape(api)
-    assert value_of(samples, "executor_load", **mine) is None
+    assert value_of(samples, "executor_load", **labels) is None
     assert value_of(samples, "executors_silent", namespace=name) == 3
     assert value_of(samples, "heartbeat_age_max_seconds", namespace=name) >= 30.0
 
 
-async def test_fleet_metrics_match_the_balance_route(api: Caller):
+async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     """Drained executors are excluded, so that a drain does not look like imbalance."""
     ns = await api.namespace(balancer={"mode": "off"})
     name = ns.rpartition("/")[2]
@@ -94,13 +94,13 @@ async def test_fleet_metrics_match_the_balance_route(api: Caller):
     held: dict[str, dict[str, Any]] = {}
     for key in "abcd":
         owner = await api.owner(ns, key)
-        mine = held.setdefault(owner["executor"], {})
-        mine[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(mine))}
+        reported = held.setdefault(owner["executor"], {})
+        reported[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(reported))}
     (empty,) = {"e1", "e2", "e3"} - held.keys() or {"e3"}
     for executor, shards in held.items():
         if executor != empty:
             await asyncio.sleep(0.02)
-            assert (await api.beat(ns, executor, 2, shards=shards)).status == 200
+            assert (await api.heartbeat(ns, executor, 2, shards=shards)).status == 200
     await api.post(f"{ns}/executors/{empty}/drain", {"reason": "kernel", "force": True})
 
     async def is_drained() -> bool:
@@ -119,7 +119,7 @@ async def test_fleet_metrics_match_the_balance_route(api: Caller):
     assert balance["coldest"] > 0.0
 
 
-async def test_executors_needed_requires_a_high_mark(api: Caller):
+async def test_executors_needed_requires_a_high_mark(api: ApiClient):
     marked = await api.namespace("fixed", 2, balancer={"high_mark": 0.5})
     plain = await api.namespace("fixed", 2)
     for ns in (marked, plain):
@@ -127,14 +127,14 @@ async def test_executors_needed_requires_a_high_mark(api: Caller):
         epochs = {key: (await api.owner(ns, key))["epoch"] for key in "01"}
         await asyncio.sleep(0.02)
         shards = {key: {"epoch": epoch, "load": 0.6} for key, epoch in epochs.items()}
-        assert (await api.beat(ns, "e1", 2, shards=shards)).status == 200
+        assert (await api.heartbeat(ns, "e1", 2, shards=shards)).status == 200
     samples = await scrape(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
     assert value_of(samples, "executors_needed", namespace=marked.rpartition("/")[2]) == 3
     assert value_of(samples, "executors_needed", namespace=plain.rpartition("/")[2]) is None
 
 
-async def test_requests_are_timed_by_route_except_long_polls(api: Caller):
+async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
     ns = await api.namespace()
     route = "/v1/namespaces/{namespace}/routing"
 
@@ -156,7 +156,7 @@ async def test_requests_are_timed_by_route_except_long_polls(api: Caller):
     assert buckets[frozenset({("route", route), ("le", "+Inf")})] == before + 1
 
 
-async def test_commits_are_timed(api: Caller):
+async def test_commits_are_timed(api: ApiClient):
     before = await scrape(api)
     await api.namespace()
     after = await scrape(api)
@@ -175,7 +175,7 @@ async def test_commits_are_timed(api: Caller):
     assert value_of(after, "watch_waiters_max") == 10_000
 
 
-async def test_unassigned_shards_are_counted_and_timed(api: Caller):
+async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
     ns = await api.namespace("fixed", 3)
     name = ns.rpartition("/")[2]
 
@@ -202,7 +202,7 @@ async def test_unassigned_shards_are_counted_and_timed(api: Caller):
     assert value_of(samples, "shards_unowned_seconds_total", namespace=name) >= 0.3
 
 
-async def test_pins_drains_and_pauses_are_counted(api: Caller):
+async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
     ns = await api.namespace("fixed", 2)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1")
@@ -216,7 +216,7 @@ async def test_pins_drains_and_pauses_are_counted(api: Caller):
 
 
 async def test_namespaces_over_the_limit_are_omitted_and_counted(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await api.namespace()
     await api.join(ns, "e1", "e2", "e3")
@@ -232,14 +232,14 @@ async def test_namespaces_over_the_limit_are_omitted_and_counted(
     assert len(executors) <= 2
 
 
-async def test_scrape_size_is_bounded(api: Caller, monkeypatch: pytest.MonkeyPatch):
+async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.MonkeyPatch):
     """Names chosen by clients cannot create unbounded series."""
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_MAX", 5)
     before = len((await api.get("/metrics")).raw.splitlines())
     ns = await api.namespace()
     for number in range(20):
         long_name = f"e{number}-" + "x" * 50
-        assert (await api.beat(ns, long_name)).status == 200
+        assert (await api.heartbeat(ns, long_name)).status == 200
         await api.get(f"{ns}/shards/{'k' * 200}{number}/owner?create=false")
         await api.get(f"/nowhere/{number}")
     text = (await api.get("/metrics")).raw.decode()
@@ -249,7 +249,7 @@ async def test_scrape_size_is_bounded(api: Caller, monkeypatch: pytest.MonkeyPat
 
 
 @promtool
-async def test_promtool_accepts_a_scrape(api: Caller):
+async def test_promtool_accepts_a_scrape(api: ApiClient):
     ns = await api.namespace("fixed", 2, balancer={"high_mark": 0.5})
     await api.join(ns, "e1")
     await api.owner(ns, "0")
@@ -261,23 +261,23 @@ async def test_promtool_accepts_a_scrape(api: Caller):
 
 
 async def test_batched_and_threaded_scrape_has_the_same_series(
-    api: Caller, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await api.namespace("fixed", 8, lease_ttl_s=60)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1", "e2", "e3", "e4", "e5")
-    whole = await scrape(api)
+    samples = await scrape(api)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
     monkeypatch.setattr("coordinator.metrics.collector.INLINE_SAMPLES_MAX", 1)
     sliced = await scrape(api)
     # Executors of other tests may go meanwhile.
-    ours = {key for key in whole if dict(key[1]).get("namespace", name) == name}
+    ours = {key for key in samples if dict(key[1]).get("namespace", name) == name}
     assert sliced.keys() >= {key for key in ours if key[0] != "http_requests_total"}
     assert value_of(sliced, "executor_shards", namespace=name, executor="e5") is not None
 
 
 async def test_executor_removed_during_a_scrape_has_no_series(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
@@ -293,9 +293,9 @@ async def test_executor_removed_during_a_scrape_has_no_series(
 
     monkeypatch.setattr("coordinator.metrics.collector.listed_executors", leaving)
     records = node.store.state.namespaces[name].executors
-    kept = dict(records)
+    saved = dict(records)
     samples = await scrape(api)
-    records.update(kept)
+    records.update(saved)
     assert value_of(samples, "executor_shards", namespace=name, executor="e1") is None
     assert value_of(samples, "executor_shards", namespace=name, executor="e2") is not None
 
@@ -303,12 +303,12 @@ async def test_executor_removed_during_a_scrape_has_no_series(
 async def test_followers_omit_leader_only_metrics():
     async with (
         running(*settings_of(3)) as nodes,
-        calling(nodes[0]) as first,
-        calling(nodes[1]) as second,
+        api_client(nodes[0]) as first,
+        api_client(nodes[1]) as second,
     ):
         await ready(first)
         await ready(second)
-        response = await first.ask("PUT", "/v1/namespaces/shared", {"kind": "open"})
+        response = await first.request("PUT", "/v1/namespaces/shared", {"kind": "open"})
         assert response.status == 201
 
         async def known() -> bool:
@@ -317,7 +317,7 @@ async def test_followers_omit_leader_only_metrics():
         await until(known)
         (leader,) = [node for node in nodes if node.leader.is_leading]
         for node in nodes:
-            async with calling(node) as caller:
+            async with api_client(node) as caller:
                 samples = await scrape(caller)
             leads = node is leader
             assert value_of(samples, "raft_is_leader") == leads

@@ -89,7 +89,7 @@ def test_request_fields_have_no_default_keyword():
     ],
 )
 async def test_invalid_enum_value_lists_the_choices(api, method, path, body, choices):
-    response = await api.ask(method, await api.namespace() + path, body)
+    response = await api.request(method, await api.namespace() + path, body)
     assert response.reason == "invalid"
     assert "'x'" in response.body["detail"]
     assert choices in response.body["detail"]

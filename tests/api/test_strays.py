@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 INTERVAL_S = 0.1
 
 
-async def handed_over(api: Caller) -> tuple[str, int, int]:
+async def create_handed_off_shard(api: ApiClient) -> tuple[str, int, int]:
     """A shard that e1 released and e2 got: the namespace and both epochs."""
     ns = await api.namespace(lease_ttl_s=5, heartbeat_interval_s=INTERVAL_S)
     await api.join(ns, "e1")
@@ -25,35 +25,35 @@ async def handed_over(api: Caller) -> tuple[str, int, int]:
     return ns, before, after
 
 
-async def beating(api: Caller, ns: str, held: dict[str, dict[str, Any]]) -> None:
+async def keep_heartbeating(api: ApiClient, ns: str, held: dict[str, dict[str, Any]]) -> None:
     """Both executors report what they hold, until this is cancelled."""
     sequence = 1
     while True:
         sequence += 1
         for executor, shards in held.items():
-            assert (await api.beat(ns, executor, sequence, shards=shards)).status == 200
+            assert (await api.heartbeat(ns, executor, sequence, shards=shards)).status == 200
         await asyncio.sleep(INTERVAL_S)
 
 
-async def gauge(api: Caller, ns: str, name: str) -> float:
+async def gauge(api: ApiClient, ns: str, name: str) -> float:
     text = (await api.get("/metrics")).raw.decode()
     line = f'shard_coordinator_{name}{{namespace="{ns.rpartition("/")[2]}"}} '
     return float(text.partition(line)[2].partition("\n")[0])
 
 
-async def test_running_a_released_shard_raises_a_metric_and_an_event(api: Caller):
-    ns, before, after = await handed_over(api)
+async def test_running_a_released_shard_raises_a_metric_and_an_event(api: ApiClient):
+    ns, before, after = await create_handed_off_shard(api)
     held = {"e1": {"a": {"epoch": before}}, "e2": {"a": {"epoch": after}}}
-    beats = asyncio.ensure_future(beating(api, ns, held))
+    heartbeat_task = asyncio.ensure_future(keep_heartbeating(api, ns, held))
     try:
 
         async def event() -> Any:
             page = await api.get(f"{ns}/events?kind=shard_double_owned")
             return page.body["events"]
 
-        (told,) = await until(event)
-        assert (told["shard"], told["executor"], told["target"]) == ("a", "e1", "e2")
-        assert told["detail"] == f"held under epoch {before}"
+        (entry,) = await until(event)
+        assert (entry["shard"], entry["executor"], entry["target"]) == ("a", "e1", "e2")
+        assert entry["detail"] == f"held under epoch {before}"
         assert await gauge(api, ns, "shards_double_owned") == 1.0
         assert await gauge(api, ns, "shards_held_astray") == 1.0
         # Assignments do not change.
@@ -65,13 +65,15 @@ async def test_running_a_released_shard_raises_a_metric_and_an_event(api: Caller
 
         await until(is_over)
     finally:
-        beats.cancel()
+        heartbeat_task.cancel()
     assert len((await api.get(f"{ns}/events?kind=shard_double_owned")).body["events"]) == 1
 
 
-async def test_stray_shard_without_a_second_holder_is_reported(api: Caller):
-    ns, _, _ = await handed_over(api)
-    beats = asyncio.ensure_future(beating(api, ns, {"e1": {"b": {"epoch": 1}}, "e2": {}}))
+async def test_stray_shard_without_a_second_holder_is_reported(api: ApiClient):
+    ns, _, _ = await create_handed_off_shard(api)
+    heartbeat_task = asyncio.ensure_future(
+        keep_heartbeating(api, ns, {"e1": {"b": {"epoch": 1}}, "e2": {}})
+    )
     try:
 
         async def is_told() -> bool:
@@ -80,14 +82,16 @@ async def test_stray_shard_without_a_second_holder_is_reported(api: Caller):
         await until(is_told)
         assert await gauge(api, ns, "shards_double_owned") == 0.0
     finally:
-        beats.cancel()
+        heartbeat_task.cancel()
 
 
-async def test_a_handoff_in_time_raises_no_alarm(api: Caller):
-    ns, _, after = await handed_over(api)
-    beats = asyncio.ensure_future(beating(api, ns, {"e1": {}, "e2": {"a": {"epoch": after}}}))
+async def test_a_handoff_in_time_raises_no_alarm(api: ApiClient):
+    ns, _, after = await create_handed_off_shard(api)
+    heartbeat_task = asyncio.ensure_future(
+        keep_heartbeating(api, ns, {"e1": {}, "e2": {"a": {"epoch": after}}})
+    )
     try:
         await asyncio.sleep(8 * INTERVAL_S)
         assert await gauge(api, ns, "shards_held_astray") == 0.0
     finally:
-        beats.cancel()
+        heartbeat_task.cancel()

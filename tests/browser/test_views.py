@@ -6,8 +6,8 @@ import pytest
 import pytest_asyncio
 
 from shard_coordinator import Operator
-from tests.api.admin.test_charts import placed
-from tests.api.nodes import Caller, calling, ready, running, settings_of
+from tests.api.admin.test_charts import create_with_loads
+from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
 from tests.browser.conftest import Shot, Window
 from tests.browser.page import (
     MARKS,
@@ -35,16 +35,16 @@ LOADS = {
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def api() -> AsyncIterator[Caller]:
-    async with running(*settings_of()) as (node,), calling(node) as caller:
+async def api() -> AsyncIterator[ApiClient]:
+    async with running(*settings_of()) as (node,), api_client(node) as caller:
         await ready(caller)
         yield caller
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def url(api: Caller) -> str:
+async def url(api: ApiClient) -> str:
     """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
-    name = (await placed(api, LOADS, 2.0)).rpartition("/")[2]
+    name = (await create_with_loads(api, LOADS, 2.0)).rpartition("/")[2]
     async with Operator(api.base) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
     return f"{api.base}/#ns={name}"
@@ -100,10 +100,10 @@ async def test_columns_are_named_below_their_middle(window: Open, url: str):
     ids=["capacity", "above the high mark", "overloaded", "only a high mark", "no capacity"],
 )
 async def test_bars_are_scaled_to_capacity(
-    window: Open, api: Caller, *, capacity, high_mark, loads, widths, warnings
+    window: Open, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
 ):
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
-    name = (await placed(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
+    name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
     page = await opened(window, f"{api.base}/#ns={name}")
     assert await bars(page) == widths
     assert await page.page.locator("#executors .meter.bad").count() == warnings
@@ -225,7 +225,7 @@ REORDERED = """() => {
 
 
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
-    window: Open, api: Caller, url: str, shot: Shot
+    window: Open, api: ApiClient, url: str, shot: Shot
 ):
     page = await opened(window, url)
     name = url.rpartition("=")[2]

@@ -10,8 +10,8 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
 from shard_coordinator.protocol import RoutingAnswer
 from shard_coordinator.table import RoutingTable
-from tests.core.builders import space
-from tests.core.test_properties import begun, walk
+from tests.core.builders import namespace_of
+from tests.core.test_properties import initial_state, walk
 from tests.store.encoding import decode_snapshot
 
 SEEDS = 25
@@ -32,7 +32,7 @@ class Server:
     def forget(self) -> None:
         """Replace the cluster with an empty one, whose revisions start again."""
         self._clusters += 1
-        self._take(begun())
+        self._take(initial_state())
         self.behind, self.handlers = self._copy(), []
         self._history = walk(self._seed * 1000 + self._clusters, self.state, STEPS)
 
@@ -55,7 +55,7 @@ class Server:
         """Return the response body for a reader at this cursor."""
         cluster_id, _, revision = (cursor or "").partition(":")
         own = f"c{self._clusters}"
-        namespace = space(self.behind if is_behind else self.state)
+        namespace = namespace_of(self.behind if is_behind else self.state)
         after = int(revision) if cluster_id == own else None
         table = await RoutingCache().get(namespace, own, RoutingCacheKey(after, False, False))
         self.handlers.append(table.body)
@@ -63,7 +63,7 @@ class Server:
 
     def sees(self) -> object:
         """The whole table, as the state has it."""
-        now = space(self.state)
+        now = namespace_of(self.state)
         changes = changes_after(now, None)
         owners = {
             key: (executor, epoch, changes.moving.get(key), now.executors[executor].profile.address)
@@ -76,7 +76,7 @@ class Server:
 
     def _take(self, state: ClusterState) -> None:
         self.state = state
-        space(state).ring._names_max = RING_NAMES
+        namespace_of(state).ring._names_max = RING_NAMES
 
 
 def seen_by(table: RoutingTable) -> object:

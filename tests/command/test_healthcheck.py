@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.command.healthcheck import is_alive
 from coordinator.config.settings import Settings, parse_settings
-from tests.api.auth.test_tls import secured
+from tests.api.auth.test_tls import tls_nodes
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
 from tests.consensus.certs import make_certs
@@ -27,7 +27,7 @@ async def test_a_node_that_runs_is_alive_and_one_that_stopped_is_not() -> None:
 async def test_tokens_and_tls_do_not_keep_it_from_asking(tmp_path: Path) -> None:
     make_certs(tmp_path, "localhost")
     Keys(tmp_path)
-    (settings,) = secured(tmp_path)
+    (settings,) = tls_nodes(tmp_path)
     async with running(settings):
         assert await asyncio.to_thread(is_alive, settings)
 

@@ -64,8 +64,8 @@ def test_every_policy_shipped_is_accepted_behind_a_nodes_settings(name: str):
     (namespace,) = tomllib.loads(text)["namespaces"]
     policy = settings.namespaces[namespace].policy
     assert contradictions(merged(Policy(), policy)) == ()
-    told = tomllib.loads(text)["namespaces"][namespace]["policy"]["balancer"]
-    assert {"smoothing_horizon_s", "start_gap", "stop_gap", "cooldown_s"} <= told.keys()
+    balancer = tomllib.loads(text)["namespaces"][namespace]["policy"]["balancer"]
+    assert {"smoothing_horizon_s", "start_gap", "stop_gap", "cooldown_s"} <= balancer.keys()
     assert text.count("\n#") > 8, "a policy says why"
 
 
@@ -85,10 +85,10 @@ def documented_keys() -> set[str]:
     """Every key of node-1.toml, those in a comment included, by path."""
     section, keys = "", set()
     for line in (CONFIGS / "node-1.toml").read_text().splitlines():
-        if found := re.fullmatch(r"\[([a-z0-9.]+)\]", line):
-            section = re.sub(r"^namespaces\.[a-z]+", "namespaces.NAME", found[1])
-        elif found := re.match(r"(?:# )?([a-z_]+) = ", line):
-            keys.add(f"{section}.{found[1]}")
+        if match := re.fullmatch(r"\[([a-z0-9.]+)\]", line):
+            section = re.sub(r"^namespaces\.[a-z]+", "namespaces.NAME", match[1])
+        elif match := re.match(r"(?:# )?([a-z_]+) = ", line):
+            keys.add(f"{section}.{match[1]}")
     return keys
 
 
@@ -120,21 +120,21 @@ def test_every_setting_is_documented_and_every_documented_key_exists():
 
 def test_every_documented_default_is_the_default():
     text = (CONFIGS / "node-1.toml").read_text()
-    shown = parse_settings(re.sub(r"^# ([a-z_]+ = )", r"\1", text, flags=re.MULTILINE), {})
+    parsed = parse_settings(re.sub(r"^# ([a-z_]+ = )", r"\1", text, flags=re.MULTILINE), {})
     defaults = parse_settings(MINIMAL, {})
-    assert shown.limits == defaults.limits
-    assert shown.log == defaults.log
-    assert shown.security.insecure == defaults.security.insecure
-    assert shown.api.bind == defaults.api.bind
+    assert parsed.limits == defaults.limits
+    assert parsed.log == defaults.log
+    assert parsed.security.insecure == defaults.security.insecure
+    assert parsed.api.bind == defaults.api.bind
     plain = merged(Policy(), load_settings(CONFIGS / "node-1.toml", {}).namespaces["tasks"].policy)
     assert plain == Policy()
     # What stands in a comment is what the default comes to, except the one that has none.
-    commented = merged(Policy(), shown.namespaces["tasks"].policy).balancer
+    commented = merged(Policy(), parsed.namespaces["tasks"].policy).balancer
     assert commented.cooldown_s == Policy().balancer.effective_cooldown_s
 
 
 def test_all_errors_are_reported_at_once_with_their_paths():
-    told = errors_of(
+    errors = errors_of(
         """
         nod = 1
         [node]
@@ -156,7 +156,7 @@ def test_all_errors_are_reported_at_once_with_their_paths():
         shard_count = 4
         """
     )
-    assert [fault.partition(": ")[0] for fault in told] == [
+    assert [error.partition(": ")[0] for error in errors] == [
         "nod",
         "node.name",
         "node.peers.n2",
@@ -174,7 +174,7 @@ def test_all_errors_are_reported_at_once_with_their_paths():
         "namespaces.A.shard_count",
         "namespaces.b.shard_count",
     ]
-    assert "limits.watch_waiter: unknown key; did you mean watch_waiters?" in told
+    assert "limits.watch_waiter: unknown key; did you mean watch_waiters?" in errors
 
 
 @pytest.mark.parametrize("section", ["node", "api", "security", "log", "limits", "namespaces"])
@@ -184,7 +184,7 @@ def test_a_section_that_is_no_table_is_named(section: str):
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "expected"),
     [
         ("", "node.name: is missing"),
         ('[node]\nname = "n1"', "node.peers: is missing"),
@@ -199,22 +199,22 @@ def test_a_section_that_is_no_table_is_named(section: str):
         ),
     ],
 )
-def test_a_node_must_be_a_member_with_its_own_address(text: str, fault: str):
-    assert any(told.startswith(fault) for told in errors_of(text))
+def test_a_node_must_be_a_member_with_its_own_address(text: str, expected: str):
+    assert any(error.startswith(expected) for error in errors_of(text))
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7070", "10.0.0.1:7070", "[::]:7070", "example.org:7070"])
 def test_a_bind_off_loopback_needs_insecure(bind: str):
     api = f'[api]\nbind = "{bind}"\nadvertised_url = "http://10.0.0.1:7070"'
-    (fault,) = errors_of(f"{MINIMAL}\n{api}")
-    assert fault.startswith("api.bind: ")
-    assert "security.insecure = true" in fault
+    (error,) = errors_of(f"{MINIMAL}\n{api}")
+    assert error.startswith("api.bind: ")
+    assert "security.insecure = true" in error
     allowed = parse_settings(f"{MINIMAL}\n{api}\n[security]\ninsecure = true", {})
     assert allowed.api_url == "http://10.0.0.1:7070"
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("log = true", "log: must be a table, not a boolean"),
         ('log = "x"', "log: must be a table, not a string"),
@@ -228,9 +228,11 @@ def test_a_bind_off_loopback_needs_insecure(bind: str):
         ),
     ],
 )
-def test_each_error_says_what_is_wrong(text: str, told: str):
+def test_each_error_says_what_is_wrong(text: str, expected: str):
     top, _, rest = MINIMAL.partition("[node]")
-    assert any(fault.startswith(told) for fault in errors_of(f"{top}{text}\n[node]{rest}"))
+    assert any(
+        transcript.startswith(expected) for transcript in errors_of(f"{top}{text}\n[node]{rest}")
+    )
 
 
 def test_a_member_with_a_bad_name_is_reported():
@@ -241,8 +243,8 @@ def test_a_member_with_a_bad_name_is_reported():
 
 
 def test_a_raft_port_off_loopback_needs_insecure():
-    (fault,) = errors_of('[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }')
-    assert fault.startswith("node.peers.n1: 10.0.0.1 is not loopback")
+    (error,) = errors_of('[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }')
+    assert error.startswith("node.peers.n1: 10.0.0.1 is not loopback")
 
 
 CERTIFICATES = 'peer_ca = "ca.pem"\npeer_certificate = "n1.pem"\npeer_key = "n1.key"'
@@ -251,8 +253,8 @@ CERTIFICATES = 'peer_ca = "ca.pem"\npeer_certificate = "n1.pem"\npeer_key = "n1.
 def test_a_raft_port_with_certificates_may_be_anywhere_and_the_api_may_not():
     raft = '[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }'
     assert parse_settings(f"{raft}\n[security]\n{CERTIFICATES}", {}).security.peer_key == "n1.key"
-    (fault,) = errors_of(f'{raft}\n[api]\nbind = "10.0.0.1:7070"\n[security]\n{CERTIFICATES}')
-    assert fault.startswith(
+    (error,) = errors_of(f'{raft}\n[api]\nbind = "10.0.0.1:7070"\n[security]\n{CERTIFICATES}')
+    assert error.startswith(
         "api.bind: 10.0.0.1 is not loopback and lacks security.tokens_file and"
         " security.api_certificate"
     )
@@ -271,8 +273,8 @@ SHOWN = 'api_certificate = "api.pem"\napi_key = "api.key"'
     ],
 )
 def test_an_api_off_loopback_needs_tokens_and_a_certificate(security: str, lacking: str):
-    (fault,) = errors_of(OFF_LOOPBACK + security)
-    assert f"10.0.0.1 is not loopback and lacks {lacking}, so anyone" in fault
+    (error,) = errors_of(OFF_LOOPBACK + security)
+    assert f"10.0.0.1 is not loopback and lacks {lacking}, so anyone" in error
     assert parse_settings(f"{OFF_LOOPBACK}{security}\ninsecure = true", {}).api.bind
 
 
@@ -282,7 +284,7 @@ def test_an_api_with_tokens_and_a_certificate_may_be_anywhere_and_is_https():
 
 
 @pytest.mark.parametrize(
-    ("security", "told"),
+    ("security", "expected"),
     [
         ('api_key = "x"', "security.api_certificate: is required with security.api_key"),
         ('api_certificate = "x"', "security.api_key: is required with"),
@@ -291,12 +293,14 @@ def test_an_api_with_tokens_and_a_certificate_may_be_anywhere_and_is_https():
         (f'{SHOWN}\n[api]\nadvertised_url = "http://h"', "api.advertised_url: must be https://"),
     ],
 )
-def test_api_tls_settings_must_be_complete(security: str, told: str):
-    assert any(one.startswith(told) for one in errors_of(f"{MINIMAL}\n[security]\n{security}"))
+def test_api_tls_settings_must_be_complete(security: str, expected: str):
+    assert any(
+        error.startswith(expected) for error in errors_of(f"{MINIMAL}\n[security]\n{security}")
+    )
 
 
 @pytest.mark.parametrize(
-    ("security", "told"),
+    ("security", "expected"),
     [
         ('peer_ca = "x"', "security.peer_certificate: is required with security.peer_ca"),
         ('peer_ca = "x"', "security.peer_key: is required with security.peer_ca"),
@@ -308,9 +312,9 @@ def test_api_tls_settings_must_be_complete(security: str, told: str):
         ),
     ],
 )
-def test_certificates_must_be_complete_and_name_one_member_each(security: str, told: str):
+def test_certificates_must_be_complete_and_name_one_member_each(security: str, expected: str):
     text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", n2 = "127.0.0.1:2" }'
-    assert told in errors_of(f"{text}\n[security]\n{security}")
+    assert expected in errors_of(f"{text}\n[security]\n{security}")
 
 
 def test_other_members_may_be_anywhere():
@@ -331,8 +335,8 @@ def test_other_members_may_be_anywhere():
     ],
 )
 def test_an_advertised_url_is_scheme_and_host_only(url: str):
-    (fault,) = errors_of(f'{MINIMAL}\n[api]\nadvertised_url = "{url}"')
-    assert fault.startswith("api.advertised_url: ")
+    (error,) = errors_of(f'{MINIMAL}\n[api]\nadvertised_url = "{url}"')
+    assert error.startswith("api.advertised_url: ")
 
 
 def test_a_trailing_slash_of_the_advertised_url_is_dropped():
@@ -364,7 +368,7 @@ def test_the_environment_overrides_the_file():
 
 
 def test_an_error_of_the_environment_names_the_variable():
-    told = errors_of(
+    errors = errors_of(
         MINIMAL,
         SHARD_COORDINATOR__LIMITS__WATCH_WAITERS="many",
         SHARD_COORDINATOR__LIMITS__WAITERS="1",
@@ -372,16 +376,16 @@ def test_an_error_of_the_environment_names_the_variable():
         SHARD_COORDINATOR__NODE__NAME__X="5",
     )
     deep = "node.name (SHARD_COORDINATOR__NODE__NAME__X): is not a table"
-    assert deep in told
+    assert deep in errors
     assert (
         "limits.watch_waiters (SHARD_COORDINATOR__LIMITS__WATCH_WAITERS): expected int, got str"
-        in told
+        in errors
     )
     assert any(
-        fault.startswith("limits.waiters (SHARD_COORDINATOR__LIMITS__WAITERS): unknown key")
-        for fault in told
+        error.startswith("limits.waiters (SHARD_COORDINATOR__LIMITS__WAITERS): unknown key")
+        for error in errors
     )
-    assert "api (SHARD_COORDINATOR__API): must be a table, not a number" in told
+    assert "api (SHARD_COORDINATOR__API): must be a table, not a number" in errors
 
 
 def test_a_file_that_cannot_be_read_is_one_error(tmp_path: Path):

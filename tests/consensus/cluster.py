@@ -84,11 +84,11 @@ class Cluster:
 @contextlib.asynccontextmanager
 async def cluster(size=3, **settings) -> AsyncIterator[Cluster]:
     """A running cluster of this many nodes; everything is stopped at the end."""
-    made = Cluster(size, **settings)
+    created = Cluster(size, **settings)
     try:
-        for name in made.addresses:
-            await made.boot(name)
-        yield made
+        for name in created.addresses:
+            await created.boot(name)
+        yield created
     finally:
-        stops: list[Awaitable[None]] = [node.stop() for node in made.nodes.values()]
+        stops: list[Awaitable[None]] = [node.stop() for node in created.nodes.values()]
         await asyncio.gather(*stops)

@@ -41,13 +41,13 @@ class Harness:
         self.engine = self.raft.engine
         for peer in ("n2", "n3"):
             self.raft.link_opened(peer)
-        self.answers = []
+        self.results = []
 
     def read(self):
         self.now += 1e-5  # loops that wait for time to pass must end
         return self.now
 
-    def pass_s(self, seconds, step_s=0.03):
+    def advance(self, seconds, step_s=0.03):
         """Advance the clock in steps, with no messages from peers."""
         end = self.now + seconds
         while self.now < end:
@@ -57,15 +57,15 @@ class Harness:
     def step(self):
         self.raft.step()
 
-    def hear(self, peer, kind, **fields):
+    def receive(self, peer, kind, **fields):
         self.raft.receive(peer, {"type": kind, **fields})
 
     def sent(self, peer=None, kind=None):
         """Return the messages sent since the last call."""
-        taken = self.raft.take_outbox()
+        outbox = self.raft.take_outbox()
         return [
             message
-            for to, frames in taken.items()
+            for to, frames in outbox.items()
             for message in map(decode_message, frames)
             if peer in (None, to) and kind in (None, message["type"])
         ]
@@ -74,7 +74,7 @@ class Harness:
 
     def follow(self, term=1, leader="n2", entries=(), prev=(1, 0), commit=1):
         """Deliver an append from `leader`."""
-        self.hear(
+        self.receive(
             leader,
             "append_entries",
             term=term,
@@ -92,10 +92,10 @@ class Harness:
             self.step()
             for message in self.sent("n2"):
                 if message["type"] == "pre_vote":
-                    asked = {"term": message["term"], "round": message["round"]}
-                    self.hear("n2", "pre_vote_ok", **asked)
+                    fields = {"term": message["term"], "round": message["round"]}
+                    self.receive("n2", "pre_vote_ok", **fields)
                 elif message["type"] == "request_vote":
-                    self.hear("n2", "response_vote", term=message["term"])
+                    self.receive("n2", "response_vote", term=message["term"])
             if self.engine.is_leader:
                 break
         assert self.engine.is_leader
@@ -111,7 +111,7 @@ class Harness:
 
     def acknowledge(self, peer, index=None, term=None, *, reset=False, success=True):
         """Deliver a follower's acknowledgement, by default of the whole log."""
-        self.hear(
+        self.receive(
             peer,
             "next_node_idx",
             next_node_idx=(index or self.engine.last_index) + 1,
@@ -121,7 +121,7 @@ class Harness:
         )
 
     def propose(self, payload=b"x"):
-        self.raft.propose(payload, lambda result, error: self.answers.append((result, error)), 0)
+        self.raft.propose(payload, lambda result, error: self.results.append((result, error)), 0)
 
     def match(self, peer):
         return self.engine.match_index[Member(peer)]

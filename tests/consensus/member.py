@@ -32,7 +32,7 @@ class Counter:
         self.count = int.from_bytes(data)
 
 
-def say(**event):
+def emit(**event):
     sys.stdout.write(json.dumps({"at_s": time.monotonic(), **event}) + "\n")
     sys.stdout.flush()
 
@@ -45,7 +45,7 @@ async def propose(node):
         except ConsensusError:
             await asyncio.sleep(0.002)
         else:
-            say(written=outcome)
+            emit(written=outcome)
             await asyncio.sleep(0.002)
 
 
@@ -59,7 +59,7 @@ async def main(name, peers):
     while not ended.done():
         if node.status().role != role:
             role = node.status().role
-            say(role=role)
+            emit(role=role)
         await asyncio.sleep(0.005)
     proposing.cancel()
     await node.stop()

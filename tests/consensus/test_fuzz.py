@@ -54,9 +54,9 @@ def test_valid_bytes_are_read(target):
 
 
 def test_every_message_is_read_with_all_that_it_may_have():
-    made = valid_messages()
-    assert {message["type"] for message in made} == set(REQUIRED_FIELDS)
-    for message in made:
+    messages = valid_messages()
+    assert {message["type"] for message in messages} == set(REQUIRED_FIELDS)
+    for message in messages:
         assert decode_message(pack(message)) == message
 
 
@@ -93,10 +93,10 @@ def test_lengths_that_lie_in_the_largest_frame_cost_neither_memory_nor_time(fram
     data = frame + b"\xc0" * (FRAME_BYTES_MAX - len(frame) - 1000)
     tracemalloc.start()
     try:
-        began = time.process_time()
+        started_at = time.process_time()
         with pytest.raises(Malformed):
             unpack(data)
-        spent_s = time.process_time() - began
+        spent_s = time.process_time() - started_at
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 
-class Growing(Cluster):
+class GrowingCluster(Cluster):
     def __init__(self, folder):
         super().__init__(1)
         self.folder = folder
@@ -76,94 +76,108 @@ class Growing(Cluster):
 
 
 @pytest.fixture
-async def grown(tmp_path):
+async def three_members(tmp_path):
     make_certs(tmp_path / "certs", "n1", "n2", "n3", "n4")
-    made = Growing(tmp_path)
+    created = GrowingCluster(tmp_path)
     try:
-        await made.boot("n1")
-        await made.add("n2")
-        await made.add("n3")
-        yield made
+        await created.boot("n1")
+        await created.add("n2")
+        await created.add("n3")
+        yield created
     finally:
-        await made.stop_all()
+        await created.stop_all()
 
 
-async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(grown):
-    for name in list(grown.nodes):
-        await grown.kill(name)
-        grown.addresses[name] = f"127.0.0.1:{free_port()}"
-    await grown.boot("n2")
-    await grown.boot("n3")
-    assert await (await grown.elected()).propose(b"third") == 3
+async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(three_members):
+    for name in list(three_members.nodes):
+        await three_members.kill(name)
+        three_members.addresses[name] = f"127.0.0.1:{free_port()}"
+    await three_members.boot("n2")
+    await three_members.boot("n3")
+    assert await (await three_members.elected()).propose(b"third") == 3
 
 
-async def test_removed_nodes_exit_even_if_they_were_down(grown):
-    leader = await grown.elected()
-    absent, running = (node.config.name for node in grown.followers())
-    await grown.kill(absent)
+async def test_removed_nodes_exit_even_if_they_were_down(three_members):
+    leader = await three_members.elected()
+    absent, running = (node.config.name for node in three_members.followers())
+    await three_members.kill(absent)
     await leader.change_members(leader.plan_remove(absent))
     await leader.change_members(leader.plan_remove(running))
     term = await leader.confirm_leadership()
-    await grown.boot(absent)
+    await three_members.boot(absent)
     for name in (running, absent):
         assert "was removed from the cluster" in await until(
-            lambda name=name: grown.fatal.get(name)
+            lambda name=name: three_members.fatal.get(name)
         )
-        await grown.kill(name)
+        await three_members.kill(name)
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
-            await grown.boot(name)
+            await three_members.boot(name)
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
-            grown.check(name, grown.addresses)
+            three_members.check(name, three_members.addresses)
     assert await leader.confirm_leadership() == term
 
 
-async def test_files_that_list_a_removed_member_give_a_warning(grown, caplog):
-    leader = await grown.elected()
-    grown.addresses["n4"] = f"127.0.0.1:{free_port()}"
-    await leader.change_members(leader.plan_add("n4", grown.addresses["n4"]))
+async def test_files_that_list_a_removed_member_give_a_warning(three_members, caplog):
+    leader = await three_members.elected()
+    three_members.addresses["n4"] = f"127.0.0.1:{free_port()}"
+    await leader.change_members(leader.plan_add("n4", three_members.addresses["n4"]))
     await leader.change_members(leader.plan_remove("n4"))
-    await until(lambda: all(grown.check(name, grown.addresses) for name in grown.nodes))
-    await grown.stop_all()
+    await until(
+        lambda: all(
+            three_members.check(name, three_members.addresses) for name in three_members.nodes
+        )
+    )
+    await three_members.stop_all()
     caplog.clear()
-    await grown.start_all("n1", "n2", "n3")
+    await three_members.start_all("n1", "n2", "n3")
     assert caplog.text.count("lists nodes that are not members: n4") == 3
 
 
-async def test_the_check_reads_the_members_of_a_running_node(grown):
-    assert grown.check("n1", grown.addresses) == grown.check("n4", grown.addresses) == []
-    lacks, moved = grown.check("n1", {"n1": grown.addresses["n1"], "n2": "elsewhere:1"})
+async def test_the_check_reads_the_members_of_a_running_node(three_members):
+    assert (
+        three_members.check("n1", three_members.addresses)
+        == three_members.check("n4", three_members.addresses)
+        == []
+    )
+    lacks, moved = three_members.check(
+        "n1", {"n1": three_members.addresses["n1"], "n2": "elsewhere:1"}
+    )
     assert "lacks members: n3" in lacks
-    assert f"is elsewhere:1, but n2 was last at {grown.addresses['n2']}" in moved
+    assert f"is elsewhere:1, but n2 was last at {three_members.addresses['n2']}" in moved
     with pytest.raises(ConsensusError, match="belongs to node 'n1', not 'n2'"):
-        check_peers("n2", grown.addresses, str(grown.folder / "n1"))
-    (grown.folder / "n4").mkdir()
-    (grown.folder / "n4" / "journal.sqlite").write_text("not a journal")
-    assert "was not compared" in grown.check("n4", grown.addresses)[0]
+        check_peers("n2", three_members.addresses, str(three_members.folder / "n1"))
+    (three_members.folder / "n4").mkdir()
+    (three_members.folder / "n4" / "journal.sqlite").write_text("not a journal")
+    assert "was not compared" in three_members.check("n4", three_members.addresses)[0]
 
 
 @pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
-async def test_all_nodes_get_new_addresses_after_moves(grown, moved):
+async def test_all_nodes_get_new_addresses_after_moves(three_members, moved):
     before = {}
     for revision, name in enumerate(moved, 1):
-        await grown.move(name, revision)
-        before[name] = (grown.addresses[name], revision)
-    await grown.stop_all()
-    grown.addresses = {name: f"127.0.0.1:{free_port()}" for name in grown.addresses}
-    await grown.start_all("n1", "n2", "n3")
-    for node in grown.nodes.values():  # as the state machine does when it replays the moves
+        await three_members.move(name, revision)
+        before[name] = (three_members.addresses[name], revision)
+    await three_members.stop_all()
+    three_members.addresses = {name: f"127.0.0.1:{free_port()}" for name in three_members.addresses}
+    await three_members.start_all("n1", "n2", "n3")
+    for node in three_members.nodes.values():  # as the state machine does when it replays the moves
         for name, move in before.items():
             node.set_address(name, *move)
-        assert all(peer.address == grown.addresses[peer.name] for peer in node.status().peers)
-    await grown.stop_all()
-    grown.files = {name: {name: address} for name, address in grown.addresses.items()}
-    await grown.start_all("n1", "n2", "n3")
+        assert all(
+            peer.address == three_members.addresses[peer.name] for peer in node.status().peers
+        )
+    await three_members.stop_all()
+    three_members.files = {
+        name: {name: address} for name, address in three_members.addresses.items()
+    }
+    await three_members.start_all("n1", "n2", "n3")
 
 
-async def test_a_founder_that_lost_its_journal_and_lists_only_itself_exits(grown):
-    await grown.kill("n1")
-    shutil.rmtree(grown.folder / "n1")
-    grown.files["n1"] = {"n1": grown.addresses["n1"]}
-    await grown.boot("n1", cluster_id="second")
-    await until(lambda: grown.fatal)
-    assert grown.fatal.keys() == {"n1"}
-    assert "list all members in node.peers" in grown.fatal["n1"]
+async def test_a_founder_that_lost_its_journal_and_lists_only_itself_exits(three_members):
+    await three_members.kill("n1")
+    shutil.rmtree(three_members.folder / "n1")
+    three_members.files["n1"] = {"n1": three_members.addresses["n1"]}
+    await three_members.boot("n1", cluster_id="second")
+    await until(lambda: three_members.fatal)
+    assert three_members.fatal.keys() == {"n1"}
+    assert "list all members in node.peers" in three_members.fatal["n1"]

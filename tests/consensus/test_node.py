@@ -51,9 +51,9 @@ async def test_a_follower_refuses_a_proposal_and_names_the_leader():
         leader = await c.elected()
         follower = c.followers()[0]
         await until(lambda: follower.status().leader == leader.config.name)
-        with pytest.raises(NotLeader) as refused:
+        with pytest.raises(NotLeader) as raised:
             await follower.propose(b"x")
-        assert refused.value.leader == leader.config.name
+        assert raised.value.leader == leader.config.name
         assert follower.leader_api_url == leader.config.api_url
 
 
@@ -96,13 +96,13 @@ async def test_a_leadership_is_transferred_to_a_caught_up_follower():
 
 
 async def test_a_port_that_is_taken_is_an_error_at_once():
-    made = Cluster(1)
-    await made.boot("n1")
+    created = Cluster(1)
+    await created.boot("n1")
     try:
-        with pytest.raises(ConsensusError, match=made.addresses["n1"]):
-            await made.boot("n1")
+        with pytest.raises(ConsensusError, match=created.addresses["n1"]):
+            await created.boot("n1")
     finally:
-        await made.kill("n1")
+        await created.kill("n1")
 
 
 async def cut_off(c, leader):
@@ -145,12 +145,12 @@ async def test_slow_confirmation_callbacks_do_not_block_the_loop():
         turns_before: list[int] = []
         turns = 0
 
-        def told(found: int | ConsensusError) -> None:
-            assert found == leader.status().term
+        def on_confirmed(result: int | ConsensusError) -> None:
+            assert result == leader.status().term
             turns_before.append(turns)
             time.sleep(NOTIFY_BUDGET_S / 2)  # the cost of a very large heartbeat
 
-        confirmations = [leader.when_confirmed(told, patience_s=0.05) for _ in range(40)]
+        confirmations = [leader.when_confirmed(on_confirmed, patience_s=0.05) for _ in range(40)]
         while len(turns_before) < len(confirmations):
             await asyncio.sleep(0)
             turns += 1
@@ -160,7 +160,7 @@ async def test_slow_confirmation_callbacks_do_not_block_the_loop():
 
 
 async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
-    turns, applied_in, told_in = 0, [], []
+    turns, applied_in, confirmed_in = 0, [], []
     quick = Register.apply
 
     def apply(register, index, payload):
@@ -168,56 +168,58 @@ async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
         applied_in.append((register, turns))
         return quick(register, index, payload)
 
-    def told(_found):
-        told_in.append(turns)
+    def on_confirmed(_found):
+        confirmed_in.append(turns)
 
     monkeypatch.setattr(Register, "apply", apply)
     async with cluster() as c:
         leader = await c.elected()
         for _ in range(5):
             writing = asyncio.create_task(leader.propose(b"x"))
-            asking = [leader.when_confirmed(told) for _ in range(3)]
-            while not writing.done() or len(told_in) < len(asking):
+            tasks = [leader.when_confirmed(on_confirmed) for _ in range(3)]
+            while not writing.done() or len(confirmed_in) < len(tasks):
                 await asyncio.sleep(0)
                 turns += 1
-            mine = c.machines[leader.config.name]
-            assert not {*told_in} & {turn for register, turn in applied_in if register is mine}
-            told_in.clear()
+            machine = c.machines[leader.config.name]
+            assert not {*confirmed_in} & {
+                turn for register, turn in applied_in if register is machine
+            }
+            confirmed_in.clear()
             await writing
 
 
 async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
     async with cluster() as c:
         leader = await c.elected()
-        found: list[int | ConsensusError] = []
+        results: list[int | ConsensusError] = []
 
-        def told(one: int | ConsensusError) -> None:
-            found.append(one)
+        def on_confirmed(result: int | ConsensusError) -> None:
+            results.append(result)
             time.sleep(2 * NOTIFY_BUDGET_S)
 
         for _ in range(100):
-            leader.when_confirmed(told, timeout_s=0.2)
-        await until(lambda: len(found) == 100)
-        assert set(found) == {leader.status().term}
+            leader.when_confirmed(on_confirmed, timeout_s=0.2)
+        await until(lambda: len(results) == 100)
+        assert set(results) == {leader.status().term}
 
 
 async def test_stopping_fails_undelivered_confirmations():
     async with cluster() as c:
         leader = await c.elected()
-        found: list[int | ConsensusError] = []
+        results: list[int | ConsensusError] = []
 
-        def told(one: int | ConsensusError) -> None:
-            found.append(one)
+        def on_confirmed(result: int | ConsensusError) -> None:
+            results.append(result)
             time.sleep(NOTIFY_BUDGET_S)
 
         for _ in range(40):
-            leader.when_confirmed(told, patience_s=0.05)
-        while not found:  # noqa: ASYNC110 - one turn after the other
+            leader.when_confirmed(on_confirmed, patience_s=0.05)
+        while not results:  # noqa: ASYNC110 - one turn after the other
             await asyncio.sleep(0)
-        assert len(found) < 40
+        assert len(results) < 40
         await c.kill(leader.config.name)
-        assert len(found) == 40
-        assert isinstance(found[-1], OutcomeUnknown)
+        assert len(results) == 40
+        assert isinstance(results[-1], OutcomeUnknown)
 
 
 async def test_stopping_fails_pending_callers_as_unknown():
@@ -267,9 +269,9 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
         await asyncio.sleep(0)
         late = [asyncio.create_task(leader.propose(b"x")) for _ in range(20)]
         target = await transfer
-        for refused in await asyncio.gather(*late, return_exceptions=True):
-            assert isinstance(refused, NotLeader)
-            assert refused.leader == target
+        for error in await asyncio.gather(*late, return_exceptions=True):
+            assert isinstance(error, NotLeader)
+            assert error.leader == target
 
 
 async def test_a_transfer_goes_where_it_is_told_and_nowhere_else():
@@ -338,9 +340,9 @@ async def test_a_transfer_without_a_peer_fails_at_once():
 
 
 async def test_listeners_hear_of_leadership_and_of_applied_steps():
-    made = Cluster(1)
+    created = Cluster(1)
     leads, applied = [], []
-    node = ConsensusNode(made.config("n1"), Register(), rng=random.Random(3))
+    node = ConsensusNode(created.config("n1"), Register(), rng=random.Random(3))
     node.on_leadership = lambda is_leader, term: leads.append((is_leader, term))
     node.on_applied = applied.append
     await node.start()
@@ -371,40 +373,40 @@ async def test_a_listener_that_raises_stops_nothing(caplog):
 async def test_a_fatal_error_is_reported_once():
     async with cluster(1) as c:
         leader = await c.elected()
-        told = []
-        leader.on_fatal = told.append
+        fatal_errors = []
+        leader.on_fatal = fatal_errors.append
         leader._raft.fail("first")
         leader._raft.fail("second")
-        await until(lambda: told)
+        await until(lambda: fatal_errors)
         with pytest.raises(OutcomeUnknown, match="first"):
             await leader.propose(b"x")
-        assert told == ["first"]
+        assert fatal_errors == ["first"]
 
 
 async def test_a_member_that_waits_for_its_peers_says_quarantined():
-    made = Cluster(3)
-    await made.boot("n1")
+    created = Cluster(3)
+    await created.boot("n1")
     try:
         await asyncio.sleep(0.3)
-        status = made.nodes["n1"].status()
+        status = created.nodes["n1"].status()
         assert (status.role, status.leader, status.term) == ("quarantined", None, 0)
         assert status.leader_contact_age_s is None
     finally:
-        await made.kill("n1")
+        await created.kill("n1")
 
 
 async def test_the_override_bootstraps_a_cluster_without_the_third_member():
-    made = Cluster(3)
+    created = Cluster(3)
     try:
-        await made.boot("n1", bootstrap=True)
-        await made.boot("n2")
-        leader = await made.elected()
+        await created.boot("n1", bootstrap=True)
+        await created.boot("n2")
+        leader = await created.elected()
         assert await leader.propose(b"a") == 1
-        late = await made.boot("n3")
+        late = await created.boot("n3")
         await until(lambda: late.status().role == "follower")
-        assert made.machines["n3"].values == ["a"]
+        assert created.machines["n3"].values == ["a"]
     finally:
-        await asyncio.gather(*[node.stop() for node in made.nodes.values()])
+        await asyncio.gather(*[node.stop() for node in created.nodes.values()])
 
 
 async def test_a_large_state_reaches_an_empty_member_in_chunks():
@@ -460,9 +462,9 @@ async def test_the_status_of_a_leader_tells_of_its_peers():
     ids=str,
 )
 def test_settings_that_cannot_work_are_refused_with_their_reason(changes, problem):
-    given = {"name": "n1", "peers": {"n1": "127.0.0.1:1"}, "api_url": "", **changes}
+    fields = {"name": "n1", "peers": {"n1": "127.0.0.1:1"}, "api_url": "", **changes}
     with pytest.raises(ConsensusError, match=problem):
-        ConsensusNode(ConsensusConfig(**given), Register(), rng=random.Random(1))
+        ConsensusNode(ConsensusConfig(**fields), Register(), rng=random.Random(1))
 
 
 def test_all_wrong_settings_are_reported_at_once():

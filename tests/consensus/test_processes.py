@@ -39,11 +39,11 @@ class Member:
 
     async def _read(self):
         async for line in self.process.stdout:
-            said = json.loads(line)
-            if "role" in said:
-                self.role = said["role"]
+            event = json.loads(line)
+            if "role" in event:
+                self.role = event["role"]
             else:
-                self.written, self.written_at_s = said["written"], said["at_s"]
+                self.written, self.written_at_s = event["written"], event["at_s"]
 
     async def end(self, signum=signal.SIGKILL):
         if self.process.returncode is None:

@@ -12,14 +12,14 @@ from tests.waiting import until
 @pytest.fixture
 async def nodes(monkeypatch):
     monkeypatch.setattr(read_index, "TIMEOUT_S", 30.0)
-    async with cluster() as made:
-        leader = await made.elected()
-        for follower in made.followers():
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        for follower in nodes.followers():
             await until(follower.confirm_current)
-        yield leader, made.followers()[0]
+        yield leader, nodes.followers()[0]
 
 
-class Held(list):
+class MessageDelay(list):
     """Holds back the messages of one type that a node receives."""
 
     def __init__(self, node, kind):
@@ -39,7 +39,10 @@ class Held(list):
 
 async def test_a_read_waits_for_a_write_that_the_follower_has_not_received(nodes):
     leader, follower = nodes
-    appends, responses = Held(follower, "append_entries"), Held(follower, "read_index_ack")
+    appends, responses = (
+        MessageDelay(follower, "append_entries"),
+        MessageDelay(follower, "read_index_ack"),
+    )
     await leader.propose(b"x")
     seen = []
     follower.when_current(lambda ok: seen.append((ok, follower.status().applied_index)))
@@ -52,7 +55,7 @@ async def test_a_read_waits_for_a_write_that_the_follower_has_not_received(nodes
 
 async def test_reads_share_the_next_round_and_never_the_one_in_flight(nodes):
     _, follower = nodes
-    responses, early, late = Held(follower, "read_index_ack"), [], []
+    responses, early, late = MessageDelay(follower, "read_index_ack"), [], []
     follower.when_current(early.append)
     await until(lambda: responses)
     reads = [follower.when_current(late.append) for _ in range(201)]
@@ -67,14 +70,14 @@ async def test_reads_share_the_next_round_and_never_the_one_in_flight(nodes):
 async def test_a_leader_that_no_quorum_confirms_gives_no_index(nodes, monkeypatch):
     leader, follower = nodes
     monkeypatch.setattr(read_index, "TIMEOUT_S", 0.2)
-    Held(leader, "probe_ack")
+    MessageDelay(leader, "probe_ack")
     assert await follower.confirm_current() is False
 
 
 async def test_a_late_response_does_not_complete_a_later_round(nodes, monkeypatch):
     _, follower = nodes
     monkeypatch.setattr(read_index, "TIMEOUT_S", 0.2)
-    responses, results = Held(follower, "read_index_ack"), []
+    responses, results = MessageDelay(follower, "read_index_ack"), []
     assert await follower.confirm_current() is False
     follower.when_current(results.append)
     await until(lambda: len(responses) == 2)
@@ -85,7 +88,7 @@ async def test_a_late_response_does_not_complete_a_later_round(nodes, monkeypatc
 
 async def test_a_read_fails_when_the_leader_is_lost(nodes):
     leader, follower = nodes
-    requests, results = Held(leader, "read_index"), []
+    requests, results = MessageDelay(leader, "read_index"), []
     follower.when_current(results.append)
     await until(lambda: requests)
     await leader.stop()

@@ -1,7 +1,7 @@
 """Generates random commands, mostly with valid names.
 
-`aimed` resolves placeholders against the state: epochs 0 and 1 mean a shard's current and previous
-epoch, and the incarnations `now` and `old` mean the registered one and its predecessor.
+Commands contain placeholders for `resolve_placeholders`: epochs 0 and 1 mean a shard's current and
+previous epoch, and the incarnations `now` and `old` mean the registered one and its predecessor.
 """
 
 from collections.abc import Callable, Sequence
@@ -83,8 +83,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "until_ms": (None, 1),
     "targets": (
         (),
-        tuple((TargetKind.EXECUTOR, one) for one in EXECUTORS),
-        tuple((TargetKind.HOST, one) for one in HOSTS),
+        tuple((TargetKind.EXECUTOR, name) for name in EXECUTORS),
+        tuple((TargetKind.HOST, name) for name in HOSTS),
     ),
     "event": (NEWEST, NEWEST, NEWEST, 1),
     "claimed": (None,) * 6 + (0, 999, 2_000),
@@ -228,75 +228,86 @@ def entries(draw: st.DrawFn) -> c.Entry:
     return any_entry(lambda pool: draw(st.sampled_from(pool)))
 
 
-def aimed(entry: c.Entry, state: ClusterState) -> c.Entry:
+def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
     """Replace the entry's placeholders with current epochs."""
     if isinstance(entry, c.Once):
-        command = aimed(entry.command, state)
+        command = resolve_placeholders(entry.command, state)
         assert not isinstance(command, c.Once)
         return replace(entry, command=command)
-    entry = _aim_incarnations(entry, state)
+    entry = _resolve_incarnations(entry, state)
     match entry:
         case c.StartHandoffs():
             return replace(
                 entry,
-                moves=tuple(replace(m, epoch=_aim(state, m.key, m.epoch)) for m in entry.moves),
+                moves=tuple(
+                    replace(m, epoch=_resolve_epoch(state, m.key, m.epoch)) for m in entry.moves
+                ),
             )
         case c.AbortHandoffs() | c.MarkOverdue() | c.FinishOverdue() | c.EndShards():
-            return replace(entry, claims=_aim_all(state, entry.claims))
+            return replace(entry, claims=_resolve_claims(state, entry.claims))
         case c.ProceedMassFailure():
             return replace(
-                entry, given_up=tuple(_aim_incarnation(state, one) for one in entry.given_up)
+                entry,
+                given_up=tuple(
+                    _resolve_incarnation(state, incarnation) for incarnation in entry.given_up
+                ),
             )
         case c.MarkSilent():
-            named = tuple(_aim_incarnation(state, one) for one in entry.incarnations)
+            named = tuple(
+                _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
+            )
             return replace(entry, incarnations=named)
         case c.UndoAction(event=event) if event == NEWEST:
-            return replace(entry, event=_newest_order(state))
+            return replace(entry, event=_newest_action(state))
         case c.Acknowledge():
             return replace(
                 entry,
-                released=_aim_all(state, entry.released),
-                prepared=_aim_all(state, entry.prepared),
-                failed=_aim_all(state, entry.failed),
+                released=_resolve_claims(state, entry.released),
+                prepared=_resolve_claims(state, entry.prepared),
+                failed=_resolve_claims(state, entry.failed),
             )
         case _:
             return entry
 
 
-def _aim_incarnations(command: c.Command, state: ClusterState) -> c.Command:
+def _resolve_incarnations(command: c.Command, state: ClusterState) -> c.Command:
     namespace = state.namespaces.get(NS)
     record = None
     if namespace is not None:
         record = namespace.executors.get(getattr(command, "executor", ""))
     names = {NOW: "1", OLD: "2"}
     if namespace is not None and isinstance(command, c.EndReservation):
-        kept = namespace.reservations.get(command.executor)
-        names[NOW] = "1" if kept is None else kept.incarnation
+        response = namespace.reservations.get(command.executor)
+        names[NOW] = "1" if response is None else response.incarnation
     elif record is not None:
         names = {NOW: record.incarnation, OLD: record.predecessor or "none"}
     fields = ("incarnation", "predecessor", "predecessor_dead")
     present = {name: getattr(command, name) for name in fields if hasattr(command, name)}
-    return replace(command, **{name: names.get(one, one) for name, one in present.items()})
+    return replace(command, **{name: names.get(item, item) for name, item in present.items()})
 
 
-def _aim_incarnation(state: ClusterState, one: Incarnation) -> Incarnation:
+def _resolve_incarnation(state: ClusterState, incarnation: Incarnation) -> Incarnation:
     namespace = state.namespaces.get(NS)
-    record = None if namespace is None else namespace.executors.get(one.executor)
-    is_now = record is not None and one.incarnation == NOW
-    return Incarnation(one.executor, record.incarnation) if record and is_now else one
+    record = None if namespace is None else namespace.executors.get(incarnation.executor)
+    is_now = record is not None and incarnation.incarnation == NOW
+    return (
+        Incarnation(incarnation.executor, record.incarnation) if record and is_now else incarnation
+    )
 
 
-def _newest_order(state: ClusterState) -> int:
+def _newest_action(state: ClusterState) -> int:
     namespace = state.namespaces.get(NS)
     events = () if namespace is None else namespace.events
-    return max((one.id for one in events if one.former is not None), default=NEWEST)
+    return max((event.id for event in events if event.former is not None), default=NEWEST)
 
 
-def _aim_all(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim, ...]:
-    return tuple(Claim(claim.key, _aim(state, claim.key, claim.epoch)) for claim in claims)
+def _resolve_claims(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim, ...]:
+    return tuple(
+        Claim(claim.key, _resolve_epoch(state, claim.key, claim.epoch)) for claim in claims
+    )
 
 
-def _aim(state: ClusterState, key: str, epoch: int) -> int:
+def _resolve_epoch(state: ClusterState, key: str, epoch: int) -> int:
     namespace = state.namespaces.get(NS)
     shard = None if namespace is None else namespace.shards.get(key)
     if shard is None or epoch not in (PRESENT, BEFORE):

@@ -74,20 +74,20 @@ def fleet(
 
 
 def close_window(state: ClusterState, name: str = NS) -> c.Applied:
-    created = space(state, name).info.created_revision
+    created = namespace_of(state, name).info.created_revision
     return applied(state, c.CloseWindow(namespace=name, created_revision=created, at_ms=AT_MS))
 
 
-def space(state: ClusterState, name: str = NS) -> NamespaceState:
+def namespace_of(state: ClusterState, name: str = NS) -> NamespaceState:
     return state.namespaces[name]
 
 
 def shard(state: ClusterState, key: str = "0") -> Shard:
-    return space(state).shards[key]
+    return namespace_of(state).shards[key]
 
 
 def owners(state: ClusterState) -> dict[str, str | None]:
-    return {key: one.executor for key, one in sorted(space(state).shards.items())}
+    return {key: record.executor for key, record in sorted(namespace_of(state).shards.items())}
 
 
 def epoch(state: ClusterState, key: str = "0") -> int:
@@ -96,11 +96,11 @@ def epoch(state: ClusterState, key: str = "0") -> int:
 
 def held(state: ClusterState, executor: str, incarnation: str = "") -> dict[str, str]:
     """The incarnation's assignment states by shard key."""
-    rows = space(state).assignments(executor, incarnation or f"{executor}-1")
+    rows = namespace_of(state).assignments(executor, incarnation or f"{executor}-1")
     return {key: duty for key, _, duty in rows}
 
 
-# -- outcomes ----------------------------------------------------------------------------------
+# Outcomes.
 
 
 def applied(state: ClusterState, entry: c.Entry) -> c.Applied:
@@ -120,7 +120,7 @@ def refused(state: ClusterState, entry: c.Entry) -> c.Refused:
     return outcome
 
 
-# -- commands ----------------------------------------------------------------------------------
+# Commands.
 
 
 def create(
@@ -189,13 +189,13 @@ def close(
         executor=executor,
         incarnation=incarnation or f"{executor}-1",
         cause=cause,
-        placements=tuple(Placement(*one) for one in placements),
+        placements=tuple(Placement(*pair) for pair in placements),
         at_ms=AT_MS,
         reserve_s=reserve_s,
     )
 
 
-def go(state: ClusterState, executor: str, back_within_s: float = 30.0) -> c.Applied:
+def leave_for_restart(state: ClusterState, executor: str, back_within_s: float = 30.0) -> c.Applied:
     """Make the executor leave for an announced restart."""
     applied(state, leaving(executor, back_within_s))
     return applied(state, close(executor, cause=CloseCause.LEFT, reserve_s=back_within_s))
@@ -212,7 +212,7 @@ def assign(state: ClusterState, *placements: tuple[str, str]) -> c.Applied:
         state,
         c.AssignShards(
             namespace=NS,
-            placements=tuple(Placement(*one) for one in placements),
+            placements=tuple(Placement(*pair) for pair in placements),
             cause=Cause.PLACED,
             at_ms=AT_MS,
         ),
@@ -236,7 +236,7 @@ def claim(
         namespace=NS,
         executor=executor,
         incarnation=incarnation or f"{executor}-1",
-        claims=tuple(Claim(*one) for one in claims),
+        claims=tuple(Claim(*pair) for pair in claims),
         is_held=is_held,
         at_ms=at_ms,
     )
@@ -254,9 +254,9 @@ def ack(
         namespace=NS,
         executor=executor,
         incarnation=incarnation or f"{executor}-1",
-        released=tuple(Claim(*one) for one in released),
-        prepared=tuple(Claim(*one) for one in prepared),
-        failed=tuple(Claim(*one) for one in failed),
+        released=tuple(Claim(*pair) for pair in released),
+        prepared=tuple(Claim(*pair) for pair in prepared),
+        failed=tuple(Claim(*pair) for pair in failed),
         at_ms=AT_MS,
     )
 
@@ -264,7 +264,7 @@ def ack(
 def release(state: ClusterState, key: str = "0") -> int:
     """The owner acknowledges that it stopped the shard."""
     owner = shard(state, key).executor or ""
-    incarnation = space(state).executors[owner].incarnation
+    incarnation = namespace_of(state).executors[owner].incarnation
     return applied(state, ack(owner, incarnation, released=[(key, epoch(state, key))])).count
 
 

@@ -40,7 +40,7 @@ WALL_MS = 1_700_000_000_000
 
 
 @dataclass(frozen=True)
-class Held:
+class ReportedShard:
     """One shard in a heartbeat."""
 
     epoch: int
@@ -48,7 +48,7 @@ class Held:
 
 
 @dataclass
-class Member:
+class SimExecutor:
     """A simulated executor process. It follows the protocol unless a test injects a fault."""
 
     name: str
@@ -96,8 +96,8 @@ class Member:
     promised_s: float = 0.0
     ends_at: dict[str, float] = field(default_factory=dict)
     """The end of the last lease of each shard that is no longer renewed."""
-    next_beat_at: float = 0.0
-    last_word: str = ""
+    next_heartbeat_at: float = 0.0
+    close_cause: str = ""
 
     @property
     def incarnation(self) -> str:
@@ -125,10 +125,10 @@ class Member:
     def has_lease(self, now: float) -> bool:
         return self.may_act("", now)
 
-    def say_leaving(self, back_within_s: float = 0.0) -> None:
+    def announce_leaving(self, back_within_s: float = 0.0) -> None:
         """Announce a shutdown in an immediate heartbeat."""
         self.status, self.back_within_s = ExecutorStatus.LEAVING, back_within_s
-        self.next_beat_at = 0.0
+        self.next_heartbeat_at = 0.0
 
     def come_back(self, version: str = "") -> None:
         """Start a new process under the same name after a clean shutdown."""
@@ -146,7 +146,7 @@ class Member:
         self.number += 1
         self.joining, self.is_alive = True, True
         self.running, self.ends_at, self.stopped = {}, {}, set()
-        self.sent_at, self.sequence, self.next_beat_at = float("-inf"), 0, 0.0
+        self.sent_at, self.sequence, self.next_heartbeat_at = float("-inf"), 0, 0.0
         self.hangs_on = set()
 
     def die(self, now: float) -> None:
@@ -161,7 +161,7 @@ class Member:
         self.running.clear()
 
     def handle_closed(self, cause: str) -> None:
-        self.last_word = cause
+        self.close_cause = cause
         self.lose()
         if cause == CloseCause.EXPIRED:
             self.predecessor_dead = ""
@@ -193,15 +193,15 @@ class World:
         self.now = 100.0
         self.load = load
         self.memory: dict[str, int] = {}
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, SimExecutor] = {}
         self.controller: Controller | None = Controller(self.state, self.now)
         self.wake_at = self.now
-        self.trouble: random.Random | None = None
+        self.loss_rng: random.Random | None = None
         """If set, randomly loses commands and their outcomes."""
         self.acks: list[c.Acknowledge] = []
         """Every acknowledgement sent, for replaying later."""
         self.steps = 0
-        self.busiest = 0
+        self.max_steps_per_tick = 0
         """Most steps within one tick."""
         self.commands: list[tuple[float, c.Command, c.Outcome]] = []
         self.log: list[tuple[float, str, str | None]] = []
@@ -213,65 +213,67 @@ class World:
         for number in range(1, executors + 1):
             self.add(f"e{number}")
 
-    # -- what tests read -----------------------------------------------------------------
+    # What tests read.
 
     @property
-    def space(self) -> NamespaceState:
+    def namespace(self) -> NamespaceState:
         return self.state.namespaces[NS]
 
     @property
     def soft(self) -> SoftState:
         assert self.controller is not None
-        return self.controller.soft_state(self.space, self.now)
+        return self.controller.soft_state(self.namespace, self.now)
 
     @property
     def owners(self) -> dict[str, str | None]:
-        return {key: shard.executor for key, shard in sorted(self.space.shards.items())}
+        return {key: shard.executor for key, shard in sorted(self.namespace.shards.items())}
 
     @property
     def counts(self) -> dict[str, int]:
-        return {name: len(self.space.owned(name)) for name in sorted(self.space.executors)}
+        return {name: len(self.namespace.owned(name)) for name in sorted(self.namespace.executors)}
 
     def status(self, name: str) -> str:
-        return self.space.status_of(self.space.executors[name])
+        return self.namespace.status_of(self.namespace.executors[name])
 
-    def taken(self, since: float) -> set[str | None]:
+    def new_owners(self, since: float) -> set[str | None]:
         """The new owners since the given time; None stands for an unassignment."""
         return {owner for at, _, owner in self.log if at > since}
 
     def runs(self, key: str) -> list[str]:
         """The executors that may run the shard now."""
         return [
-            one.name
-            for one in self.members.values()
-            if key in one.running and key not in one.keeps and one.may_act(key, self.now)
+            member.name
+            for member in self.members.values()
+            if key in member.running and key not in member.keeps and member.may_act(key, self.now)
         ]
 
     def sent(self, kind: type[_Sent], since: float = 0.0) -> list[_Sent]:
         """The leader's commands of one kind."""
-        return [one for at, one, _ in self.commands if isinstance(one, kind) and at >= since]
+        return [
+            command for at, command, _ in self.commands if isinstance(command, kind) and at >= since
+        ]
 
     def moved(self, since: float) -> list[str]:
         return [key for at, key, _ in self.log if at > since]
 
     def is_settled(self) -> bool:
         """Whether every shard runs on its owner and no handoff is open."""
-        return not self.space.in_flight and all(
+        return not self.namespace.in_flight and all(
             shard.fate is not None or (shard.executor is not None and self.runs(key))
-            for key, shard in self.space.shards.items()
+            for key, shard in self.namespace.shards.items()
         )
 
-    # -- what tests do -------------------------------------------------------------------
+    # What tests do.
 
-    def add(self, name: str, host: str = "") -> Member:
+    def add(self, name: str, host: str = "") -> SimExecutor:
         # Clocks as far apart as the bound allows: the first is slow, the second fast, and so on.
         rate = (0.99, 1.01, 1.0)[len(self.members) % 3]
-        member = Member(name, host=host, rate=rate)
-        member.next_beat_at = self.now
+        member = SimExecutor(name, host=host, rate=rate)
+        member.next_heartbeat_at = self.now
         self.members[name] = member
         return member
 
-    def order(self, command: c.Command) -> c.Outcome:
+    def apply_command(self, command: c.Command) -> c.Outcome:
         """Apply a command at once and check the invariants."""
         outcome = self.state.apply(command)
         assert self.state.check_invariants() == []
@@ -283,22 +285,22 @@ class World:
         assert controller is not None
         member.running.clear()
         member.is_alive = False
-        soft = controller.soft_state(self.space, self.now)
+        soft = controller.soft_state(self.namespace, self.now)
         command = close_command(
-            self.space,
+            self.namespace,
             soft,
-            build_fleet(self.space, soft, self.now),
-            self.space.executors[name],
+            build_fleet(self.namespace, soft, self.now),
+            self.namespace.executors[name],
             cause=CloseCause.LEFT,
             now=self.now,
             at_ms=WALL_MS + round(self.now * 1000),
         )
         soft.leases.close(name, member.incarnation)
-        controller.record_outcome(command, self.order(command), self.state, self.now)
+        controller.record_outcome(command, self.apply_command(command), self.state, self.now)
 
     def lose_cluster(self, *, back_after_s: float = 0.0) -> None:
         """Lose the state of all nodes, and start an empty cluster after a delay."""
-        info = self.space.info
+        info = self.namespace.info
         self.controller = None
         self.run(back_after_s)
         self.lost += 1
@@ -323,18 +325,18 @@ class World:
 
     def run_until(self, condition: Callable[["World"], bool], within_s: float) -> float:
         """Advance until the condition holds, and return the elapsed seconds."""
-        began = self.now
+        started_at = self.now
         while not condition(self):
-            assert self.now - began < within_s, f"not within {within_s} s: {self.owners}"
+            assert self.now - started_at < within_s, f"not within {within_s} s: {self.owners}"
             self.tick()
-        return self.now - began
+        return self.now - started_at
 
     def tick(self) -> None:
         self.now += TICK_S
         for member in list(self.members.values()):
             if member.is_alive and not member.is_cut_off:
-                if self.controller is not None and self.now >= member.next_beat_at:
-                    self._beat(self.controller, member)
+                if self.controller is not None and self.now >= member.next_heartbeat_at:
+                    self._heartbeat(self.controller, member)
                 self._work(member)
             if not member.has_lease(self.now):
                 member.lose()
@@ -347,7 +349,7 @@ class World:
             self._drive(self.controller)
         self._check()
 
-    # -- the driver ----------------------------------------------------------------------
+    # The driver.
 
     def _drive(self, controller: Controller) -> None:
         """Step until nothing is left to do, as the leader's loop does."""
@@ -363,32 +365,34 @@ class World:
                 break
             assert steps < 50, f"a hot loop: {step.commands}"
         self.steps += steps
-        self.busiest = max(self.busiest, steps)
+        self.max_steps_per_tick = max(self.max_steps_per_tick, steps)
         self.wake_at = step.wake_at
         self._applied = self.state.next_revision
 
     def _propose(self, controller: Controller, command: c.Command) -> None:
         """Apply a command. With `trouble`, the command or its outcome may be lost."""
-        roll = 1.0 if self.trouble is None else self.trouble.random()
+        roll = 1.0 if self.loss_rng is None else self.loss_rng.random()
         outcome = None
         if roll > 0.1:
             outcome = self.state.apply(command)
             self.commands.append((self.now, command, outcome))
         controller.record_outcome(command, outcome if roll > 0.2 else None, self.state, self.now)
 
-    def _beat(self, controller: Controller, member: Member) -> None:
+    def _heartbeat(self, controller: Controller, member: SimExecutor) -> None:
         """Handle one heartbeat as the leader does."""
-        policy = self.space.info.policy
-        member.next_beat_at = self.now + policy.heartbeat_interval_s / member.rate
+        policy = self.namespace.info.policy
+        member.next_heartbeat_at = self.now + policy.heartbeat_interval_s / member.rate
         member.sequence += 1
-        soft = controller.soft_state(self.space, self.now)
-        beat = Heartbeat(
+        soft = controller.soft_state(self.namespace, self.now)
+        heartbeat = Heartbeat(
             executor=member.name,
             incarnation=member.incarnation,
             sequence=member.sequence,
             joining=member.joining,
             profile=member.profile,
-            shards={key: Held(epoch, self.load(key)) for key, epoch in member.running.items()},
+            shards={
+                key: ReportedShard(epoch, self.load(key)) for key, epoch in member.running.items()
+            },
             starting=member.starts_slowly & member.running.keys(),
             connected=member.connected & member.running.keys(),
             memory=self.memory,
@@ -399,46 +403,54 @@ class World:
             at_ms=WALL_MS + round(self.now * 1000),
         )
         for _ in range(5):
-            verdict = soft.validate_heartbeat(self.space, beat)
+            verdict = soft.validate_heartbeat(self.namespace, heartbeat)
             if isinstance(verdict, c.Refused):
                 member.handle_closed(verdict.cause)
                 return
             if verdict is None:
-                if soft.record_heartbeat(self.space, beat):
-                    self._renewed(member, rejected_claims(self.space, beat))
+                if soft.record_heartbeat(self.namespace, heartbeat):
+                    self._renewed(member, rejected_claims(self.namespace, heartbeat))
                 return
             if verdict is RequiredAction.WAIT:
                 return
             if verdict is RequiredAction.CLAIM:
-                self._adopt(controller, soft, beat)
+                self._adopt(controller, soft, heartbeat)
                 continue
             if verdict is RequiredAction.INHERIT:
-                command = inherit(member.name, self.space.executors[member.name].predecessor or "")
-                controller.record_outcome(command, self.order(command), self.state, self.now)
+                command = inherit(
+                    member.name, self.namespace.executors[member.name].predecessor or ""
+                )
+                controller.record_outcome(
+                    command, self.apply_command(command), self.state, self.now
+                )
                 continue
-            refused = self._admit(controller, member, beat, verdict)
-            if refused is not None:
-                member.handle_closed(refused.cause)
+            outcome = self._admit(controller, member, heartbeat, verdict)
+            if outcome is not None:
+                member.handle_closed(outcome.cause)
                 return
 
-    def _adopt(self, controller: Controller, soft: SoftState, beat: Heartbeat) -> None:
-        for chunk in chunk_claims(soft.claims.uncommitted(self.space, beat)):
+    def _adopt(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
+        for chunk in chunk_claims(soft.claims.uncommitted(self.namespace, heartbeat)):
             command = c.AdoptClaims(
                 namespace=NS,
-                executor=beat.executor,
-                incarnation=beat.incarnation,
+                executor=heartbeat.executor,
+                incarnation=heartbeat.incarnation,
                 claims=chunk,
                 is_held=True,
-                at_ms=beat.at_ms,
+                at_ms=heartbeat.at_ms,
             )
-            controller.record_outcome(command, self.order(command), self.state, self.now)
+            controller.record_outcome(command, self.apply_command(command), self.state, self.now)
 
     def _admit(
-        self, controller: Controller, member: Member, beat: Heartbeat, need: RequiredAction
+        self,
+        controller: Controller,
+        member: SimExecutor,
+        heartbeat: Heartbeat,
+        need: RequiredAction,
     ) -> c.Refused | None:
-        soft = controller.soft_state(self.space, self.now)
+        soft = controller.soft_state(self.namespace, self.now)
         if need is RequiredAction.UPDATE:
-            self.order(
+            self.apply_command(
                 c.UpdateExecutor(
                     namespace=NS,
                     executor=member.name,
@@ -447,11 +459,11 @@ class World:
                 )
             )
             return None
-        record = self.space.executors.get(member.name)
+        record = self.namespace.executors.get(member.name)
         if record is not None:
             soft.leases.close(record.id, record.incarnation)
         at_ms = WALL_MS + round(self.now * 1000)
-        outcome = self.order(join_command(self.space, soft, beat, at_ms))
+        outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, at_ms))
         if isinstance(outcome, c.Refused):
             if record is not None:
                 soft.leases.reopen(record.id, record.incarnation)
@@ -459,25 +471,25 @@ class World:
         soft.reports.reset(member.name)
         return None
 
-    def _renewed(self, member: Member, rejected: Iterable[str]) -> None:
+    def _renewed(self, member: SimExecutor, rejected: Iterable[str]) -> None:
         # A shard that was not renewed stays so for its epoch, whatever later responses say.
-        for key in (*self.space.overdue_of(member.name), *rejected):
+        for key in (*self.namespace.overdue_of(member.name), *rejected):
             if key in member.running:
                 member.ends_at.setdefault(key, member.lease_end)
         member.joining = False
         member.sent_at = self.now
-        member.promised_s = self.space.info.policy.lease_ttl_s
+        member.promised_s = self.namespace.info.policy.lease_ttl_s
 
-    def _work(self, member: Member) -> None:
+    def _work(self, member: SimExecutor) -> None:
         """Start and stop shards to match the assignments, and acknowledge the results."""
         # Acknowledgements need a leader, and are retried until there is one.
         if not member.has_lease(self.now) or self.controller is None:
             return
         # No assignments are served during a claim window.
-        if self.space.info.window is not None:
+        if self.namespace.info.window is not None:
             return
         member.last_held.clear()
-        rows = self.space.assignments(member.name, member.incarnation)
+        rows = self.namespace.assignments(member.name, member.incarnation)
         duties = {key: (epoch, duty) for key, epoch, duty in rows}
         released: list[Claim] = []
         prepared: list[Claim] = []
@@ -517,7 +529,7 @@ class World:
 
     def _acknowledge(
         self,
-        member: Member,
+        member: SimExecutor,
         released: Iterable[Claim],
         prepared: Iterable[Claim],
         failed: Iterable[Claim],
@@ -532,9 +544,9 @@ class World:
             at_ms=0,
         )
         self.acks.append(ack)
-        self.order(ack)
+        self.apply_command(ack)
 
-    # -- the checker ---------------------------------------------------------------------
+    # The checker.
 
     def _check(self) -> None:
         owners = self.owners
@@ -552,7 +564,7 @@ def settled(world: World, within_s: float = 60.0) -> World:
     return world
 
 
-def quick(policy: Policy | None = None, **balancer: Any) -> Policy:
+def quick_policy(policy: Policy | None = None, **balancer: Any) -> Policy:
     """A policy whose loads and passes are quick enough for short tests."""
     base = policy or Policy()
     fields: dict[str, Any] = {

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from coordinator.core import commands as c
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import space
+from tests.core.builders import namespace_of
 
 Holder = tuple[str, str]
 """An executor's name and incarnation."""
@@ -38,7 +38,7 @@ class OwnershipModel:
                     self._stop(holder, claim.key, claim.epoch)
             case c.FinishOverdue():
                 for claim in command.claims:
-                    shard = space(state).shards.get(claim.key)
+                    shard = namespace_of(state).shards.get(claim.key)
                     if shard is not None and shard.overdue and shard.epoch == claim.epoch:
                         for holder in list(self.acting.get(claim.key, {})):
                             self._stop(holder, claim.key, claim.epoch)
@@ -48,7 +48,7 @@ class OwnershipModel:
     def after(self, state: ClusterState) -> None:
         """Let every incarnation start its assignments."""
         for holder in self.known:
-            for key, epoch, duty in space(state).assignments(*holder):
+            for key, epoch, duty in namespace_of(state).assignments(*holder):
                 if duty == "run" and (holder, key, epoch) not in self.stopped:
                     self.acting.setdefault(key, {}).setdefault(holder, set()).add(epoch)
 
@@ -65,7 +65,7 @@ class OwnershipModel:
         # A stop also ends earlier epochs: a client never runs two epochs of one shard.
         self.stopped.add((holder, key, epoch))
         holders = self.acting.get(key, {})
-        left = {one for one in holders.get(holder, set()) if one > epoch}
+        left = {held_epoch for held_epoch in holders.get(holder, set()) if held_epoch > epoch}
         if left:
             holders[holder] = left
         else:

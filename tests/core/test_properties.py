@@ -17,7 +17,7 @@ from coordinator.core.model.types import ExecutorProfile
 from coordinator.core.state.routing import Routing, changes_after
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
-from tests.core.any_commands import EXECUTORS, aimed, any_command, any_entry, entries
+from tests.core.any_commands import EXECUTORS, any_command, any_entry, entries, resolve_placeholders
 from tests.core.builders import (
     NS,
     applied,
@@ -25,7 +25,7 @@ from tests.core.builders import (
     close_window,
     create,
     declare,
-    space,
+    namespace_of,
 )
 from tests.core.ownership_model import OwnershipModel
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
@@ -41,7 +41,7 @@ WALKS = 40
 WALK_STEPS = 200
 
 
-def begun() -> ClusterState:
+def initial_state() -> ClusterState:
     """Three executors and three unassigned shards."""
     state = bootstrapped()
     applied(state, create())
@@ -65,13 +65,13 @@ def walk(seed: int, state: ClusterState, steps: int = WALK_STEPS) -> Iterator[c.
     """Generate random commands that refer to the current state."""
     pick = random.Random(seed).choice
     for _ in range(steps):
-        entry = aimed(any_command(pick), state)
+        entry = resolve_placeholders(any_command(pick), state)
         assert isinstance(entry, c.NamespaceCommand)
         if entry.namespace == NS:
             yield entry
 
 
-# -- totality and invariants -------------------------------------------------------------------
+# Totality and invariants.
 
 
 @SOME
@@ -81,13 +81,13 @@ def test_no_entry_raises_and_every_order_of_entries_keeps_the_invariants(
 ) -> None:
     state = ClusterState()
     for entry in log:
-        state.apply(aimed(entry, state))
+        state.apply(resolve_placeholders(entry, state))
         assert state.check_invariants() == []
 
 
 def test_a_long_history_keeps_the_invariants() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state):
             state.apply(command)
             assert state.check_invariants() == [], (seed, command)
@@ -95,7 +95,7 @@ def test_a_long_history_keeps_the_invariants() -> None:
 
 def test_dry_run_matches_apply_and_changes_nothing() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state):
             before = state.image()
             foretold = state.check(command)
@@ -105,7 +105,7 @@ def test_dry_run_matches_apply_and_changes_nothing() -> None:
 
 def test_changes_raise_revision_and_refusals_change_nothing() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state):
             before, revision = state.image(), state.next_revision
             outcome = state.apply(command)
@@ -117,32 +117,32 @@ def test_changes_raise_revision_and_refusals_change_nothing() -> None:
                 assert state.next_revision == revision
                 continue
             assert state.next_revision == revision + 1
-            assert space(state).revision == revision
+            assert namespace_of(state).revision == revision
 
 
 def test_no_shard_is_lost_unless_it_is_retired() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         retiring: set[str] = set()
         for command in walk(seed, state):
-            before = set(space(state).shards)
+            before = set(namespace_of(state).shards)
             state.apply(command)
             if isinstance(command, c.RetireShard):
                 retiring.add(command.key)
-            assert before - set(space(state).shards) <= retiring
+            assert before - set(namespace_of(state).shards) <= retiring
 
 
-# -- epochs and owners -------------------------------------------------------------------------
+# Epochs and owners.
 
 
 def test_epochs_are_unique_and_increase_across_retirement() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         newest: dict[str, int] = {}
         given_to: dict[int, tuple[str, str]] = {}
         for command in walk(seed, state):
             state.apply(command)
-            for key, shard in space(state).shards.items():
+            for key, shard in namespace_of(state).shards.items():
                 if shard.executor is None:
                     continue
                 assert shard.epoch >= newest.get(key, 0)
@@ -151,9 +151,9 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
                 assert given_to.setdefault(shard.epoch, owner) == owner
 
 
-def overlap(seed: int) -> str:
+def find_overlap(seed: int) -> str:
     """Describe the first double ownership, if any."""
-    state = begun()
+    state = initial_state()
     rights = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
     for at, command in enumerate(walk(seed, state)):
         rights.before(command, state)
@@ -165,10 +165,10 @@ def overlap(seed: int) -> str:
 
 
 def test_ownership_is_exclusive() -> None:
-    assert [found for seed in range(3 * WALKS) if (found := overlap(seed))] == []
+    assert [violation for seed in range(3 * WALKS) if (violation := find_overlap(seed))] == []
 
 
-# -- snapshots, replicas and deltas ------------------------------------------------------------
+# Snapshots, replicas and deltas.
 
 
 @SOME
@@ -180,7 +180,7 @@ def test_entry_round_trip(log: list[c.Entry]) -> None:
 
 def test_restored_snapshot_behaves_identically() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state, WALK_STEPS // 2):
             state.apply(command)
         parts = [*encode_snapshot(state.image())]
@@ -215,7 +215,7 @@ class Router:
         self.executors |= routing.executors
         self.revision = routing.revision
 
-    def sees(self) -> object:
+    def view(self) -> object:
         named = {executor for executor, _ in self.owners.values()} | set(self.moving.values())
         known = {executor: self.executors[executor] for executor in sorted(named)}
         return (self.owners, self.moving, self.parked, known)
@@ -223,29 +223,29 @@ class Router:
 
 def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         reader = Router()
-        reader.take(changes_after(space(state), None))
+        reader.take(changes_after(namespace_of(state), None))
         for at, command in enumerate(walk(seed, state)):
             state.apply(command)
             if at % (seed % 7 + 1):
                 continue
-            routing = changes_after(space(state), reader.revision)
+            routing = changes_after(namespace_of(state), reader.revision)
             assert not routing.is_snapshot
             reader.take(routing)
             fresh = Router()
-            fresh.take(changes_after(space(state), None))
-            assert reader.sees() == fresh.sees()
+            fresh.take(changes_after(namespace_of(state), None))
+            assert reader.view() == fresh.view()
 
 
 def test_routed_executor_status_is_never_stale() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         known: dict[str, str] = {}
-        revision = space(state).revision
+        revision = namespace_of(state).revision
         for command in walk(seed, state):
             state.apply(command)
-            now = space(state)
+            now = namespace_of(state)
             for executor, record in changes_after(now, revision).executors.items():
                 known[executor] = now.status_of(record)
             revision = now.revision
@@ -255,30 +255,30 @@ def test_routed_executor_status_is_never_stale() -> None:
                     assert known[owner.id] == now.status_of(owner)
 
 
-def sets(state: ClusterState) -> dict[str, object]:
+def assignments_of(state: ClusterState) -> dict[str, object]:
     """Each executor's incarnation and assignments."""
-    now = space(state)
+    now = namespace_of(state)
     return {
-        one: (
+        name: (
             record and record.incarnation,
-            now.assignments(one, record.incarnation) if record else [],
+            now.assignments(name, record.incarnation) if record else [],
         )
-        for one in EXECUTORS
-        for record in (now.executors.get(one),)
+        for name in EXECUTORS
+        for record in (now.executors.get(name),)
     }
 
 
 def test_assignment_revision_tracks_assignment_changes() -> None:
     wakes = changes = 0
     for seed in range(WALKS):
-        state = begun()
-        before = sets(state)
+        state = initial_state()
+        before = assignments_of(state)
         for command in walk(seed, state):
-            revision = space(state).revision
+            revision = namespace_of(state).revision
             state.apply(command)
-            after = sets(state)
+            after = assignments_of(state)
             for executor in EXECUTORS:
-                is_woken = space(state).assignments_revision(executor) > revision
+                is_woken = namespace_of(state).assignments_revision(executor) > revision
                 is_changed = after[executor] != before[executor]
                 assert is_woken or not is_changed
                 wakes += is_woken
@@ -313,12 +313,12 @@ def _replayed(lines: list[str], hash_seed: str) -> str:
 
 
 def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() -> None:
-    state = begun()
+    state = initial_state()
     twin = ClusterState()
     pick = random.Random(0).choice
     lines: list[str] = []
     for _ in range(1_500):
-        entry = aimed(any_entry(pick), state)
+        entry = resolve_placeholders(any_entry(pick), state)
         lines.append(encode_entry(entry).hex())
         state.apply(entry)
     first, second = _replayed(lines, "1"), _replayed(lines, "2")

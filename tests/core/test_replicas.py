@@ -20,8 +20,8 @@ from tests.core.any_commands import (
     NAMESPACE_KINDS,
     NOW,
     PRESENT,
-    aimed,
     any_command,
+    resolve_placeholders,
 )
 from tests.core.builders import NS, close, create, declare, join, leaving
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
@@ -131,8 +131,8 @@ def history(seed, state):
         if step % 40 == 0:
             yield from back_in_service(state, rng)
         if rng.random() < 0.03:
-            yield from (aimed(command, state) for command in announced_restart(rng))
-        entry = aimed(varied(any_command(rng.choice, kinds), rng), state)
+            yield from (resolve_placeholders(command, state) for command in announced_restart(rng))
+        entry = resolve_placeholders(varied(any_command(rng.choice, kinds), rng), state)
         if isinstance(entry, c.SettleLease) and NS in state.namespaces:
             entry = replace(entry, policy_version=state.namespaces[NS].info.policy_version)
         if rng.random() < 0.1:
@@ -146,7 +146,7 @@ def stored(state):
 
 def use_caches(state, rng):
     """Do what only a leader does: dry runs, and planning the batches of a removal."""
-    state.check(aimed(any_command(rng.choice, KINDS), state))
+    state.check(resolve_placeholders(any_command(rng.choice, KINDS), state))
     for namespace in state.namespaces.values():
         next_keys(namespace, rng.choice(EXECUTORS), rng.choice(("", *KEYS)))
 

@@ -23,8 +23,8 @@ from tests.core.builders import (
     epoch,
     fleet,
     join,
+    namespace_of,
     refused,
-    space,
 )
 
 FIXED, OPEN = NamespaceKind.FIXED, NamespaceKind.OPEN
@@ -34,7 +34,7 @@ def once(command: c.Command, key: str = "k", digest: str = "d") -> c.Once:
     return c.Once(key=key, digest=digest, command=command)
 
 
-# -- bootstrap ---------------------------------------------------------------------------------
+# Bootstrap.
 
 
 def test_bootstrap_sets_id_and_epoch_base_once() -> None:
@@ -73,10 +73,10 @@ def force(
 
 def test_forced_cluster_raises_epoch_counter() -> None:
     state = fleet(1, 2)
-    before = space(state).image().shards
+    before = namespace_of(state).image().shards
     assert applied(state, force()).created
     assert (state.cluster_id, state.former_id, state.next_epoch) == ("c2", "cluster", 1 << 40)
-    assert space(state).image().shards == before
+    assert namespace_of(state).image().shards == before
 
 
 def test_forced_cluster_never_lowers_epoch_counter() -> None:
@@ -132,12 +132,12 @@ def test_exhausted_epochs_block_only_grants() -> None:
     applied(state, close("e1"))
 
 
-# -- namespaces --------------------------------------------------------------------------------
+# Namespaces.
 
 
 def test_a_fixed_namespace_has_its_shards_from_the_start_and_an_open_one_none() -> None:
-    assert sorted(space(empty(3)).shards) == ["0", "1", "2"]
-    assert not space(empty()).shards
+    assert sorted(namespace_of(empty(3)).shards) == ["0", "1", "2"]
+    assert not namespace_of(empty()).shards
 
 
 def test_create_is_idempotent_unless_definition_differs() -> None:
@@ -154,8 +154,8 @@ def test_a_fixed_namespace_has_at_least_one_shard_and_at_most_what_policy_allows
     count: int,
 ) -> None:
     policy = Policy(max_shards=10 if count < SHARDS_MAX else 2**62)
-    answer = refused(bootstrapped(), create(FIXED, count, policy=policy))
-    assert answer.reason is Reason.INVALID
+    outcome = refused(bootstrapped(), create(FIXED, count, policy=policy))
+    assert outcome.reason is Reason.INVALID
 
 
 def test_no_policy_allows_more_shards_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,8 +174,8 @@ def test_namespaces_are_bounded_in_number() -> None:
 
 def test_deleting_namespace_with_executors_requires_force() -> None:
     state = fleet(2, 2)
-    answer = refused(state, c.DeleteNamespace(namespace=NS))
-    assert answer.reason is Reason.NAMESPACE_NOT_EMPTY
+    outcome = refused(state, c.DeleteNamespace(namespace=NS))
+    assert outcome.reason is Reason.NAMESPACE_NOT_EMPTY
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     assert refused(state, join("e1")).reason is Reason.NAMESPACE_NOT_FOUND
     gone = refused(state, c.DeleteNamespace(namespace=NS))
@@ -184,11 +184,11 @@ def test_deleting_namespace_with_executors_requires_force() -> None:
 
 def test_recreated_namespace_has_higher_revisions_and_epochs() -> None:
     state = fleet(1, 1)
-    old_revision, old_epoch = space(state).revision, epoch(state)
+    old_revision, old_epoch = namespace_of(state).revision, epoch(state)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     applied(state, create(FIXED, 1))
     close_window(state)
-    assert space(state).info.created_revision > old_revision
+    assert namespace_of(state).info.created_revision > old_revision
     applied(state, join("e1"))
     assign(state, ("0", "e1"))
     assert epoch(state) > old_epoch
@@ -197,13 +197,13 @@ def test_recreated_namespace_has_higher_revisions_and_epochs() -> None:
 def test_namespaces_with_common_prefix_are_independent() -> None:
     state = fleet(1, 1)
     applied(state, create(FIXED, 1, name=NS + "2"))
-    before = space(state, NS + "2").image()
+    before = namespace_of(state, NS + "2").image()
     applied(state, close("e1"))
     applied(state, c.DeleteNamespace(namespace=NS))
-    assert space(state, NS + "2").image() == before
+    assert namespace_of(state, NS + "2").image() == before
 
 
-# -- members that move -------------------------------------------------------------------------
+# Members that move.
 
 
 def moved(node: str = "n1", raft: str = "10.0.0.1:1", api: str = "http://a") -> c.MoveMember:
@@ -253,7 +253,7 @@ def test_member_limit_allows_moving_known_members() -> None:
     assert applied(state, moved("n1", "h:99")).created
 
 
-# -- dry runs and remembered requests ----------------------------------------------------------
+# Dry runs and remembered requests.
 
 
 def test_a_dry_run_of_any_kind_changes_nothing() -> None:
@@ -294,7 +294,7 @@ def test_reused_key_is_refused() -> None:
     state.apply(once(declare("a")))
     other = once(declare("b"), digest="other")
     assert refused(state, other).reason is Reason.IDEMPOTENCY_KEY_REUSED
-    assert list(space(state).shards) == ["a"]
+    assert list(namespace_of(state).shards) == ["a"]
 
 
 def test_idempotency_keys_are_bounded() -> None:
@@ -308,7 +308,7 @@ def test_idempotency_keys_are_bounded() -> None:
     )
 
 
-# -- snapshots and self-checks -----------------------------------------------------------------
+# Snapshots and self-checks.
 
 
 def test_image_round_trip() -> None:
@@ -324,10 +324,10 @@ def test_image_round_trip() -> None:
 def test_invariants_detect_stale_counters() -> None:
     state = fleet(1, 1)
     state.next_epoch = epoch(state)
-    state.next_revision = space(state).revision
+    state.next_revision = namespace_of(state).revision
     wrong = state.check_invariants()
     assert len(wrong) == 2
-    assert all("was never handed out" in one for one in wrong)
+    assert all("was never handed out" in message for message in wrong)
     assert state_module.ClusterState().check_invariants() == []
 
 

@@ -18,7 +18,7 @@ from coordinator.core.tracking.loads.seeding import seed_loads
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.store.codec import FORMATS, NotReadableYetError
 from tests.core import builders as b
-from tests.core.builders import NS, applied, fleet, refused, shard, space
+from tests.core.builders import NS, applied, fleet, namespace_of, refused, shard
 from tests.core.controller_world import World
 
 ORIGIN = {"namespace": NS, "by": "ops", "at_ms": 100}
@@ -39,10 +39,10 @@ def records(*rows, drains=(), cordons=()):
 
 def why_waiting(world, key):
     """The import holds of the namespace, and the explanation of one shard."""
-    view = (world.space, world.soft)
+    view = (world.namespace, world.soft)
     holds = list_holds(*view, build_fleet(*view, world.now), world.now, 0)
     reasons = [hold.reason for hold in holds if hold.kind is HoldKind.IMPORT]
-    return reasons, explain(*view, world.space.shards[key], world.now, 0).stays
+    return reasons, explain(*view, world.namespace.shards[key], world.now, 0).stays
 
 
 @pytest.mark.parametrize("command", [BEGIN, END, imported(), records()])
@@ -54,9 +54,9 @@ def test_commands_wait_for_every_node_to_be_upgraded(command):
 @pytest.mark.parametrize("placement", InitialPlacement)
 def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world = World(2, 0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement))
-    world.order(c.PauseBalancer(**ORIGIN, reason="test"))
+    world.apply_command(c.PauseBalancer(**ORIGIN, reason="test"))
     wanted = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
-    world.order(imported(*(Row(key=key, executor=name) for key, name in wanted.items())))
+    world.apply_command(imported(*(Row(key=key, executor=name) for key, name in wanted.items())))
     assert world.run(10).owners == wanted | {"late": None, "never": None}
     assert shard(world.state, "a").cause is Cause.IMPORTED
     assert why_waiting(world, "late") == (
@@ -66,26 +66,26 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world.elect()
     world.add("e3")
     assert world.run(5).owners == wanted | {"never": None}
-    world.order(imported(until_ms=1))
+    world.apply_command(imported(until_ms=1))
     assert world.run(3).owners == wanted | {"never": "e1"}
 
 
 def test_a_drain_or_a_pin_overrides_the_imported_owner():
     world = World(2, 0, kind=NamespaceKind.OPEN).run(1)
-    world.order(b.drain("e1"))
-    world.order(imported(Row(key="a", executor="e1"), Row(key="b", executor="absent")))
-    world.order(b.pin("b", "e2"))
+    world.apply_command(b.drain("e1"))
+    world.apply_command(imported(Row(key="a", executor="e1"), Row(key="b", executor="absent")))
+    world.apply_command(b.pin("b", "e2"))
     assert world.run(10).owners == {"a": "e2", "b": "e2"}
 
 
 def test_import_leaves_owned_reserved_and_retiring_shards_alone():
     state = fleet(3, 3, kind=NamespaceKind.OPEN)
-    b.go(state, "e2")
+    b.leave_for_restart(state, "e2")
     applied(state, b.retire("2"))
-    before = dict(space(state).shards)
+    before = dict(namespace_of(state).shards)
     rows = (Row(key="0", executor="x"), Row(key="1", executor="x"), Row(key="2", park_note=""))
     applied(state, imported(*rows))
-    assert dict(space(state).shards) == before
+    assert dict(namespace_of(state).shards) == before
 
 
 def test_pins_are_set_removed_or_skipped_when_expired():
@@ -103,28 +103,30 @@ def test_max_shards_limits_an_import_but_not_a_restore():
     assert refused(state, imported(*rows)).reason is c.Reason.QUOTA_EXCEEDED
     assert applied(state, records(*rows)).count == 2
     applied(state, replace(BEGIN, namespace="fixed", policy=policy))
-    assert space(state, "fixed").info.policy == policy
+    assert namespace_of(state, "fixed").info.policy == policy
 
 
 def test_restore_holds_the_claim_window_open():
     world = World(1, 3)
-    world.order(BEGIN)
+    world.apply_command(BEGIN)
     assert set(world.run(30).owners.values()) == {None}
     assert why_waiting(world, "0") == (
         ["restoring"],
         "it will be assigned when the restore has ended",
     )
-    close = c.CloseWindow(namespace=NS, created_revision=world.space.info.created_revision, at_ms=0)
+    close = c.CloseWindow(
+        namespace=NS, created_revision=world.namespace.info.created_revision, at_ms=0
+    )
     assert "being restored" in refused(world.state, close).detail
-    world.order(records(Row(key="1", executor="e1", park_note="crashes")))
-    world.order(END)
+    world.apply_command(records(Row(key="1", executor="e1", park_note="crashes")))
+    world.apply_command(END)
     assert world.run(3).owners == {"0": "e1", "1": None, "2": "e1"}
 
 
 def test_window_outlasts_the_saved_lease():
     state = b.empty(3, is_recovering=True)
     applied(state, replace(BEGIN, policy=Policy(lease_ttl_s=60.0)))
-    assert space(state).info.window.lease_s == 60.0
+    assert namespace_of(state).info.window.lease_s == 60.0
 
 
 def test_namespace_in_service_is_not_held():
@@ -132,7 +134,7 @@ def test_namespace_in_service_is_not_held():
     other = replace(BEGIN, shard_count=4)
     assert state.check(other) == refused(state, other)
     applied(state, replace(BEGIN, pause=pause))
-    assert (space(state).info.window, space(state).info.pause) == (None, pause)
+    assert (namespace_of(state).info.window, namespace_of(state).info.pause) == (None, pause)
     applied(state, records(Row(key="0", park_note="")))
     assert shard(state).state is ShardState.RELEASING
 
@@ -142,14 +144,14 @@ def test_drains_of_absent_executors_are_restored_unless_expired(monkeypatch):
     state, drain = b.empty(), Drain(id="d1", **fields)
     applied(state, records(drains=(drain,), cordons=(Cordon(**fields, until_ms=99),)))
     applied(state, records(drains=(replace(drain, id="d2"),)))
-    assert ([*space(state).drains.values()], space(state).cordons) == ([drain], {})
+    assert ([*namespace_of(state).drains.values()], namespace_of(state).cordons) == ([drain], {})
     monkeypatch.setattr(admin, "TARGETS_MAX", 1)
     more = records(drains=(replace(drain, target="e8"),))
     assert refused(state, more).reason is c.Reason.QUOTA_EXCEEDED
 
 
 def test_first_report_replaces_an_imported_load():
-    loads, namespace = LoadTracker(3600.0, 2.0), space(b.empty(1))
+    loads, namespace = LoadTracker(3600.0, 2.0), namespace_of(b.empty(1))
     for load in (7.0, 5000.0):
         seed_loads(namespace, loads, [("0", load, 0.0)], 0.0, 0.0)
         assert loads.smoothed("0") == load
@@ -159,7 +161,7 @@ def test_first_report_replaces_an_imported_load():
 
 @pytest.mark.parametrize(("age_s", "expected"), [(0.0, 1.0), (86_400.0, 0.1)])
 def test_saved_loads_fade_with_age_and_count_once(age_s, expected):
-    loads, namespace = LoadTracker(3600.0, 2.0), space(fleet(1, 1))
+    loads, namespace = LoadTracker(3600.0, 2.0), namespace_of(fleet(1, 1))
     loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
     seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
     once = loads.entries(["0"])

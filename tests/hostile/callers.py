@@ -59,7 +59,7 @@ class Caller:
             left -= len(part)
         return b"".join(parts)
 
-    async def ask(self, request: bytes = GET) -> bytes:
+    async def request(self, request: bytes = GET) -> bytes:
         """Send a request and return the first bytes of the response."""
         await self.send(request)
         return await self.read()

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from coordinator.core.model.types import EPOCH_MAX
-from tests.api.nodes import Answer
+from tests.api.nodes import ApiResponse
 from tests.hostile.model import Life, Model, Table
 from tests.hostile.world import NODES, World
 
@@ -107,14 +107,16 @@ class Machine(RuleBasedStateMachine):
 
     # Requests.
 
-    def ask(self, node: int, method: str, at: str, body: Any = None, **more: Any) -> Answer:
-        answer = self.world.ask(node, method, self.path + at, body, **more)
+    def request(
+        self, node: int, method: str, at: str, body: Any = None, **more: Any
+    ) -> ApiResponse:
+        answer = self.world.request(node, method, self.path + at, body, **more)
         self.ran["requests"] += 1
         self.ran[answer.reason or str(answer.status)] += 1
         return answer
 
     def table(self, node: int = 0) -> Table:
-        answer = self.ask(node, "GET", "/routing?consistency=linearizable")
+        answer = self.request(node, "GET", "/routing?consistency=linearizable")
         assert answer.status == 200, answer.raw
         return Table().after(answer.body)
 
@@ -125,7 +127,7 @@ class Machine(RuleBasedStateMachine):
             assert time.monotonic() < ends_at, what
             time.sleep(0.002)
 
-    def beat(self, node: int, name: str, life: Life, **fields: Any) -> Answer:
+    def heartbeat(self, node: int, name: str, life: Life, **fields: Any) -> ApiResponse:
         body = {
             "incarnation": life.incarnation,
             "sequence": life.sequence,
@@ -133,7 +135,7 @@ class Machine(RuleBasedStateMachine):
             "shards": {key: {"epoch": epoch} for key, epoch in life.held.items()},
             **fields,
         }
-        return self.ask(node, "POST", f"/executors/{name}/heartbeat", body)
+        return self.request(node, "POST", f"/executors/{name}/heartbeat", body)
 
     @staticmethod
     def at(key: str) -> str:
@@ -148,7 +150,7 @@ class Machine(RuleBasedStateMachine):
         self.lives += 1
         life = Life(f"i-{self.lives}")
         proof = {} if before is None else {"predecessor_dead": before.incarnation}
-        answer = self.beat(node, name, life, joining=True, **proof)
+        answer = self.heartbeat(node, name, life, joining=True, **proof)
         assert answer.status == 200, answer.raw
         if before is not None:
             self.model.end(name, "superseded")
@@ -162,12 +164,12 @@ class Machine(RuleBasedStateMachine):
         if life is None:
             return
         life.sequence += 1
-        answer = self.beat(node, name, life)
+        answer = self.heartbeat(node, name, life)
         assert answer.status == 200, answer.raw
         life.term = answer.body["term"]
         self.check_standing(name, answer)
 
-    def check_standing(self, name: str, answer: Answer) -> None:
+    def check_standing(self, name: str, answer: ApiResponse) -> None:
         status = answer.body["status"]
         if name in self.model.drained:
             assert status in {"draining", "drained"}
@@ -191,10 +193,10 @@ class Machine(RuleBasedStateMachine):
                 assert self.is_gone(line["key"]), "a retired shard stays after its stop"
 
     def is_gone(self, key: str) -> bool:
-        return self.ask(0, "GET", f"{self.at(key)}?consistency=linearizable").status == 404
+        return self.request(0, "GET", f"{self.at(key)}?consistency=linearizable").status == 404
 
     def assignments(self, node: int, name: str, life: Life) -> list[dict[str, Any]]:
-        answer = self.ask(
+        answer = self.request(
             node,
             "GET",
             f"/executors/{name}/assignments?incarnation={life.incarnation}&consistency=linearizable",
@@ -203,19 +205,19 @@ class Machine(RuleBasedStateMachine):
         lines: list[dict[str, Any]] = answer.body["assignments"]
         return lines
 
-    def acknowledge(self, node: int, name: str, life: Life, **told: Any) -> Answer:
+    def acknowledge(self, node: int, name: str, life: Life, **told: Any) -> ApiResponse:
         claims = {
             kind: [{"key": line["key"], "epoch": line["epoch"]} for line in lines]
             for kind, lines in told.items()
         }
         body = {"incarnation": life.incarnation, **claims}
-        return self.ask(node, "POST", f"/executors/{name}/acks", body)
+        return self.request(node, "POST", f"/executors/{name}/acks", body)
 
     @rule(node=nodes, name=names)
     def leave(self, node: int, name: str) -> None:
         life = self.model.alive.get(name)
         incarnation = "nobody" if life is None else life.incarnation
-        answer = self.ask(node, "DELETE", f"/executors/{name}?incarnation={incarnation}")
+        answer = self.request(node, "DELETE", f"/executors/{name}?incarnation={incarnation}")
         if life is None:
             assert answer.status in {404, 409}
             return
@@ -229,7 +231,7 @@ class Machine(RuleBasedStateMachine):
         life = self.model.alive.get(name)
         if life is None or life.sequence < 2:
             return
-        answer = self.beat(node, name, Life(life.incarnation, life.sequence - 1))
+        answer = self.heartbeat(node, name, Life(life.incarnation, life.sequence - 1))
         if answer.status == 200:  # a new leader has seen no sequence number yet
             assert answer.body["term"] != life.term
             life.term = answer.body["term"]
@@ -246,16 +248,18 @@ class Machine(RuleBasedStateMachine):
         life = Life(incarnation, sequence=9)
         match says:
             case "beat":
-                answer = self.beat(node, name, life, joining=bool(which % 2))
+                answer = self.heartbeat(node, name, life, joining=bool(which % 2))
             case "ack":
                 answer = self.acknowledge(node, name, life)
             case "look":
                 at = f"/executors/{name}/assignments?incarnation={incarnation}"
-                answer = self.ask(node, "GET", f"{at}&consistency=linearizable")
+                answer = self.request(node, "GET", f"{at}&consistency=linearizable")
             case _:
                 if self.model.over[name, incarnation] == "left":
                     return  # repeating this request is idempotent
-                answer = self.ask(node, "DELETE", f"/executors/{name}?incarnation={incarnation}")
+                answer = self.request(
+                    node, "DELETE", f"/executors/{name}?incarnation={incarnation}"
+                )
                 assert answer.reason in {"incarnation_closed", "executor_not_found"}
                 return
         assert (answer.status, answer.reason) == (409, "incarnation_closed"), answer.raw
@@ -269,7 +273,7 @@ class Machine(RuleBasedStateMachine):
         before = self.table()
         life.sequence += 1
         lie = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
-        answer = self.beat(node, name, life, **lie)
+        answer = self.heartbeat(node, name, life, **lie)
         assert answer.status in {200, 422}, answer.raw
         self.owned_alike(before, self.table())
 
@@ -316,9 +320,9 @@ class Machine(RuleBasedStateMachine):
         media=st.sampled_from(["application/json"] * 4 + ["application/msgpack", "text/plain"]),
     )
     def send_junk(self, node: int, to: tuple[str, str], data: bytes, media: str) -> None:
-        """Junk is rejected without a server error. `Caller` checks the response's schema."""
+        """Junk is rejected without a server error. `ApiClient` checks the response's schema."""
         method, at = to
-        answer = self.ask(node, method, at, data=data, headers={"Content-Type": media})
+        answer = self.request(node, method, at, data=data, headers={"Content-Type": media})
         assert 400 <= answer.status < 500, (method, at, data, answer.raw)
 
     # Operators.
@@ -328,7 +332,7 @@ class Machine(RuleBasedStateMachine):
         if self.model.retired & set(some):
             return  # the shard exists until its owner has stopped it
         fresh = set(some) - self.model.keys
-        answer = self.ask(node, "POST", "/shards", {"keys": some})
+        answer = self.request(node, "POST", "/shards", {"keys": some})
         assert answer.status == (201 if fresh else 200), answer.raw
         assert answer.body["created"] == len(fresh)
         assert answer.body["existing"] == len(set(some)) - len(fresh)
@@ -336,7 +340,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, name=names, verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]))
     def order_executor(self, node: int, name: str, verb: str) -> None:
-        answer = self.ask(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
+        answer = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
         is_known = name in self.model.alive
         standing = self.model.cordoned if "cordon" in verb else self.model.drained
         if not is_known:
@@ -357,7 +361,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
     def order_shard(self, node: int, key: str, verb: str) -> None:
-        answer = self.ask(node, "POST", f"{self.at(key)}/{verb}", {})
+        answer = self.request(node, "POST", f"{self.at(key)}/{verb}", {})
         if key not in self.model.keys:
             assert answer.reason == "shard_not_found", answer.raw
             return
@@ -375,7 +379,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, name=names)
     def pin(self, node: int, key: str, name: str) -> None:
-        answer = self.ask(node, "POST", f"{self.at(key)}/pin", {"executor": name})
+        answer = self.request(node, "POST", f"{self.at(key)}/pin", {"executor": name})
         if key not in self.model.keys:
             assert answer.reason == "shard_not_found", answer.raw
         elif name not in self.model.alive:
@@ -386,7 +390,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, name=names)
     def move(self, node: int, key: str, name: str) -> None:
-        answer = self.ask(node, "POST", f"{self.at(key)}/move", {"to": name})
+        answer = self.request(node, "POST", f"{self.at(key)}/move", {"to": name})
         if key not in self.model.keys:
             assert answer.reason == "shard_not_found", answer.raw
         elif key in self.model.parked | self.model.retired:
@@ -401,7 +405,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys)
     def retire(self, node: int, key: str) -> None:
-        answer = self.ask(node, "DELETE", self.at(key))
+        answer = self.request(node, "DELETE", self.at(key))
         if key not in self.model.keys:
             assert answer.reason == "shard_not_found", answer.raw
             return
@@ -416,7 +420,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, name=names)
     def evict(self, node: int, name: str) -> None:
-        answer = self.ask(node, "POST", f"/executors/{name}/evict", {"force": True})
+        answer = self.request(node, "POST", f"/executors/{name}/evict", {"force": True})
         if name not in self.model.alive:
             assert answer.reason == "executor_not_found", answer.raw
             return
@@ -430,12 +434,12 @@ class Machine(RuleBasedStateMachine):
         if key in self.model.retired:
             return
         headers = {"Idempotency-Key": f"{self.path} {number} {key}".encode().hex()[:128]}
-        first = self.ask(node, "POST", "/shards", {"keys": [key]}, headers=headers)
-        again = self.ask(other, "POST", "/shards", {"keys": [key]}, headers=headers)
+        first = self.request(node, "POST", "/shards", {"keys": [key]}, headers=headers)
+        again = self.request(other, "POST", "/shards", {"keys": [key]}, headers=headers)
         assert first.status == again.status in {200, 201}, again.raw
-        reused = self.ask(other, "POST", "/shards", {"keys": ["x"]}, headers=headers)
+        reused = self.request(other, "POST", "/shards", {"keys": ["x"]}, headers=headers)
         assert reused.reason == "idempotency_key_reused", reused.raw
-        looked = self.ask(other, "GET", f"{self.at(key)}?consistency=linearizable")
+        looked = self.request(other, "GET", f"{self.at(key)}?consistency=linearizable")
         if looked.status == 200:  # else it was retired since the key was first used
             self.model.keys.add(key)
 
@@ -449,7 +453,7 @@ class Machine(RuleBasedStateMachine):
             ("/shards", {"keys": [key]}),
             (f"{self.at(key)}/move", {"to": name}),
         )[which]
-        answer = self.ask(node, "POST", f"{at}?dry_run=true", body)
+        answer = self.request(node, "POST", f"{at}?dry_run=true", body)
         assert answer.status == 200 or 400 <= answer.status < 500, answer.raw
 
     # Routers.
@@ -461,7 +465,7 @@ class Machine(RuleBasedStateMachine):
             return  # the lookup would wait two seconds for an owner
         if self.model.pins.get(key) not in {None, *self.model.open}:
             return  # the lookup would wait here too
-        answer = self.ask(node, "GET", at)
+        answer = self.request(node, "GET", at)
         if key not in self.model.keys:
             assert answer.reason == "shard_not_found", answer.raw
         elif key in self.model.parked:
@@ -475,7 +479,7 @@ class Machine(RuleBasedStateMachine):
     def follow(self, node: int) -> None:
         """Reads are monotonic even when the reader switches nodes."""
         after = quote(self.read.cursor, safe="")
-        answer = self.ask(node, "GET", f"/routing?after={after}")
+        answer = self.request(node, "GET", f"/routing?after={after}")
         if answer.status == 200:
             told = self.read.after(answer.body)
             assert told.revision >= self.read.revision

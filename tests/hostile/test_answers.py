@@ -36,12 +36,12 @@ async def test_large_response_arrives_complete():
     outgoing = ResponseBudget(SIZE, 20.0)
     async with listening(sender(outgoing, [body, b"small"])) as (_, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
-        head, _, arrived = (await caller.ask()).partition(b"\r\n\r\n")
+        head, _, arrived = (await caller.request()).partition(b"\r\n\r\n")
         arrived += await caller.read_exactly(SIZE - len(arrived))
         assert arrived == body
         assert f"Content-Length: {SIZE}".encode() in head
         await until(lambda: outgoing.bytes == 0)
-        assert (await caller.ask()).endswith(b"small")  # the connection stays usable
+        assert (await caller.request()).endswith(b"small")  # the connection stays usable
 
 
 async def test_stalled_readers_share_one_copy_of_the_body():
@@ -104,12 +104,12 @@ async def test_requests_are_rejected_while_the_response_budget_is_full():
             callers.append(await Caller.connect(port, read_bytes=SMALL_WINDOW))
         await callers[0].send(GET)
         await until(lambda: outgoing.bytes == SIZE)
-        assert b" 429 " in await callers[1].ask()
-        assert b" 200 " in await callers[2].ask()  # a shared body counts only once
+        assert b" 429 " in await callers[1].request()
+        assert b" 200 " in await callers[2].request()  # a shared body counts only once
         callers[0].close()
         callers[2].close()
         await until(lambda: outgoing.bytes == 0)
-        assert b" 200 " in await callers[3].ask()
+        assert b" 200 " in await callers[3].request()
 
 
 async def test_single_response_may_exceed_the_budget():
@@ -117,4 +117,4 @@ async def test_single_response_may_exceed_the_budget():
     body = bytes(LARGE_BYTES + CHUNK_BYTES)
     async with listening(sender(outgoing, [body])) as (_, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
-        assert b" 200 " in await caller.ask()
+        assert b" 200 " in await caller.request()

@@ -2,7 +2,7 @@
 
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import _RUNNING, calling, ready, settings_of
+from tests.api.nodes import _RUNNING, api_client, ready, settings_of
 
 HOUR_MS = 3_600_000
 
@@ -24,7 +24,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
     await node.start()
     _RUNNING.append(node)
     try:
-        async with calling(node) as api:
+        async with api_client(node) as api:
             await ready(api)
             ns = await api.namespace()
             await api.join(ns, "e1")
@@ -32,7 +32,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
             epochs = [(await api.owner(ns, key))["epoch"] for key in "abcd"]
             assert epochs == sorted(set(epochs))
             for sequence in range(2, 6):
-                assert (await api.beat(ns, "e1", sequence)).status == 200
+                assert (await api.heartbeat(ns, "e1", sequence)).status == 200
             for verb in ("drain", "undrain", "cordon", "uncordon"):
                 answer = await api.post(f"{ns}/executors/e1/{verb}", {"reason": "odd"})
                 assert answer.status in {200, 202}, answer.raw

@@ -17,7 +17,7 @@ async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
     async with listening(connections=3) as (listener, port), crowd() as callers:
         for _ in range(3):
             callers.append(await Caller.connect(port))
-            assert b" 200 " in await callers[-1].ask()
+            assert b" 200 " in await callers[-1].request()
         callers.append(await Caller.connect(port))
         told = await callers[-1].read_to_end()
         assert told.startswith(b"HTTP/1.1 503 ")
@@ -26,7 +26,7 @@ async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
         callers[0].close()
         await until(lambda: listener.count == 2)
         callers.append(await Caller.connect(port))
-        assert b" 200 " in await callers[-1].ask()
+        assert b" 200 " in await callers[-1].request()
 
 
 async def test_silent_connections_are_evicted_for_new_ones():
@@ -36,7 +36,7 @@ async def test_silent_connections_are_evicted_for_new_ones():
         await until(lambda: listener.count == 3)
         for number in range(3):
             honest = await Caller.connect(port)
-            assert b" 200 " in await honest.ask()
+            assert b" 200 " in await honest.request()
             silent.append(honest)
             assert await silent[number].read() == b""  # the oldest first
         assert listener.count == 3
@@ -49,12 +49,12 @@ async def test_one_address_cannot_take_all_slots():
     ):
         for _ in range(2):
             all_.append(await Caller.connect(port, "127.0.0.2"))
-            assert b" 200 " in await all_[-1].ask()
+            assert b" 200 " in await all_[-1].request()
         for _ in range(4):
             all_.append(await Caller.connect(port, "127.0.0.2"))
             assert (await all_[-1].read_to_end()).startswith(b"HTTP/1.1 503 ")
         all_.append(await Caller.connect(port, "127.0.0.3"))
-        assert b" 200 " in await all_[-1].ask()
+        assert b" 200 " in await all_[-1].request()
         assert listener.count == 3
 
 
@@ -73,7 +73,7 @@ async def test_slot_is_freed_however_a_connection_ends(said: bytes):
 
         async def is_answered() -> bool:
             callers.append(honest := await Caller.connect(port))
-            told = await honest.ask()
+            told = await honest.request()
             honest.close()
             return b" 200 " in told
 
@@ -94,7 +94,7 @@ async def test_header_timeout_also_applies_to_reused_connections(
     async with listening(header_timeout_s=0.1) as (listener, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
         for _ in range(asked_before):
-            assert b" 200 " in await caller.ask()
+            assert b" 200 " in await caller.request()
         await caller.send(b"GET / HTTP/1.1\r\nA")
         assert await caller.read() == b""
         await until(lambda: listener.count == 0)
@@ -118,7 +118,7 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
     async with listening(header_timeout_s=0.1) as (_, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
         for _ in range(3):
-            assert b" 200 " in await caller.ask()
+            assert b" 200 " in await caller.request()
             await asyncio.sleep(0.2)
 
 
@@ -136,7 +136,7 @@ async def test_every_header_limit_is_enforced(header: bytes, asked_before: int):
     async with listening() as (listener, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
         for _ in range(asked_before):
-            assert b" 200 " in await caller.ask()
+            assert b" 200 " in await caller.request()
         begin = b"GET / HTTP/1.1\r\nHost: x\r\n"
         try:
             for start in range(0, len(header), 2_000):
@@ -155,7 +155,7 @@ async def test_every_header_limit_is_enforced(header: bytes, asked_before: int):
 async def test_a_long_request_line_is_refused():
     async with listening() as (_, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
-        told = await caller.ask(b"GET /" + b"a" * 8_200 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
+        told = await caller.request(b"GET /" + b"a" * 8_200 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 400 " in told.partition(b"\r\n")[0]
 
 

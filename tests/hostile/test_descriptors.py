@@ -66,7 +66,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             statuses = []
             for _ in range(FILES):
                 callers.append(caller := await Caller.connect(port))
-                statuses.append((await caller.ask(get)).split()[1])
+                statuses.append((await caller.request(get)).split()[1])
             assert statuses.count(b"200") >= FILES // 4
             assert statuses[-1] == b"503"
             assert await nodes.first_write("afterwards") < 20  # on an existing connection
@@ -74,7 +74,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
                 caller.close()
             await asyncio.sleep(0.1)
             callers.append(caller := await Caller.connect(port))
-            assert b" 200 " in await caller.ask(get)
+            assert b" 200 " in await caller.request(get)
         finally:
             await nodes.close()
         said = (tmp_path / "n1.log").read_text()

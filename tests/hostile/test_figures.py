@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -30,7 +30,7 @@ def no_constant(text: str) -> Any:
 @pytest.mark.parametrize("capacity", [TINY, 1e-9, HUGE])
 @pytest.mark.parametrize("load", [0.0, TINY, HUGE])
 async def test_queries_return_numbers_for_extreme_loads_and_capacities(
-    api: Caller, load: float, capacity: float
+    api: ApiClient, load: float, capacity: float
 ):
     ns = await api.namespace(balancer={"interval_s": 0.05, "high_mark": 0.8})
     await api.join(ns, "odd", capacity=capacity)
@@ -47,7 +47,7 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
                 for key, (owner, epoch) in owners.items()
                 if owner == name
             }
-            answer = await api.beat(ns, name, sequence, shards=shards, **fields)
+            answer = await api.heartbeat(ns, name, sequence, shards=shards, **fields)
             assert answer.status == 200, answer.raw
     for at in QUESTIONS:
         told = await api.get(ns + at)
@@ -73,9 +73,9 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
         {"smoothing_horizon_s": TINY},
     ],
 )
-async def test_queries_succeed_with_extreme_policy_values(api: Caller, policy: dict[str, float]):
+async def test_queries_succeed_with_extreme_policy_values(api: ApiClient, policy: dict[str, float]):
     name = await api.namespace()
-    changed = await api.ask("PATCH", name, {"policy": {"balancer": policy}})
+    changed = await api.request("PATCH", name, {"policy": {"balancer": policy}})
     if changed.status == 422:
         return  # the value is out of range
     await api.join(name, "e1")
@@ -83,7 +83,7 @@ async def test_queries_succeed_with_extreme_policy_values(api: Caller, policy: d
     for key in "abc":
         owner = await api.owner(name, key)
         shards = {key: {"epoch": owner["epoch"], "load": HUGE}}
-        assert (await api.beat(name, owner["executor"], 2, shards=shards)).status == 200
+        assert (await api.heartbeat(name, owner["executor"], 2, shards=shards)).status == 200
     for at in QUESTIONS:
         told = await api.get(name + at.replace("/shards/a", "/shards/b"))
         assert told.status == 200, (at, told.raw)

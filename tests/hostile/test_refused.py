@@ -98,8 +98,8 @@ async def test_lingering_connections_are_evicted_first():
         await refused.send(sized(b"/", 1 << 30))
         assert b" 413 " in await refused.read_to_end()
         callers.append(honest := await Caller.connect(port))
-        assert b" 200 " in await honest.ask()
-        assert b" 200 " in await silent.ask()
+        assert b" 200 " in await honest.request()
+        assert b" 200 " in await silent.request()
         assert (listener.count, len(listener._lingering)) == (2, 0)
 
 
@@ -136,17 +136,17 @@ async def test_only_new_connections_from_a_throttled_address_wait(
 ):
     async with listening(refusing, suspects_per_s=0.001) as (listener, port), crowd() as callers:
         callers.append(early := await Caller.connect(port, "127.0.0.2"))
-        assert b" 200 " in await early.ask()
+        assert b" 200 " in await early.request()
         await refused_often(port, "127.0.0.2", few + 1)
         callers.append(in_time := await Caller.connect(port, "127.0.0.2"))
-        assert b" 200 " in await in_time.ask()  # admitted one at a time
+        assert b" 200 " in await in_time.request()  # admitted one at a time
         for _ in range(3):
             callers.append(late := await Caller.connect(port, "127.0.0.2"))
             await late.send(GET)
         await until(lambda: listener.held_back == 3)
         callers.append(other := await Caller.connect(port, "127.0.0.3"))
-        assert b" 200 " in await other.ask()
-        assert b" 200 " in await early.ask()  # open connections are unaffected
+        assert b" 200 " in await other.request()
+        assert b" 200 " in await early.request()  # open connections are unaffected
         late.close()
     told = [record.getMessage() for record in caplog.records]
     assert [line for line in told if "suspect" in line] == ["address_suspect address=127.0.0.2"]
@@ -177,7 +177,7 @@ async def one_that_waits(listener: Listener, port: int, callers: list[Caller], f
     """Return a queued client of a throttled address, after another one was admitted."""
     await refused_often(port, "127.0.0.2", few + 1)
     callers.append(first := await Caller.connect(port, "127.0.0.2"))
-    assert b" 200 " in await first.ask()
+    assert b" 200 " in await first.request()
     callers.append(second := await Caller.connect(port, "127.0.0.2"))
     await second.send(GET)
     await until(lambda: listener.held_back == 1)
@@ -202,7 +202,7 @@ async def test_rejections_and_forced_disconnects_count_toward_throttling(status:
 
     async with listening(answer, header_timeout_s=0.05) as (listener, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
-        assert str(status).encode() in await caller.ask()
+        assert str(status).encode() in await caller.request()
         assert listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time()) == 1
         callers.append(slow := await Caller.connect(port))
         await slow.send(b"GET")
@@ -218,7 +218,7 @@ async def test_normal_responses_do_not_count_toward_throttling(status: int):
     async with listening(answer) as (listener, port), crowd() as callers:
         callers.append(caller := await Caller.connect(port))
         for _ in range(3):
-            assert str(status).encode() in await caller.ask()
+            assert str(status).encode() in await caller.request()
         callers.append(last := await Caller.connect(port))
-        assert str(status).encode() in await last.ask(GET[:-2] + b"Connection: close\r\n\r\n")
+        assert str(status).encode() in await last.request(GET[:-2] + b"Connection: close\r\n\r\n")
         assert len(listener._throttle._strikes) == 0

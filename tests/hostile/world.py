@@ -12,7 +12,7 @@ import time
 from collections.abc import Coroutine, Mapping
 from typing import Any, Self, TypeVar
 
-from tests.api.nodes import Answer, Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
 from tests.windows import close_window
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class World:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="nodes", daemon=True)
         self._context = contextlib.AsyncExitStack()
-        self._callers: list[Caller] = []
+        self._callers: list[ApiClient] = []
         self._nodes: list[Any] = []
         self._numbers = itertools.count(1)
 
@@ -54,14 +54,14 @@ class World:
     async def _start(self) -> None:
         self._nodes = await self._context.enter_async_context(running(*settings_of(NODES)))
         for node in self._nodes:
-            self._callers.append(await self._context.enter_async_context(calling(node)))
+            self._callers.append(await self._context.enter_async_context(api_client(node)))
         for caller in self._callers:
             await ready(caller)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(ASK_S)
 
-    def ask(
+    def request(
         self,
         node: int,
         method: str,
@@ -70,7 +70,7 @@ class World:
         *,
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> ApiResponse:
         """Send a request, retrying until a leader responds.
 
         On a busy machine, three nodes in one process occasionally lose their leader. Requests
@@ -80,7 +80,9 @@ class World:
         told = {"Idempotency-Key": f"w-{next(self._numbers)}", **(headers or {})}
         ends_at = time.monotonic() + ASK_S
         while True:
-            answer = self.run(self._callers[node].ask(method, path, body, data=data, headers=told))
+            answer = self.run(
+                self._callers[node].request(method, path, body, data=data, headers=told)
+            )
             if answer.reason not in LATER or time.monotonic() > ends_at:
                 return answer
             time.sleep(0.05)
@@ -89,12 +91,12 @@ class World:
         """Create an open namespace with its claim window closed, and return its path."""
         name = f"m{next(self._numbers)}"
         path = f"/v1/namespaces/{name}"
-        answer = self.ask(0, "PUT", path, {"kind": "open", "policy": POLICY})
+        answer = self.request(0, "PUT", path, {"kind": "open", "policy": POLICY})
         assert answer.status == 201, answer.raw
         self.run(close_window(self._nodes, name))
         return path
 
     def forget(self, path: str) -> None:
         name = path.rpartition("/")[2]
-        answer = self.ask(0, "DELETE", f"{path}?confirm={name}&force=true")
+        answer = self.request(0, "DELETE", f"{path}?confirm={name}&force=true")
         assert answer.status == 204, answer.raw

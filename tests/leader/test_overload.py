@@ -14,11 +14,11 @@ from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
-CALLBACKS = {"on_start": nothing, "on_stop": nothing}
+CALLBACKS = {"on_start": noop, "on_stop": noop}
 
 
 async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeypatch, caplog):
@@ -35,7 +35,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             running = first.running()
             with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
                 await join(cluster, "b", 120)
-            warnings = [one for one in caplog.records if one.name == "client.heartbeats"]
+            warnings = [record for record in caplog.records if record.name == "client.heartbeats"]
             assert 8 <= len(warnings) <= 30
             assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()
             (hold,) = [hold for hold in await cluster.operator().holds() if hold.needs_attention]

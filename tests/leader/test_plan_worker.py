@@ -14,7 +14,7 @@ from coordinator.leader.plan_worker import (
     PlanWorker,
 )
 from tests.core.builders import AT_MS, NS, applied, start
-from tests.core.controller.test_passes import NOW, Large
+from tests.core.controller.test_passes import NOW, LargeNamespace
 from tests.core.controller_world import balance_status
 
 
@@ -32,8 +32,8 @@ class Clock:
 
 
 async def test_concurrent_callers_share_one_computation_without_blocking() -> None:
-    large, clock = Large(), Clock()
-    assert len(large.space.shards) > UNCACHED_SHARDS_MAX
+    large, clock = LargeNamespace(), Clock()
+    assert len(large.namespace.shards) > UNCACHED_SHARDS_MAX
     worker = PlanWorker(clock)
     turns = 0
 
@@ -44,35 +44,35 @@ async def test_concurrent_callers_share_one_computation_without_blocking() -> No
             await asyncio.sleep(0)
 
     task = asyncio.create_task(turning())
-    asking = [worker.balance_status(large.space, large.soft, AT_MS) for _ in range(3)]
-    first, second, third = await asyncio.gather(*asking)
+    tasks = [worker.balance_status(large.namespace, large.soft, AT_MS) for _ in range(3)]
+    first, second, third = await asyncio.gather(*tasks)
     task.cancel()
     assert turns > 2
-    assert first == second == third == balance_status(large.space, large.soft, clock.now, AT_MS)
+    assert first == second == third == balance_status(large.namespace, large.soft, clock.now, AT_MS)
     assert first.bound is second.bound
 
 
 async def test_status_is_cached_briefly_unless_something_changed() -> None:
-    large, clock = Large(), Clock()
+    large, clock = LargeNamespace(), Clock()
     worker = PlanWorker(clock)
-    first = await worker.balance_status(large.space, large.soft, AT_MS)
+    first = await worker.balance_status(large.namespace, large.soft, AT_MS)
     clock.now += CACHE_TTL_S / 2
-    assert (await worker.balance_status(large.space, large.soft, AT_MS)).bound is first.bound
+    assert (await worker.balance_status(large.namespace, large.soft, AT_MS)).bound is first.bound
     clock.now += CACHE_TTL_S
-    third = await worker.balance_status(large.space, large.soft, AT_MS)
+    third = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert third.bound is not first.bound
     start(large.state, "1", "e2")
-    fourth = await worker.balance_status(large.space, large.soft, AT_MS)
+    fourth = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert fourth.in_flight == 1
 
 
 async def test_an_action_that_came_meanwhile_shows() -> None:
-    large, clock = Large(), Clock()
+    large, clock = LargeNamespace(), Clock()
     worker = PlanWorker(clock)
-    asking = asyncio.create_task(worker.balance_status(large.space, large.soft, AT_MS))
+    task = asyncio.create_task(worker.balance_status(large.namespace, large.soft, AT_MS))
     await asyncio.sleep(0)
     applied(large.state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
-    assert (await asking).skipped == "paused"
+    assert (await task).skipped == "paused"
 
 
 async def test_a_calculation_shortens_the_switch_interval() -> None:

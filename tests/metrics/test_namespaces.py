@@ -12,7 +12,7 @@ from coordinator.metrics.namespaces import (
     listed_executors,
     listed_namespaces,
 )
-from tests.core.builders import AT_MS, applied, bootstrapped, fleet, join, space
+from tests.core.builders import AT_MS, applied, bootstrapped, fleet, join, namespace_of
 
 
 def create_namespaces(state: ClusterState, *names: str) -> None:
@@ -42,10 +42,10 @@ def test_newest_executors_are_omitted_first() -> None:
     state = fleet(executors=0)
     for number, name in enumerate(("e3", "e1", "e2")):
         applied(state, replace(join(name), at_ms=AT_MS + number))
-    assert listed_executors(space(state), 3) == ["e1", "e2", "e3"]
-    assert listed_executors(space(state), 2) == ["e1", "e3"]
-    assert listed_executors(space(state), 0) == []
-    assert listed_executors(space(state), -1) == []
+    assert listed_executors(namespace_of(state), 3) == ["e1", "e2", "e3"]
+    assert listed_executors(namespace_of(state), 2) == ["e1", "e3"]
+    assert listed_executors(namespace_of(state), 0) == []
+    assert listed_executors(namespace_of(state), -1) == []
 
 
 def test_limits_fit_the_series_budget() -> None:

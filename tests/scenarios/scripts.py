@@ -23,12 +23,12 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.state_machine import ClusterState
 from tests.core import builders as b
-from tests.core.controller_world import World, quick
+from tests.core.controller_world import World, quick_policy
 
 MARK = "----"
 
 
-def parsed(text: str) -> list[tuple[str, str]]:
+def parse_script(text: str) -> list[tuple[str, str]]:
     """The comment and command of each block, and its trace."""
     blocks = []
     for block in text.strip().split("\n\n"):
@@ -37,7 +37,7 @@ def parsed(text: str) -> list[tuple[str, str]]:
     return blocks
 
 
-def rendered(blocks: list[tuple[str, str]]) -> str:
+def render_script(blocks: list[tuple[str, str]]) -> str:
     """The script with these traces."""
     return "\n\n".join(f"{command}\n{MARK}\n{trace}" for command, trace in blocks) + "\n"
 
@@ -49,30 +49,30 @@ class Script:
         self.state = ClusterState()
         self.world: World | None = None
         self._shown: dict[str, str] = {}
-        self._told = 0
+        self._format_outcome = 0
 
     def trace(self, block: str) -> str:
         """Run a block's commands, skipping comments, and return the trace."""
         lines: list[str] = []
         for command in block.splitlines():
             if not command.startswith("#"):
-                verb, *words = command.split()
-                lines += self._outcome(verb, words)
+                verb, *args = command.split()
+                lines += self._outcome(verb, args)
         lines += self._changes()
         namespace = self.state.namespaces.get(b.NS)
         return "\n".join([*lines, f"revision {namespace.revision if namespace else 'none'}"])
 
-    def _outcome(self, verb: str, words: list[str]) -> list[str]:
+    def _outcome(self, verb: str, args: list[str]) -> list[str]:
         match verb:
             case "fleet" | "world":
-                self._begin(verb, dict(word.partition("=")[::2] for word in words))
+                self._begin(verb, dict(word.partition("=")[::2] for word in args))
                 return []
             case "run":
-                return self._run(float(words[0]))
+                return self._run(float(args[0]))
             case "events":
                 return self._events()
             case "lose-cluster":
-                self._lose_cluster(float(words[0]))
+                self._lose_cluster(float(args[0]))
                 return []
             case "proceed":
                 return [self._proceed()]
@@ -91,12 +91,12 @@ class Script:
                 | "repair"
                 | "arrive"
             ):
-                self._happen(verb, *words)
+                self._happen(verb, *args)
                 return []
             case _:
-                outcome = self.state.apply(_COMMANDS[verb](self.state, *words))
+                outcome = self.state.apply(_COMMANDS[verb](self.state, *args))
                 assert self.state.check_invariants() == []
-                return [_told(outcome)]
+                return [_format_outcome(outcome)]
 
     def _begin(self, verb: str, settings: dict[str, str]) -> None:
         policy = Policy(
@@ -106,7 +106,7 @@ class Script:
             ),
         )
         mode = BalancerMode.ON if "balance" in settings else BalancerMode.OFF
-        policy = quick(policy, mode=mode)
+        policy = quick_policy(policy, mode=mode)
         kind = NamespaceKind.OPEN if "open" in settings else NamespaceKind.FIXED
         executors, shards = int(settings["executors"]), int(settings["shards"])
         if verb == "world":
@@ -120,46 +120,48 @@ class Script:
     def _lose_cluster(self, back_after_s: float) -> None:
         assert self.world is not None
         self.world.lose_cluster(back_after_s=back_after_s)
-        self.state, self._told = self.world.state, 0
+        self.state, self._format_outcome = self.world.state, 0
 
     def _run(self, seconds: float) -> list[str]:
         assert self.world is not None
-        began, told = self.world.now, len(self.world.log)
+        started_at, log_start = self.world.now, len(self.world.log)
         commands = len(self.world.commands)
         self.world.run(seconds)
         lines = [
-            f"{at - began:.1f} s: leader: {type(one).__name__} {_told(outcome)}"
-            for at, one, outcome in self.world.commands[commands:]
+            f"{at - started_at:.1f} s: leader: {type(command).__name__} {_format_outcome(outcome)}"
+            for at, command, outcome in self.world.commands[commands:]
         ]
         lines += [
-            f"{at - began:.1f} s: {key} to {owner or 'nobody'}"
-            for at, key, owner in self.world.log[told:]
+            f"{at - started_at:.1f} s: {key} to {owner or 'nobody'}"
+            for at, key, owner in self.world.log[log_start:]
         ]
         return sorted(lines, key=lambda line: float(line.partition(" ")[0]))
 
     def _events(self) -> list[str]:
         """Return the events since the previous `events` command."""
         lines = []
-        for event in b.space(self.state).events.after(self._told):
-            self._told = event.id
-            words = [event.kind.value, event.shard, event.executor or event.host]
-            words += [f"-> {event.target}"] if event.target else []
-            words += [f"x{event.count}"] if event.count != 1 else []
-            words += [f"({event.cause})"] if event.cause else []
-            words += [f"by {event.by}: {event.reason}"] if event.by else []
-            words += [f"[{event.detail}]"] if event.detail else []
-            lines.append("event: " + " ".join(word for word in words if word))
+        for event in b.namespace_of(self.state).events.after(self._format_outcome):
+            self._format_outcome = event.id
+            parts = [event.kind.value, event.shard, event.executor or event.host]
+            parts += [f"-> {event.target}"] if event.target else []
+            parts += [f"x{event.count}"] if event.count != 1 else []
+            parts += [f"({event.cause})"] if event.cause else []
+            parts += [f"by {event.by}: {event.reason}"] if event.by else []
+            parts += [f"[{event.detail}]"] if event.detail else []
+            lines.append("event: " + " ".join(word for word in parts if word))
         return lines
 
     def _proceed(self) -> str:
         world = self.world
         assert world is not None
         assert world.controller is not None
-        soft = world.controller.soft_state(world.space, world.now)
+        soft = world.controller.soft_state(world.namespace, world.now)
         command = proceed_command(
-            world.space, soft, world.now, by="ops", reason="rack 4", at_ms=b.AT_MS
+            world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=b.AT_MS
         )
-        return _told(command if isinstance(command, c.Refused) else world.order(command))
+        return _format_outcome(
+            command if isinstance(command, c.Refused) else world.apply_command(command)
+        )
 
     def _happen(self, verb: str, name: str = "", key: str = "") -> None:
         assert self.world is not None
@@ -170,15 +172,15 @@ class Script:
             case "arrive":
                 self.world.add(name).version = key
             case "supervise":
-                for one in self.world.members.values():
-                    one.restarts_after_s, one.proves_death = float(name), True
+                for item in self.world.members.values():
+                    item.restarts_after_s, item.proves_death = float(name), True
             case "poison" | "repair":
-                for one in self.world.members.values():
-                    one.dies_of = {name} if verb == "poison" else set()
-                    if name in one.dies_of & one.running.keys():
-                        one.die(self.world.now)
+                for item in self.world.members.values():
+                    item.dies_of = {name} if verb == "poison" else set()
+                    if name in item.dies_of & item.running.keys():
+                        item.die(self.world.now)
             case "leave" if member is not None:
-                member.say_leaving(float(key or 0))
+                member.announce_leaving(float(key or 0))
                 if key:
                     self.world.tick()
                     self.world.leave(name)
@@ -201,29 +203,29 @@ class Script:
 
     def _changes(self) -> list[str]:
         namespace = self.state.namespaces.get(b.NS)
-        shown: dict[str, str] = {}
+        statuses: dict[str, str] = {}
         if namespace is not None:
             for name, record in sorted(namespace.executors.items()):
                 waits = f" waits for {record.predecessor}" if record.predecessor else ""
                 evicted = " evicted" if record.evicted else ""
                 status = namespace.status_of(record)
-                shown[name] = f"{record.incarnation} {status}{waits}{evicted}"
+                statuses[name] = f"{record.incarnation} {status}{waits}{evicted}"
             for key, shard in sorted(namespace.shards.items()):
-                words = [shard.state.value, shard.executor or "", f"#{shard.epoch}"]
-                words += [f"-> {shard.target}"] if shard.target else []
-                words += ["overdue"] if shard.overdue else []
-                words += [f"kept for {shard.reserved}"] if shard.reserved else []
-                words += [f"fate {shard.fate}"] if shard.fate else []
-                words += [f"pinned to {shard.pin}"] if shard.pin else []
-                words += [f"strikes {len(shard.strikes)}"] if shard.strikes else []
-                words += [f"({shard.next_cause or shard.cause})"]
-                shown[key] = " ".join(word for word in words if word)
-        before, self._shown = self._shown, shown
-        lines = [f"{name}: {text}" for name, text in shown.items() if before.get(name) != text]
-        return lines + [f"{name}: gone" for name in before if name not in shown]
+                parts = [shard.state.value, shard.executor or "", f"#{shard.epoch}"]
+                parts += [f"-> {shard.target}"] if shard.target else []
+                parts += ["overdue"] if shard.overdue else []
+                parts += [f"kept for {shard.reserved}"] if shard.reserved else []
+                parts += [f"fate {shard.fate}"] if shard.fate else []
+                parts += [f"pinned to {shard.pin}"] if shard.pin else []
+                parts += [f"strikes {len(shard.strikes)}"] if shard.strikes else []
+                parts += [f"({shard.next_cause or shard.cause})"]
+                statuses[key] = " ".join(word for word in parts if word)
+        before, self._shown = self._shown, statuses
+        lines = [f"{name}: {text}" for name, text in statuses.items() if before.get(name) != text]
+        return lines + [f"{name}: gone" for name in before if name not in statuses]
 
 
-def _told(outcome: c.Outcome) -> str:
+def _format_outcome(outcome: c.Outcome) -> str:
     if isinstance(outcome, c.Refused):
         return f"refused: {outcome.reason} ({outcome.detail})"
     return f"applied {outcome.count}" if outcome.count else "applied"
@@ -234,8 +236,8 @@ def _ack(word: str) -> Callable[..., c.Command]:
         # `key@epoch` overrides the current epoch, and `executor/n` the incarnation.
         name, _, number = executor.partition("/")
         claims = []
-        for one in keys:
-            key, _, epoch = one.partition("@")
+        for shard_key in keys:
+            key, _, epoch = shard_key.partition("@")
             claims.append((key, int(epoch) if epoch else b.epoch(state, key)))
         command = b.ack(name, f"{name}-{number or 1}", released=claims)
         if word == "released":
@@ -267,14 +269,14 @@ def _finish(state: ClusterState, key: str) -> c.Command:
     return c.FinishOverdue(namespace=b.NS, claims=claims, at_ms=b.AT_MS)
 
 
-def _assign(_state: ClusterState, *words: str) -> c.Command:
-    placements = tuple(Placement(*word.split("=")) for word in words)
+def _assign(_state: ClusterState, *args: str) -> c.Command:
+    placements = tuple(Placement(*word.split("=")) for word in args)
     return c.AssignShards(namespace=b.NS, placements=placements, cause=Cause.PLACED, at_ms=b.AT_MS)
 
 
-def _close(_state: ClusterState, name: str, cause: str, *words: str) -> c.Command:
+def _close(_state: ClusterState, name: str, cause: str, *args: str) -> c.Command:
     executor, _, number = name.partition("/")
-    pairs = dict(word.split("=") for word in words)
+    pairs = dict(word.split("=") for word in args)
     reserve_s = float(pairs.pop("reserve", "0"))
     return b.close(
         executor,
@@ -291,7 +293,7 @@ def _join(_state: ClusterState, name: str, dead: str = "") -> c.Command:
 
 
 def _lease(state: ClusterState, seconds: str) -> c.Command:
-    policy = b.space(state).info.policy
+    policy = b.namespace_of(state).info.policy
     return b.set_policy(replace(policy, lease_ttl_s=float(seconds)))
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.scripts import Script, parsed, rendered
+from tests.scenarios.scripts import Script, parse_script, render_script
 
 SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 IS_REWRITE = bool(os.environ.get("REWRITE"))
@@ -14,11 +14,11 @@ IS_REWRITE = bool(os.environ.get("REWRITE"))
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script_produces_its_recorded_trace(path: Path) -> None:
     script = Script()
-    blocks = parsed(path.read_text())
-    told = rendered([(command, script.trace(command)) for command, _ in blocks])
+    blocks = parse_script(path.read_text())
+    text = render_script([(command, script.trace(command)) for command, _ in blocks])
     if IS_REWRITE:
-        path.write_text(told)
-    assert told == path.read_text()
+        path.write_text(text)
+    assert text == path.read_text()
 
 
 def test_scripts_exist_and_start_with_a_description() -> None:

@@ -13,7 +13,7 @@ from tests.store.encoding import decode_snapshot
 
 def test_released_entries_keep_their_bytes():
     for payloads in read_fixture("commands.msgpack.gz").values():
-        assert [FORMATS.encode(FORMATS.decode(one)[1], 2) for one in payloads] == payloads
+        assert [FORMATS.encode(FORMATS.decode(payload)[1], 2) for payload in payloads] == payloads
 
 
 def test_released_snapshot_keeps_its_bytes():

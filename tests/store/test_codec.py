@@ -37,10 +37,10 @@ from tests.core.builders import (
     drain,
     evict,
     fleet,
+    namespace_of,
     park,
     pin,
     refused,
-    space,
     start,
 )
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
@@ -53,8 +53,8 @@ def populated_state() -> ClusterState:
     """A state with something in every table."""
     state = fleet(3, 6)
     start(state, "0", "e2")
-    for order in (park("1"), pin("2", "e3"), drain("e1"), cordon("e2"), evict("e3")):
-        applied(state, order)
+    for action in (park("1"), pin("2", "e3"), drain("e1"), cordon("e2"), evict("e3")):
+        applied(state, action)
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=2))
     applied(state, create(name="other", policy=Policy(lease_ttl_s=3.0)))
     applied(state, c.Once(key="k", digest="d", command=close("e1")))
@@ -63,7 +63,7 @@ def populated_state() -> ClusterState:
     return state
 
 
-@pytest.mark.parametrize("kind", [*CLUSTER_KINDS, *NAMESPACE_KINDS], ids=lambda one: one.__name__)
+@pytest.mark.parametrize("kind", [*CLUSTER_KINDS, *NAMESPACE_KINDS], ids=lambda kind: kind.__name__)
 def test_every_command_round_trips(kind: type[c.Command]) -> None:
     pick = random.Random(1).choice
     for _ in range(20):
@@ -104,7 +104,7 @@ def test_bytes_that_are_no_entry_of_this_format_are_refused_in_one_way(payload: 
         decode_entry(payload)
 
 
-# -- formats -----------------------------------------------------------------------------------
+# Formats.
 
 EVERY = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
 OLD = Formats({kind: FORMAT for kind in EVERY if kind is not c.ResumeBalancer})
@@ -165,25 +165,25 @@ SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None
 @given(st.binary(max_size=60), st.integers(0, 200))
 @example(b"", 0)
 def test_any_bytes_are_an_entry_or_are_refused(junk: bytes, at: int) -> None:
-    whole = encode_entry(c.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53))))
-    for payload in (junk, whole[:at] + junk, whole[:at] + junk + whole[at + len(junk) :]):
+    content = encode_entry(c.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53))))
+    for payload in (junk, content[:at] + junk, content[:at] + junk + content[at + len(junk) :]):
         try:
             decode_entry(payload)
         except UnknownFormatError:
             continue
 
 
-# -- snapshots ---------------------------------------------------------------------------------
+# Snapshots.
 
 
 def test_a_snapshot_comes_back_as_the_state_it_was_and_as_the_same_bytes() -> None:
     state = populated_state()
-    space(state).events.forgotten = 7
+    namespace_of(state).events.forgotten = 7
     parts = [*encode_snapshot(state.image())]
     twin = decode_snapshot(parts)
     assert twin.image() == state.image()
-    assert len(space(twin).events) == len(space(state).events) > 0
-    assert space(twin).events.forgotten == 7
+    assert len(namespace_of(twin).events) == len(namespace_of(state).events) > 0
+    assert namespace_of(twin).events.forgotten == 7
     assert [*encode_snapshot(twin.image())] == parts
 
 
@@ -236,26 +236,26 @@ def test_parts_made_while_shards_change_tell_of_the_moment_they_were_begun() -> 
     state = fleet(2, 3 * SLICE_RECORDS)
     before = [*encode_snapshot(state.image())]
     parts = encode_snapshot(state.view())
-    made = [next(parts) for _ in range(6)]  # some of the shards are written, others are not
+    first_parts = [next(parts) for _ in range(6)]  # some of the shards are written, others are not
     for key in ("0", str(SLICE_RECORDS), str(3 * SLICE_RECORDS - 1)):
         applied(state, park(key))
-    assert [*made, *parts] == before
+    assert [*first_parts, *parts] == before
     assert [*encode_snapshot(state.image())] != before
 
 
 def test_a_snapshot_is_read_one_part_a_step() -> None:
     parts = [*encode_snapshot(fleet(2, 2 * SLICE_RECORDS).image())]
-    taken: list[bytes] = []
+    parts_read: list[bytes] = []
 
     def giving() -> Iterator[bytes]:
         for part in parts:
-            taken.append(part)
+            parts_read.append(part)
             yield part
 
     reading = read_snapshot(giving())
     for number, _ in enumerate(reading, start=1):
-        assert len(taken) == number
-    assert taken == parts
+        assert len(parts_read) == number
+    assert parts_read == parts
 
 
 def test_executors_of_a_restored_state_share_their_name() -> None:

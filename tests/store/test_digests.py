@@ -28,16 +28,16 @@ def test_digest_is_of_the_state_at_the_view():
 
 def test_history_is_hashed_apart_from_records():
     image = fleet().image()
-    (space,), whole = image.namespaces, digest_of(image)
+    (space,), full = image.namespaces, digest_of(image)
     for changed in (
         replace(image, namespaces=(replace(space, events=space.events[::-1]),)),
         replace(image, namespaces=(replace(space, tenures=space.tenures[1:]),)),
         replace(image, once=(("key", "request", c.Applied()),)),
     ):
-        assert digest_of(changed).records == whole.records
-        assert digest_of(changed).history != whole.history
+        assert digest_of(changed).records == full.records
+        assert digest_of(changed).history != full.history
     fewer = replace(image, namespaces=(replace(space, shards=space.shards[1:]),))
-    assert digest_of(fewer).records != whole.records
+    assert digest_of(fewer).records != full.records
 
 
 def test_wording_of_a_stored_refusal_does_not_count():

@@ -19,7 +19,7 @@ from tests.waiting import until
 SHARDS = 20 * SLICE_RECORDS
 
 
-class Watched(StateMachine):
+class RecordingMachine(StateMachine):
     """Notes in which order entries were applied and slices were written and read."""
 
     def __init__(self):
@@ -55,7 +55,7 @@ class Watched(StateMachine):
 class LargeCluster(Cluster):
     async def boot(self, name, **changes):
         self.starts += 1
-        machine = Watched()
+        machine = RecordingMachine()
         node = ConsensusNode(
             self.config(name, **changes),
             machine,
@@ -93,29 +93,29 @@ async def write(leader, writes):
 
 
 async def test_a_large_state_is_written_sent_and_read_in_slices_while_entries_go_on():
-    made = LargeCluster(compaction_min_entries=60)
+    created = LargeCluster(compaction_min_entries=60)
     try:
-        for name in made.addresses:
-            await made.boot(name)
-        leader = await made.elected()
+        for name in created.addresses:
+            await created.boot(name)
+        leader = await created.elected()
         await fill(leader)
         writes = []
         writing = asyncio.create_task(write(leader, writes))
         await until(lambda: leader.status().snapshot_bytes, 30.0)
-        name = made.followers()[0].config.name
-        await made.kill(name)
-        fresh = await made.boot(name)
+        name = created.followers()[0].config.name
+        await created.kill(name)
+        fresh = await created.boot(name)
         await until(lambda: fresh.status().role == "follower", 30.0)
         before = len(writes)
         await until(lambda: len(writes) > before + 5)
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
-        nodes, machines = made.nodes.values(), made.machines.values()
+        nodes, machines = created.nodes.values(), created.machines.values()
         await until(lambda: len({node.status().applied_index for node in nodes}) == 1)
         assert len({machine.digest() for machine in machines}) == 1
-        _is_in_slices(made.machines[leader.config.name], made.machines[name])
+        _is_in_slices(created.machines[leader.config.name], created.machines[name])
     finally:
-        await asyncio.gather(*[node.stop() for node in made.nodes.values()])
+        await asyncio.gather(*[node.stop() for node in created.nodes.values()])
 
 
 def _is_in_slices(leader, fresh):

@@ -9,7 +9,7 @@ from coordinator.core.controller.deadlines import plan_action_expiry
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS
 from coordinator.store.pin_expiry import PinExpiry
-from tests.core.builders import AT_MS, applied, cordon, fleet, pin, space
+from tests.core.builders import AT_MS, applied, cordon, fleet, namespace_of, pin
 
 ENDS = AT_MS + 1_000
 
@@ -19,7 +19,7 @@ class Log:
 
     def __init__(self):
         self.state = fleet(2, 8)
-        for key in space(self.state).shards.keys() - {"0"}:
+        for key in namespace_of(self.state).shards.keys() - {"0"}:
             applied(self.state, replace(pin(key, "e1"), until_ms=ENDS))
         applied(self.state, replace(pin("0", "e1"), until_ms=ENDS))
         applied(self.state, replace(cordon("e2"), until_ms=ENDS))
@@ -34,14 +34,14 @@ class Log:
         return self.state.apply(command)
 
     async def expire(self):
-        while commands := plan_action_expiry(space(self.state), ENDS):
+        while commands := plan_action_expiry(namespace_of(self.state), ENDS):
             await self.expiry.run(*commands)
 
 
 async def test_pins_and_other_actions_expire_alike_on_a_reloaded_replica():
     log = Log()
     await log.expire()
-    assert not [*space(log.state).pinned, *space(log.state).cordons]
+    assert not [*namespace_of(log.state).pinned, *namespace_of(log.state).cordons]
     assert log.state.image() == log.reloaded.image()
 
 
@@ -57,4 +57,4 @@ async def test_a_pin_that_is_renewed_meanwhile_stays(head_start):
     await asyncio.gather(
         after(head_start, log.propose(pin("3", "e1"))), after(-head_start, log.expire())
     )
-    assert [*space(log.state).pinned] == ["3"]
+    assert [*namespace_of(log.state).pinned] == ["3"]

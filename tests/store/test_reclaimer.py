@@ -4,12 +4,12 @@ import sys
 from itertools import pairwise
 
 from coordinator.store.reclaimer import SLICE_RECORDS, Reclaimer
-from tests.core.builders import fleet, space
+from tests.core.builders import fleet, namespace_of
 
 
 def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
     state = fleet(2, 3 * SLICE_RECORDS)
-    sample = [*space(state).shards.values()][::64]
+    sample = [*namespace_of(state).shards.values()][::64]
     held = [sys.getrefcount(record) for record in sample]
     reclaimer = Reclaimer()
     reclaimer.put(state.namespaces.values())
@@ -25,7 +25,7 @@ def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
 
 def test_a_discarded_namespace_stays_readable():
     state = fleet(2, 10)
-    reader = space(state)
+    reader = namespace_of(state)
     reclaimer = Reclaimer()
     reclaimer.put([reader])
     while reclaimer:

@@ -8,18 +8,18 @@ from coordinator.core.commands import ContinueRemoval
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
-from tests.core.builders import NS, applied, close, fleet, space, start
+from tests.core.builders import NS, applied, close, fleet, namespace_of, start
 
 LONG_S = 60.0
 ROUTERS: Topic = (NS, None)
 
 
 def waiting(watches: Watches, topic: Topic, state: ClusterState, count: int) -> list[Watch]:
-    return [watches.begin(topic, space(state).revision, LONG_S) for _ in range(count)]
+    return [watches.begin(topic, namespace_of(state).revision, LONG_S) for _ in range(count)]
 
 
 def woken(some: list[Watch]) -> int:
-    return sum(one.result.done() for one in some)
+    return sum(watch.result.done() for watch in some)
 
 
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
@@ -82,16 +82,18 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
 
 async def test_who_has_news_in_time_is_reported_them_however_late_its_turn_comes() -> None:
     state, watches = fleet(2, 2), Watches()
-    hasty = [watches.begin(ROUTERS, space(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)]
+    hasty = [
+        watches.begin(ROUTERS, namespace_of(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)
+    ]
     start(state, "0", "e2")
     watches.wake(state)
-    assert all(await asyncio.gather(*[one.result for one in hasty]))
+    assert all(await asyncio.gather(*[watch.result for watch in hasty]))
 
 
 async def test_a_queued_watch_keeps_its_timeout() -> None:
     state, watches = fleet(2, 2 * SHARDS_MAX), Watches()
     others = waiting(watches, (NS, "e1"), state, 200)
-    hasty = watches.begin((NS, "e1"), space(state).revision, 0.01)
+    hasty = watches.begin((NS, "e1"), namespace_of(state).revision, 0.01)
     start(state, "0", "e2")
     watches.wake(state)
     assert await hasty.result

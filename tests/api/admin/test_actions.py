@@ -8,13 +8,13 @@ import pytest
 from coordinator.consensus import Overloaded
 from coordinator.core.commands import Outcome
 from coordinator.node import Node
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def fleet(api: Caller, *keys: str, **policy: Any) -> str:
+async def create_fleet(api: ApiClient, *keys: str, **policy: Any) -> str:
     """Two executors on two hosts; every key is owned by e1."""
     ns = await api.namespace(**policy)
     await api.join(ns, "e1", host="h1")
@@ -24,8 +24,8 @@ async def fleet(api: Caller, *keys: str, **policy: Any) -> str:
     return ns
 
 
-async def test_executor_list_includes_leader_statistics(api: Caller):
-    ns = await fleet(api, "a")
+async def test_executor_list_includes_leader_statistics(api: ApiClient):
+    ns = await create_fleet(api, "a")
     first, second = (await api.get(f"{ns}/executors")).body["executors"]
     assert (first["executor"], first["shards"], first["status"]) == ("e1", 1, "active")
     assert (second["zone"], second["version"], second["capacity"]) == ("z", "v2", 2.0)
@@ -35,8 +35,8 @@ async def test_executor_list_includes_leader_statistics(api: Caller):
     assert first == alone
 
 
-async def test_executors_filter_by_host_and_status(api: Caller):
-    ns = await fleet(api)
+async def test_executors_filter_by_host_and_status(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/executors/e2/cordon")
 
     async def names(query: str) -> list[str]:
@@ -50,8 +50,8 @@ async def test_executors_filter_by_host_and_status(api: Caller):
     assert (await api.get(f"{ns}/executors?host=a%20b")).reason == "invalid"
 
 
-async def test_drain_reports_progress_until_drained(api: Caller):
-    ns = await fleet(api, "a", "b")
+async def test_drain_reports_progress_until_drained(api: ApiClient):
+    ns = await create_fleet(api, "a", "b")
     submitted = await api.post(f"{ns}/executors/e1/drain", {"reason": "kernel"})
     assert submitted.status == 202
     drain = submitted.body
@@ -68,8 +68,8 @@ async def test_drain_reports_progress_until_drained(api: Caller):
     assert (await api.owner(ns, "new"))["executor"] == "e2"
 
 
-async def test_an_undrained_executor_is_used_again(api: Caller):
-    ns = await fleet(api)
+async def test_an_undrained_executor_is_used_again(api: ApiClient):
+    ns = await create_fleet(api)
     drain = (await api.post(f"{ns}/executors/e1/drain")).body
     assert drain["state"] == "drained"
     assert (await api.post(f"{ns}/executors/e1/undrain")).body["status"] == "active"
@@ -78,7 +78,7 @@ async def test_an_undrained_executor_is_used_again(api: Caller):
     assert (gone.status, gone.reason) == (404, "drain_not_found")
 
 
-async def test_blocked_drain_reports_the_reason(api: Caller):
+async def test_blocked_drain_reports_the_reason(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -87,15 +87,15 @@ async def test_blocked_drain_reports_the_reason(api: Caller):
     assert alone["blocked"] == [{"key": "a", "reason": "no_target"}]
 
 
-async def test_a_pinned_shard_blocks_the_drain_of_its_executor(api: Caller):
-    ns = await fleet(api, "a")
+async def test_a_pinned_shard_blocks_the_drain_of_its_executor(api: ApiClient):
+    ns = await create_fleet(api, "a")
     await api.post(f"{ns}/shards/a/pin", {"executor": "e1"})
     drain = (await api.post(f"{ns}/executors/e1/drain")).body
     assert drain["blocked"] == [{"key": "a", "reason": "pinned"}]
 
 
-async def test_a_host_is_drained_for_executors_present_and_future(api: Caller):
-    ns = await fleet(api, "a")
+async def test_a_host_is_drained_for_executors_present_and_future(api: ApiClient):
+    ns = await create_fleet(api, "a")
     drain = (await api.post(f"{ns}/hosts/h1/drain")).body
     assert (drain["target"], drain["shards_left"]) == ("host/h1", 1)
     await api.join(ns, "e3", host="h1")
@@ -110,7 +110,7 @@ async def test_a_host_is_drained_for_executors_present_and_future(api: Caller):
     }
 
 
-async def test_host_without_executors_accepts_actions(api: Caller):
+async def test_host_without_executors_accepts_actions(api: ApiClient):
     ns = await api.namespace()
     assert (await api.post(f"{ns}/hosts/h9/cordon")).body["status"] == "cordoned"
     await api.join(ns, "e1", host="h9")
@@ -119,8 +119,8 @@ async def test_host_without_executors_accepts_actions(api: Caller):
     assert (await api.get(f"{ns}/executors/e1")).body["status"] == "active"
 
 
-async def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing(api: Caller):
-    ns = await fleet(api, "a")
+async def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing(api: ApiClient):
+    ns = await create_fleet(api, "a")
     assert (await api.post(f"{ns}/executors/e1/cordon")).body["status"] == "cordoned"
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     assert {(await api.owner(ns, f"n{i}"))["executor"] for i in range(4)} == {"e2"}
@@ -128,24 +128,24 @@ async def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing(api: Calle
 
 
 @pytest.mark.parametrize("verb", ["drain", "cordon", "evict"])
-async def test_actions_for_an_unknown_executor_are_rejected(api: Caller, verb: str):
+async def test_actions_for_an_unknown_executor_are_rejected(api: ApiClient, verb: str):
     ns = await api.namespace()
     response = await api.post(f"{ns}/executors/e9/{verb}")
     assert (response.status, response.reason) == (404, "executor_not_found")
 
 
-async def test_an_evicted_executor_keeps_its_shards_until_its_lease_is_over(api: Caller):
-    ns = await fleet(api, "a")
+async def test_an_evicted_executor_keeps_its_shards_until_its_lease_is_over(api: ApiClient):
+    ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
     assert (response.status, response.body["evicted"], response.body["shards"]) == (202, True, 1)
     assert "warning" not in response.body
-    late = await api.beat(ns, "e1", 2)
+    late = await api.heartbeat(ns, "e1", 2)
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "evicted")
     assert (await api.owner(ns, "a"))["executor"] == "e1"
 
 
-async def test_a_forced_eviction_moves_the_shards_at_once_and_says_what_that_risks(api: Caller):
-    ns = await fleet(api, "a")
+async def test_a_forced_eviction_moves_the_shards_at_once_and_says_what_that_risks(api: ApiClient):
+    ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/executors/e1/evict", {"force": True})
     assert response.status == 200
     assert "two owners" in response.body["warning"]
@@ -153,20 +153,20 @@ async def test_a_forced_eviction_moves_the_shards_at_once_and_says_what_that_ris
     assert (await api.get(f"{ns}/executors/e1")).reason == "executor_not_found"
 
 
-async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: Caller):
-    ns = await fleet(api, "a")
-    seen = (await api.get(f"{ns}/executors/e1")).body["incarnation"]
-    assert (await api.beat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
-    late = await api.post(f"{ns}/executors/e1/evict", {"incarnation": seen, "force": True})
+async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: ApiClient):
+    ns = await create_fleet(api, "a")
+    incarnation = (await api.get(f"{ns}/executors/e1")).body["incarnation"]
+    assert (await api.heartbeat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
+    late = await api.post(f"{ns}/executors/e1/evict", {"incarnation": incarnation, "force": True})
     assert (late.status, late.reason) == (409, "conflict")
     assert "e1-b" in late.body["detail"]
-    assert (await api.beat(ns, "e1", 2, incarnation="e1-b")).status == 200
+    assert (await api.heartbeat(ns, "e1", 2, incarnation="e1-b")).status == 200
     named = await api.post(f"{ns}/executors/e1/evict", {"incarnation": "e1-b"})
     assert named.status in {200, 202}
-    assert (await api.beat(ns, "e1", 3, incarnation="e1-b")).body["cause"] == "evicted"
+    assert (await api.heartbeat(ns, "e1", 3, incarnation="e1-b")).body["cause"] == "evicted"
 
 
-async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(api: Caller):
+async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     key = {"Idempotency-Key": f"evict-{ns.rpartition('/')[2]}"}
@@ -177,19 +177,19 @@ async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(ap
 
 
 async def test_an_eviction_repeated_with_an_idempotency_key_spares_the_next_incarnation(
-    api: Caller,
+    api: ApiClient,
 ):
-    ns = await fleet(api, "a")
+    ns = await create_fleet(api, "a")
     action = (f"{ns}/executors/e1/evict", {"force": True})
     assert (await api.post(*action, **{"Idempotency-Key": f"k{ns}"})).status == 200
-    assert (await api.beat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
+    assert (await api.heartbeat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
     repeated = await api.post(*action, **{"Idempotency-Key": f"k{ns}"})
     assert repeated.status in {200, 202}
-    assert (await api.beat(ns, "e1", 2, incarnation="e1-b")).status == 200
+    assert (await api.heartbeat(ns, "e1", 2, incarnation="e1-b")).status == 200
 
 
-async def test_shard_shows_its_assignment_cause(api: Caller):
-    ns = await fleet(api, "a")
+async def test_shard_shows_its_assignment_cause(api: ApiClient):
+    ns = await create_fleet(api, "a")
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["executor"], shard["host"]) == ("owned", "e1", "h1")
     assert (shard["why"], shard["next_why"], shard["previous"]) == ("placed", None, None)
@@ -199,7 +199,7 @@ async def test_shard_shows_its_assignment_cause(api: Caller):
     assert (shard["executor"], shard["why"], shard["previous"]) == ("e2", "operator", "e1")
 
 
-async def test_shards_are_paged_by_key_without_gap_or_repetition(api: Caller):
+async def test_shards_are_paged_by_key_without_gap_or_repetition(api: ApiClient):
     ns = await api.namespace()
     keys = sorted([f"k{i}" for i in range(23)] + ["a/b", "ä"])
     await api.post(f"{ns}/shards", {"keys": keys})
@@ -216,12 +216,12 @@ async def test_shards_are_paged_by_key_without_gap_or_repetition(api: Caller):
     assert (seen, pages) == (keys, 3)
 
 
-async def test_shards_are_paged_heaviest_first(api: Caller):
-    ns = await fleet(api, "a", "b", "c")
+async def test_shards_are_paged_heaviest_first(api: ApiClient):
+    ns = await create_fleet(api, "a", "b", "c")
     held = {key: {"epoch": (await api.owner(ns, key))["epoch"]} for key in "abc"}
     for load, key in enumerate("abc"):
         held[key]["load"] = float(load)
-    await api.beat(ns, "e1", 2, shards=held)
+    await api.heartbeat(ns, "e1", 2, shards=held)
     await api.post(f"{ns}/shards", {"keys": ["unmeasured"]})
     first = (await api.get(f"{ns}/shards?sort=load&limit=2")).body
     assert [(s["key"], s["load"]) for s in first["shards"]] == [("c", 2.0), ("b", 1.0)]
@@ -230,8 +230,8 @@ async def test_shards_are_paged_heaviest_first(api: Caller):
     assert rest["next_page"] is None
 
 
-async def test_shards_filter_by_owner_and_state(api: Caller):
-    ns = await fleet(api, "a", "b")
+async def test_shards_filter_by_owner_and_state(api: ApiClient):
+    ns = await create_fleet(api, "a", "b")
     await api.post(f"{ns}/shards/b/drain")
 
     async def keys(query: str) -> list[str]:
@@ -246,8 +246,8 @@ async def test_shards_filter_by_owner_and_state(api: Caller):
     assert (await api.get(f"{ns}/shards?sort=load&page=YQ")).reason == "invalid"
 
 
-async def test_a_parked_shard_is_stopped_and_placed_again_when_undrained(api: Caller):
-    ns = await fleet(api, "a")
+async def test_a_parked_shard_is_stopped_and_placed_again_when_undrained(api: ApiClient):
+    ns = await create_fleet(api, "a")
     parking = await api.post(f"{ns}/shards/a/drain", {"reason": "poison"})
     assert (parking.status, parking.body["state"], parking.body["parked"]) == (
         202,
@@ -262,14 +262,14 @@ async def test_a_parked_shard_is_stopped_and_placed_again_when_undrained(api: Ca
     assert (await api.get(f"{ns}/shards/a")).body["parked"] is None
 
 
-async def test_pin_moves_the_shard_to_its_executor(api: Caller):
-    ns = await fleet(api, "a")
+async def test_pin_moves_the_shard_to_its_executor(api: ApiClient):
+    ns = await create_fleet(api, "a")
     pinned = await api.post(f"{ns}/shards/a/pin", {"executor": "e2", "reason": "ssd"})
     assert (pinned.status, pinned.body["pinned"]) == (202, "e2")
     await until(lambda: api.release(ns, "e1"))
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    refused = await api.post(f"{ns}/shards/a/move", {"to": "e1"})
-    assert (refused.status, refused.reason) == (409, "conflict")
+    response = await api.post(f"{ns}/shards/a/move", {"to": "e1"})
+    assert (response.status, response.reason) == (409, "conflict")
     unpinned = await api.post(f"{ns}/shards/a/unpin")
     assert (unpinned.status, unpinned.body["pinned"]) == (200, None)
 
@@ -285,37 +285,37 @@ async def test_pin_moves_the_shard_to_its_executor(api: Caller):
     ],
 )
 async def test_actions_for_an_unknown_shard_are_rejected(
-    api: Caller, verb: str, body: dict[str, str]
+    api: ApiClient, verb: str, body: dict[str, str]
 ):
-    ns = await fleet(api)
+    ns = await create_fleet(api)
     response = await api.post(f"{ns}/shards/nowhere/{verb}", body)
     assert (response.status, response.reason) == (404, "shard_not_found")
 
 
 @pytest.mark.parametrize(("verb", "field"), [("pin", "executor"), ("move", "to")])
-async def test_unknown_target_executor_is_rejected(api: Caller, verb: str, field: str):
-    ns = await fleet(api, "a")
+async def test_unknown_target_executor_is_rejected(api: ApiClient, verb: str, field: str):
+    ns = await create_fleet(api, "a")
     assert (await api.post(f"{ns}/shards/a/{verb}", {field: "e9"})).reason == "executor_not_found"
     assert (await api.post(f"{ns}/shards/a/{verb}", {field: "-"})).reason == "invalid"
     assert (await api.post(f"{ns}/shards/a/{verb}", {})).reason == "invalid"
-    assert (await api.ask("POST", f"{ns}/shards/a/{verb}")).reason == "invalid"
+    assert (await api.request("POST", f"{ns}/shards/a/{verb}")).reason == "invalid"
 
 
-async def test_move_to_a_closed_executor_or_of_a_parked_shard_is_rejected(api: Caller):
-    ns = await fleet(api, "a")
+async def test_move_to_a_closed_executor_or_of_a_parked_shard_is_rejected(api: ApiClient):
+    ns = await create_fleet(api, "a")
     await api.post(f"{ns}/executors/e2/cordon")
     assert (await api.post(f"{ns}/shards/a/move", {"to": "e2"})).reason == "conflict"
     await api.post(f"{ns}/shards/a/drain")
     assert (await api.post(f"{ns}/shards/a/move", {"to": "e1"})).reason == "shard_parked"
 
 
-async def test_move_to_the_current_owner_is_a_no_op(api: Caller):
-    ns = await fleet(api, "a")
+async def test_move_to_the_current_owner_is_a_no_op(api: ApiClient):
+    ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/shards/a/move", {"to": "e1"})
     assert (response.status, response.body["state"]) == (200, "owned")
 
 
-async def test_declaring_counts_what_is_new(api: Caller):
+async def test_declaring_counts_what_is_new(api: ApiClient):
     ns = await api.namespace()
     first = await api.post(f"{ns}/shards", {"keys": ["a", "b", "a"]})
     assert (first.status, first.body["created"], first.body["existing"]) == (201, 2, 0)
@@ -325,7 +325,7 @@ async def test_declaring_counts_what_is_new(api: Caller):
     assert (third.status, third.body["created"]) == (200, 0)
 
 
-async def test_declaring_stops_at_the_namespaces_bound(api: Caller):
+async def test_declaring_stops_at_the_namespaces_bound(api: ApiClient):
     ns = await api.namespace(max_shards=2)
     await api.post(f"{ns}/shards", {"keys": ["a", "b"]})
     response = await api.post(f"{ns}/shards", {"keys": ["c"]})
@@ -336,37 +336,37 @@ async def test_declaring_stops_at_the_namespaces_bound(api: Caller):
 
 
 @pytest.mark.parametrize("keys", [[], [""], ["a\n"], ["k" * 257], [1], "a", None])
-async def test_bad_keys_are_not_declared(api: Caller, keys: object):
+async def test_bad_keys_are_not_declared(api: ApiClient, keys: object):
     ns = await api.namespace()
     assert (await api.post(f"{ns}/shards", {"keys": keys})).reason == "invalid"
     assert (await api.get(f"{ns}/shards")).body["total"] == 0
 
 
-async def test_a_fixed_namespace_neither_declares_nor_retires(api: Caller):
+async def test_a_fixed_namespace_neither_declares_nor_retires(api: ApiClient):
     ns = await api.namespace("fixed", 2)
     assert (await api.post(f"{ns}/shards", {"keys": ["2"]})).reason == "shard_not_found"
-    assert (await api.ask("DELETE", f"{ns}/shards/1")).reason == "conflict"
+    assert (await api.request("DELETE", f"{ns}/shards/1")).reason == "conflict"
 
 
-async def test_retired_shard_is_deleted_after_release(api: Caller):
-    ns = await fleet(api, "a")
+async def test_retired_shard_is_deleted_after_release(api: ApiClient):
+    ns = await create_fleet(api, "a")
     await api.post(f"{ns}/executors/e1/cordon")
     await api.post(f"{ns}/executors/e2/cordon")
     await api.post(f"{ns}/shards", {"keys": ["idle"]})
-    assert (await api.ask("DELETE", f"{ns}/shards/idle")).status == 204
-    going = await api.ask("DELETE", f"{ns}/shards/a")
+    assert (await api.request("DELETE", f"{ns}/shards/idle")).status == 204
+    going = await api.request("DELETE", f"{ns}/shards/a")
     assert (going.status, going.body["retiring"]) == (202, True)
     await api.release(ns, "e1")
     assert (await api.get(f"{ns}/shards/a")).reason == "shard_not_found"
-    assert (await api.ask("DELETE", f"{ns}/shards/a")).reason == "shard_not_found"
+    assert (await api.request("DELETE", f"{ns}/shards/a")).reason == "shard_not_found"
 
 
-async def test_balance_reports_spread_and_its_lower_bound(api: Caller):
-    ns = await fleet(api, "a", "b", "c")
+async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
+    ns = await create_fleet(api, "a", "b", "c")
     held = {}
     for load, key in ((3.0, "a"), (1.0, "b"), (1.0, "c")):
         held[key] = {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
-    await api.beat(ns, "e1", 2, shards=held)
+    await api.heartbeat(ns, "e1", 2, shards=held)
     result = (await api.get(f"{ns}/balance")).body
     five = pytest.approx(5.0)  # weighted sums have rounding error
     assert (result["hottest_executor"], result["hottest"], result["coldest"]) == ("e1", five, 0.0)
@@ -383,7 +383,7 @@ async def test_balance_reports_spread_and_its_lower_bound(api: Caller):
     assert result["mode"] == "on"
 
 
-async def test_last_pass_lists_its_moves(api: Caller):
+async def test_last_pass_lists_its_moves(api: ApiClient):
     ns = await api.namespace(
         lease_ttl_s=1,
         heartbeat_interval_s=0.5,
@@ -400,8 +400,8 @@ async def test_last_pass_lists_its_moves(api: Caller):
 
     async def balanced() -> dict[str, Any] | None:
         number = next(sequence)
-        await api.beat(ns, "e1", number, shards=held)
-        await api.beat(ns, "e2", number, shards={})
+        await api.heartbeat(ns, "e1", number, shards=held)
+        await api.heartbeat(ns, "e2", number, shards={})
         last = (await api.get(f"{ns}/balance")).body["last_pass"]
         return last if last and last["moves"] else None
 
@@ -423,7 +423,7 @@ async def test_last_pass_lists_its_moves(api: Caller):
     assert f'shard_coordinator_moves_total{{namespace="{name}",reason="balance"}} 2.0' in figures
 
 
-async def test_actions_in_an_unknown_namespace_are_rejected(api: Caller):
+async def test_actions_in_an_unknown_namespace_are_rejected(api: ApiClient):
     for path in ("executors/e/drain", "hosts/h/drain", "shards/a/drain", "balance/pause"):
         response = await api.post(f"/v1/namespaces/nowhere/{path}")
         assert (response.status, response.reason) == (404, "namespace_not_found")
@@ -435,7 +435,7 @@ async def test_actions_in_an_unknown_namespace_are_rejected(api: Caller):
     assert (await api.get(f"{ns}/drains/d-9")).reason == "drain_not_found"
 
 
-async def test_anonymous_actor_must_be_an_ip_address(api: Caller):
+async def test_anonymous_actor_must_be_an_ip_address(api: ApiClient):
     ns = await api.namespace()
     result = await api.post(f"{ns}/hosts/a/drain", **{"X-Forwarded-Caller": "10.1.2.3"})
     assert result.body["by"] == "10.1.2.3"
@@ -443,8 +443,8 @@ async def test_anonymous_actor_must_be_an_ip_address(api: Caller):
     assert odd.body["by"] == "127.0.0.1"
 
 
-async def test_a_paused_balancer_says_who_why_and_until_when(api: Caller):
-    ns = await fleet(api)
+async def test_a_paused_balancer_says_who_why_and_until_when(api: ApiClient):
+    ns = await create_fleet(api)
     paused = (await api.post(f"{ns}/balance/pause", {"reason": "exam", "expires_in_s": 60})).body
     assert (paused["paused"], paused["paused_reason"], paused["skipped"]) == (
         True,
@@ -457,8 +457,8 @@ async def test_a_paused_balancer_says_who_why_and_until_when(api: Caller):
     assert (resumed["paused"], resumed["pause"]) == (False, None)
 
 
-async def test_pause_expires(api: Caller):
-    ns = await fleet(api)
+async def test_pause_expires(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/balance/pause", {"expires_in_s": 0.05})
     await asyncio.sleep(0.1)
     assert not (await api.get(f"{ns}/balance")).body["paused"]
@@ -491,45 +491,45 @@ async def test_pause_expires(api: Caller):
     ],
 )
 async def test_dry_run_describes_the_action_and_changes_nothing(
-    api: Caller, method: str, path: str, body: Any, unchanged: str
+    api: ApiClient, method: str, path: str, body: Any, unchanged: str
 ):
-    ns = await fleet(api, "a")
+    ns = await create_fleet(api, "a")
     before = (await api.get(ns)).body["cursor"]
-    shown = (await api.get(ns + unchanged)).body
-    response = await api.ask(method, f"{ns}{path}?dry_run=true", body)
+    current = (await api.get(ns + unchanged)).body
+    response = await api.request(method, f"{ns}{path}?dry_run=true", body)
     assert response.status == 200, response.raw
     assert response.body["dry_run"]
     assert response.body["would"]
     assert (await api.get(ns)).body["cursor"] == before
     after = (await api.get(ns + unchanged)).body
     for volatile in ("heartbeat_age_s", "cooldown_left_s"):
-        for table in (shown, after):
+        for table in (current, after):
             for rows in table.values():
                 for row in rows if isinstance(rows, list) else []:
                     row.pop(volatile, None)
-    assert after == shown
+    assert after == current
 
 
-async def test_a_dry_run_of_whole_namespaces_changes_nothing(api: Caller):
+async def test_a_dry_run_of_whole_namespaces_changes_nothing(api: ApiClient):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
-    created = await api.ask("PUT", f"{ns}-b?dry_run=true", {"kind": "open"})
+    created = await api.request("PUT", f"{ns}-b?dry_run=true", {"kind": "open"})
     assert created.body["creates"]
     assert (await api.get(f"{ns}-b")).reason == "namespace_not_found"
-    assert (await api.ask("DELETE", f"{ns}?confirm={name}&dry_run=true")).body["dry_run"]
+    assert (await api.request("DELETE", f"{ns}?confirm={name}&dry_run=true")).body["dry_run"]
     assert (await api.get(ns)).status == 200
 
 
-async def test_dry_run_returns_the_same_error_as_the_action(api: Caller):
-    ns = await fleet(api, "a")
+async def test_dry_run_returns_the_same_error_as_the_action(api: ApiClient):
+    ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/shards/a/move?dry_run=true", {"to": "e9"})
     assert response.reason == "executor_not_found"
     assert (await api.post(f"{ns}/shards/a/unpin?dry_run=maybe")).reason == "invalid"
     assert (await api.post(f"{ns}/shards/a/unpin?dryrun=true")).reason == "invalid"
 
 
-async def test_idempotency_key_applies_an_action_once(api: Caller):
-    ns = await fleet(api)
+async def test_idempotency_key_applies_an_action_once(api: ApiClient):
+    ns = await create_fleet(api)
     key = {"Idempotency-Key": f"drain {ns}"}
     first = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
     again = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
@@ -540,7 +540,7 @@ async def test_idempotency_key_applies_an_action_once(api: Caller):
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
 
 
-async def test_idempotency_key_replays_a_rejection(api: Caller):
+async def test_idempotency_key_replays_a_rejection(api: ApiClient):
     ns = await api.namespace()
     key = {"Idempotency-Key": f"cordon {ns}"}
     assert (await api.post(f"{ns}/executors/e1/cordon", **key)).reason == "executor_not_found"
@@ -549,12 +549,12 @@ async def test_idempotency_key_replays_a_rejection(api: Caller):
     assert (await api.post(f"{ns}/executors/e1/cordon")).status == 200
 
 
-async def test_idempotency_key_replays_the_201_status(api: Caller):
+async def test_idempotency_key_replays_the_201_status(api: ApiClient):
     path, body = "/v1/namespaces/once-only", {"kind": "open"}
     key = {"Idempotency-Key": "create once-only"}
-    responses = [await api.ask("PUT", path, body, headers=key) for _ in range(2)]
+    responses = [await api.request("PUT", path, body, headers=key) for _ in range(2)]
     assert [response.status for response in responses] == [201, 201]
-    await api.ask("DELETE", f"{path}?confirm=once-only")
+    await api.request("DELETE", f"{path}?confirm=once-only")
 
 
 @pytest.mark.parametrize(
@@ -562,17 +562,17 @@ async def test_idempotency_key_replays_the_201_status(api: Caller):
     [("e1/drain", {"reason": "y"}), ("e2/drain", {"reason": "x"}), ("e1/cordon", {"reason": "x"})],
 )
 async def test_idempotency_key_cannot_be_reused_for_another_request(
-    api: Caller, path: str, body: dict[str, str]
+    api: ApiClient, path: str, body: dict[str, str]
 ):
-    ns = await fleet(api)
+    ns = await create_fleet(api)
     key = {"Idempotency-Key": f"{path} {ns}"}
     await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
     response = await api.post(f"{ns}/executors/{path}", body, **key)
     assert (response.status, response.reason) == (422, "idempotency_key_reused")
 
 
-async def test_idempotency_key_is_at_most_128_printable_bytes(api: Caller):
-    ns = await fleet(api)
+async def test_idempotency_key_is_at_most_128_printable_bytes(api: ApiClient):
+    ns = await create_fleet(api)
     longest = (ns + "k" * 128)[:128]
     response = await api.post(f"{ns}/executors/e1/uncordon", **{"Idempotency-Key": longest})
     assert response.status == 200
@@ -594,26 +594,26 @@ async def test_idempotency_key_is_at_most_128_printable_bytes(api: Caller):
         b"{",
     ],
 )
-async def test_malformed_action_is_not_applied(api: Caller, data: bytes):
-    ns = await fleet(api)
-    response = await api.ask("POST", f"{ns}/executors/e1/cordon", data=data[: 64 << 10])
+async def test_malformed_action_is_not_applied(api: ApiClient, data: bytes):
+    ns = await create_fleet(api)
+    response = await api.request("POST", f"{ns}/executors/e1/cordon", data=data[: 64 << 10])
     assert (response.status, response.reason) == (422, "invalid")
     assert (await api.get(f"{ns}/executors/e1")).body["status"] == "active"
 
 
-async def test_a_reason_of_1024_characters_is_kept_whole(api: Caller):
-    ns = await fleet(api)
+async def test_a_reason_of_1024_characters_is_kept_whole(api: ApiClient):
+    ns = await create_fleet(api)
     reason = "ä" * 1024
     assert (await api.post(f"{ns}/executors/e1/drain", {"reason": reason})).body["reason"] == reason
 
 
-async def test_an_action_without_a_body_takes_the_defaults(api: Caller):
-    ns = await fleet(api)
-    assert (await api.ask("POST", f"{ns}/executors/e1/cordon")).status == 200
+async def test_an_action_without_a_body_takes_the_defaults(api: ApiClient):
+    ns = await create_fleet(api)
+    assert (await api.request("POST", f"{ns}/executors/e1/cordon")).status == 200
 
 
 async def test_uncommitted_eviction_leaves_the_executor_alive(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await api.namespace()
     await api.join(ns, "e1")
@@ -623,6 +623,6 @@ async def test_uncommitted_eviction_leaves_the_executor_alive(
 
     with monkeypatch.context() as patch:
         patch.setattr(node.store, "execute", full)
-        refused = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
-    assert refused.status == 429
-    assert (await api.beat(ns, "e1", 2)).status == 200
+        response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
+    assert response.status == 429
+    assert (await api.heartbeat(ns, "e1", 2)).status == 200

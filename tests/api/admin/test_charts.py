@@ -11,8 +11,8 @@ from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.node import Node
 from coordinator.runtime.clock import Clock
-from tests.api.admin.test_plans import report, uneven
-from tests.api.nodes import Caller
+from tests.api.admin.test_plans import create_uneven_fleet, report
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -37,7 +37,7 @@ SHARED_FIELDS = (
 )
 
 
-async def get_placement(api: Caller, ns: str) -> dict[str, Any]:
+async def get_placement(api: ApiClient, ns: str) -> dict[str, Any]:
     response = await api.get(f"{ns}/balance/placement")
     assert response.status == 200, response.raw
     assert "X-Revision" in response.headers
@@ -45,8 +45,11 @@ async def get_placement(api: Caller, ns: str) -> dict[str, Any]:
     return placement
 
 
-async def placed(
-    api: Caller, loads: dict[str, dict[str, float]], capacity: float | None = None, **balancer: Any
+async def create_with_loads(
+    api: ApiClient,
+    loads: dict[str, dict[str, float]],
+    capacity: float | None = None,
+    **balancer: Any,
 ) -> str:
     """Create a namespace with the given shards and loads pinned to each executor."""
     ns = await api.namespace(lease_ttl_s=300, balancer={"mode": "off", **balancer})
@@ -62,12 +65,12 @@ async def placed(
     epochs = {shard["key"]: shard["epoch"] for shard in await until(assigned)}
     for executor, keys in loads.items():
         shards = {key: {"epoch": epochs[key], "load": load} for key, load in keys.items()}
-        assert (await api.beat(ns, executor, 2, shards=shards, **fields)).status == 200
+        assert (await api.heartbeat(ns, executor, 2, shards=shards, **fields)).status == 200
     return ns
 
 
-async def test_placement_agrees_with_balance_status(api: Caller):
-    ns = await uneven(api, high_mark=5.0)
+async def test_placement_agrees_with_balance_status(api: ApiClient):
+    ns = await create_uneven_fleet(api, high_mark=5.0)
     result, balance = await get_placement(api, ns), (await api.get(f"{ns}/balance")).body
     assert {name: result[name] for name in SHARED_FIELDS} == {
         name: balance[name] for name in SHARED_FIELDS
@@ -88,15 +91,15 @@ async def test_placement_agrees_with_balance_status(api: Caller):
     assert [item["host"] for item in result["executors"]] == ["h1", "h2", "h3"]
 
 
-async def test_cells_show_holds_and_handoff_targets(api: Caller):
-    ns = await uneven(api)
+async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     await api.post(f"{ns}/shards/k0/pin", {"executor": "e1"})
     await api.post(f"{ns}/shards/k1/move", {"to": "e2"})
     await api.post(f"{ns}/shards/k2/drain")
     await api.release(ns, "e1")
     await api.post(f"{ns}/shards/k3/move", {"to": "e3"})
     await api.post(f"{ns}/executors/e3/cordon")
-    result = await until(lambda: moving(api, ns))
+    result = await until(lambda: get_if_moving(api, ns))
     columns = {item["executor"]: item for item in result["executors"]}
     marks = {key: mark for item in result["executors"] for key, _, mark in item["cells"]}
     assert (marks["k0"], marks["k3"], marks["k4"]) == ("pinned", "in_flight", "")
@@ -106,16 +109,16 @@ async def test_cells_show_holds_and_handoff_targets(api: Caller):
     assert (columns["e3"]["status"], columns["e3"]["may_receive"]) == ("cordoned", False)
 
 
-async def moving(api: Caller, ns: str) -> dict[str, Any] | None:
+async def get_if_moving(api: ApiClient, ns: str) -> dict[str, Any] | None:
     result = await get_placement(api, ns)
     return result if result["in_flight"] == result["parked"] == 1 else None
 
 
 async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
-    api: Caller, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(charts, "CELLS_MAX", 6)
-    ns = await uneven(api)
+    ns = await create_uneven_fleet(api)
     columns = {item["executor"]: item for item in (await get_placement(api, ns))["executors"]}
     crowded = columns["e1"]
     assert [key for key, _, _ in crowded["cells"]] == ["k0", "k1"]
@@ -125,20 +128,22 @@ async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
 
 @pytest.mark.parametrize("cells_max", [3, 6, 3_000])
 async def test_heaviest_shards_include_those_beyond_an_executors_cells(
-    api: Caller, monkeypatch: pytest.MonkeyPatch, cells_max: int
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch, cells_max: int
 ):
     monkeypatch.setattr(charts, "CELLS_MAX", cells_max)
     monkeypatch.setattr(charts, "HEAVIEST_MAX", 4)
     loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
-    ns = await placed(api, {name: {f"k{n}": n for n in some} for name, some in loads.items()})
+    ns = await create_with_loads(
+        api, {name: {f"k{n}": n for n in some} for name, some in loads.items()}
+    )
     assert (await get_placement(api, ns))["heaviest"] == [
         {"key": f"k{load}", "executor": executor, "load": load, "hold": "pinned"}
         for executor, load in (("e2", 9), ("e2", 8), ("e2", 7), ("e1", 6))
     ]
 
 
-async def test_a_saturated_executor_is_marked(api: Caller):
-    ns = await uneven(api)
+async def test_a_saturated_executor_is_marked(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     for sequence in (3, 4, 5):
         await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     result = {
@@ -147,7 +152,7 @@ async def test_a_saturated_executor_is_marked(api: Caller):
     assert result == {"e1": True, "e2": False, "e3": False}
 
 
-async def test_placement_of_an_empty_namespace(api: Caller):
+async def test_placement_of_an_empty_namespace(api: ApiClient):
     ns = await api.namespace()
     result = await get_placement(api, ns)
     assert (result["executors"], result["hottest"], result["skipped"]) == ([], 0.0, "no_executors")
@@ -156,11 +161,11 @@ async def test_placement_of_an_empty_namespace(api: Caller):
     )
 
 
-async def test_series_joins_replicated_and_recent_points(api: Caller, node: Node):
-    ns = await uneven(api)
+async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: Node):
+    ns = await create_uneven_fleet(api)
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
     state.saved_loads = SavedLoads(past=(BalancePoint(1_000, 3.0, 2.0, 1.0, 0.5, 4),))
-    response = await until(lambda: two_points(api, ns))
+    response = await until(lambda: get_if_two_points(api, ns))
     first, last = response["points"][0], response["points"][-1]
     assert first == {
         "at": "1970-01-01T00:00:01.000Z",
@@ -180,13 +185,13 @@ async def test_series_joins_replicated_and_recent_points(api: Caller, node: Node
     assert since[0] != first
 
 
-async def two_points(api: Caller, ns: str) -> dict[str, Any] | None:
+async def get_if_two_points(api: ApiClient, ns: str) -> dict[str, Any] | None:
     response: dict[str, Any] = (await api.get(f"{ns}/balance/series")).body
     return response if len(response["points"]) >= 2 else None
 
 
 @pytest.mark.parametrize("since", ["", "now", "12", "2026-13-01T00:00:00Z", "9" * 50])
-async def test_invalid_time_is_rejected(api: Caller, since: str):
+async def test_invalid_time_is_rejected(api: ApiClient, since: str):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/balance/series?since={since}")).reason == "invalid"
 
@@ -206,7 +211,7 @@ class ManualClock(Clock):
 
 async def test_cache_shares_a_fresh_response():
     clock, created = ManualClock(), []
-    kept = ResponseCache(clock)
+    cache = ResponseCache(clock)
 
     async def slow() -> bytes:
         await asyncio.sleep(0)
@@ -214,17 +219,17 @@ async def test_cache_shares_a_fresh_response():
         created.append(clock.now)
         return b"%d" % len(created)
 
-    first = await asyncio.gather(*(kept.get("ns", slow) for _ in range(3)))
+    first = await asyncio.gather(*(cache.get("ns", slow) for _ in range(3)))
     assert first == [b"1"] * 3
     clock.now += 0.1 * TTL_FACTOR - 0.001
-    assert await kept.get("ns", slow) == b"1"
+    assert await cache.get("ns", slow) == b"1"
     clock.now += 0.002
-    assert await kept.get("ns", slow) == b"2"
-    assert await kept.get("other", slow) == b"3"
+    assert await cache.get("ns", slow) == b"2"
+    assert await cache.get("other", slow) == b"3"
 
 
 async def test_cache_survives_cancellation_and_does_not_store_failures():
-    kept = ResponseCache(ManualClock())
+    cache = ResponseCache(ManualClock())
     proceed = asyncio.Event()
 
     async def failing() -> bytes:
@@ -235,8 +240,8 @@ async def test_cache_survives_cancellation_and_does_not_store_failures():
         return b"there"
 
     with pytest.raises(RuntimeError):
-        await kept.get("ns", failing)
-    item, two = (asyncio.ensure_future(kept.get("ns", waiting)) for _ in range(2))
+        await cache.get("ns", failing)
+    item, two = (asyncio.ensure_future(cache.get("ns", waiting)) for _ in range(2))
     await asyncio.sleep(0)
     item.cancel()
     proceed.set()
@@ -245,7 +250,7 @@ async def test_cache_survives_cancellation_and_does_not_store_failures():
 
 async def test_cache_size_is_bounded():
     clock, created = ManualClock(), []
-    kept = ResponseCache(clock)
+    cache = ResponseCache(clock)
 
     async def slow() -> bytes:
         clock.now += 1.0
@@ -253,5 +258,5 @@ async def test_cache_size_is_bounded():
         return b""
 
     for number in range(ENTRIES_MAX + 3):
-        await kept.get(number, slow)
-    assert len(kept._entries) == ENTRIES_MAX
+        await cache.get(number, slow)
+    assert len(cache._entries) == ENTRIES_MAX

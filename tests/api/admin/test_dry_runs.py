@@ -4,12 +4,14 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def loaded(api: Caller, loads: dict[str, dict[str, float]], **policy: Any) -> str:
+async def create_with_loads(
+    api: ApiClient, loads: dict[str, dict[str, float]], **policy: Any
+) -> str:
     """Create one executor per host, each reporting the given shard loads."""
     ns = await api.namespace(balancer={"mode": "off", **policy}, lease_ttl_s=60)
     for number, (executor, shards) in enumerate(loads.items(), start=1):
@@ -23,7 +25,7 @@ async def loaded(api: Caller, loads: dict[str, dict[str, float]], **policy: Any)
                 key: {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
                 for key, load in shards.items()
             }
-            response = await api.beat(
+            response = await api.heartbeat(
                 ns, executor, sequence, host=f"h{number}", shards=result, capacity=1.0
             )
             assert response.status == 200, response.raw
@@ -33,8 +35,8 @@ async def loaded(api: Caller, loads: dict[str, dict[str, float]], **policy: Any)
 LEVEL = {"e1": {"a": 0.3, "b": 0.1}, "e2": {"c": 0.2}, "e3": {"d": 0.3}}
 
 
-async def test_a_drain_shows_the_load_that_moves_and_what_is_left(api: Caller):
-    ns = await loaded(api, LEVEL)
+async def test_a_drain_shows_the_load_that_moves_and_what_is_left(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL)
     preview = (await api.post(f"{ns}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
     assert (preview["shards"], room["executors"], room["capacity"]) == (2, 2, 2.0)
@@ -49,12 +51,12 @@ async def test_a_drain_shows_the_load_that_moves_and_what_is_left(api: Caller):
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
 
 
-async def test_overloading_drain_requires_force(api: Caller):
-    ns = await loaded(api, LEVEL, high_mark=0.4)
+async def test_overloading_drain_requires_force(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL, high_mark=0.4)
     for path in ("executors/e1/drain", "hosts/h1/drain", "executors/e1/drain?dry_run=true"):
-        refused = await api.post(f"{ns}/{path}", {"reason": "kernel"})
-        assert (refused.status, refused.reason) == (409, "would_overload")
-        assert refused.body["detail"] == (
+        response = await api.post(f"{ns}/{path}", {"reason": "kernel"})
+        assert (response.status, response.reason) == (409, "would_overload")
+        assert response.body["detail"] == (
             "its 2 shards would bring the 2 remaining executors from 30% to 45% of their"
             " capacity, above 40%"
         )
@@ -66,75 +68,75 @@ async def test_overloading_drain_requires_force(api: Caller):
     assert (await api.post(f"{ns}/executors/e1/drain")).status == 202
 
 
-async def test_idempotent_retry_skips_the_headroom_check(api: Caller):
-    ns = await loaded(api, LEVEL, high_mark=0.4)
+async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL, high_mark=0.4)
     drain, key = f"{ns}/hosts/h9/drain", {"Idempotency-Key": f"{ns[-20:]}-once"}
-    assert (await api.ask("POST", drain, {}, headers=key)).status in {200, 202}
+    assert (await api.request("POST", drain, {}, headers=key)).status in {200, 202}
     assert (await api.post(f"{ns}/hosts/h9/undrain")).status == 200
-    assert (await api.beat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
+    assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
     assert (await api.post(drain)).reason == "would_overload"
-    repeated = await api.ask("POST", drain, {}, headers=key)
+    repeated = await api.request("POST", drain, {}, headers=key)
     assert (repeated.status, repeated.reason) == (404, "drain_not_found")  # the drain has ended
 
 
-async def test_undo_that_restarts_a_drain_checks_headroom(api: Caller):
-    ns = await loaded(api, LEVEL)
+async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL)
     await api.post(f"{ns}/hosts/h9/drain")
     await api.post(f"{ns}/hosts/h9/undrain")
-    assert (await api.beat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
+    assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
     ended = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
     undo = f"{ns}/events/{ended['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
     assert (preview["shards"], preview["room"]["executors"]) == (2, 2)
-    await api.ask("PATCH", ns, {"policy": {"balancer": {"high_mark": 0.4}}})
+    await api.request("PATCH", ns, {"policy": {"balancer": {"high_mark": 0.4}}})
     for path in (undo, f"{undo}?dry_run=true"):
-        refused = await api.post(path)
-        assert (refused.status, refused.reason) == (409, "would_overload")
+        response = await api.post(path)
+        assert (response.status, response.reason) == (409, "would_overload")
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
     assert (await api.post(undo, {"force": True})).body["kind"] == "drain_started"
     # A conflict takes precedence over an overload.
     assert (await api.post(undo)).reason == "conflict"
 
 
-async def test_consecutive_drains_do_not_count_headroom_twice(api: Caller):
+async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
     loads = {f"e{at}": {f"s{at}": 0.3} for at in (1, 2, 3, 4)}
-    ns = await loaded(api, loads)
+    ns = await create_with_loads(api, loads)
     responses = [await api.post(f"{ns}/executors/e{at}/drain") for at in (1, 2, 3)]
     assert [item.status for item in responses] == [202, 202, 409]
     assert responses[2].reason == "would_overload"
 
 
-async def test_the_last_executor_is_not_drained_by_accident(api: Caller):
-    ns = await loaded(api, {"e1": {"a": 0.1}})
-    refused = await api.post(f"{ns}/executors/e1/drain")
-    assert refused.body["detail"] == "no other executor can take its 1 shards"
+async def test_the_last_executor_is_not_drained_by_accident(api: ApiClient):
+    ns = await create_with_loads(api, {"e1": {"a": 0.1}})
+    response = await api.post(f"{ns}/executors/e1/drain")
+    assert response.body["detail"] == "no other executor can take its 1 shards"
     preview = await api.post(f"{ns}/executors/e1/drain?dry_run=true", {"force": True})
     assert (preview.body["room"]["executors"], preview.body["room"]["unplaced"]) == (0, 1)
     assert preview.body["room"]["hottest_executor"] is None
 
 
-async def test_an_executor_without_shards_may_always_be_drained(api: Caller):
-    ns = await loaded(api, {"e1": {}})
+async def test_an_executor_without_shards_may_always_be_drained(api: ApiClient):
+    ns = await create_with_loads(api, {"e1": {}})
     assert (await api.post(f"{ns}/executors/e1/drain")).body["state"] == "drained"
 
 
-async def test_undeclared_capacity_is_not_a_limit(api: Caller):
-    ns = await loaded(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
+async def test_undeclared_capacity_is_not_a_limit(api: ApiClient):
+    ns = await create_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert (preview["room"]["mark"], preview["moved_load"]) == (None, pytest.approx(300.0))
-    marked = await loaded(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}}, high_mark=350.0)
+    marked = await create_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}}, high_mark=350.0)
     assert (await api.post(f"{marked}/executors/e1/drain")).reason == "would_overload"
 
 
-async def test_shards_that_are_pinned_there_are_counted(api: Caller):
-    ns = await loaded(api, LEVEL)
+async def test_shards_that_are_pinned_there_are_counted(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e1"})
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["pinned"] == 1
 
 
-async def test_shard_actions_preview_load_and_target_utilisation(api: Caller):
-    ns = await loaded(api, LEVEL)
+async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL)
     for path, body in (
         ("shards/a/move", {"to": "e2"}),
         ("shards/a/pin", {"executor": "e2"}),
@@ -152,8 +154,8 @@ async def test_shard_actions_preview_load_and_target_utilisation(api: Caller):
     assert evicted["room"]["mean_after"] == pytest.approx(0.45)
 
 
-async def test_closed_executor_adds_no_headroom(api: Caller):
-    ns = await loaded(api, LEVEL)
+async def test_closed_executor_adds_no_headroom(api: ApiClient):
+    ns = await create_with_loads(api, LEVEL)
     await api.post(f"{ns}/executors/e2/cordon")
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["executors"] == 1

@@ -7,12 +7,12 @@ import pytest
 
 from coordinator.core.model.events import EVENTS_MAX
 from coordinator.node import Node
-from tests.api.nodes import Caller, polling
+from tests.api.nodes import ApiClient, wait_for_polls
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def fleet(api: Caller) -> str:
+async def create_fleet(api: ApiClient) -> str:
     """Two executors, one shard on e1."""
     ns = await api.namespace()
     await api.join(ns, "e1")
@@ -21,22 +21,22 @@ async def fleet(api: Caller) -> str:
     return ns
 
 
-async def events(api: Caller, ns: str, query: str = "") -> dict[str, Any]:
+async def events(api: ApiClient, ns: str, query: str = "") -> dict[str, Any]:
     response = await api.get(f"{ns}/events{query}")
     assert response.status == 200, response.raw
-    found: dict[str, Any] = response.body
-    return found
+    body: dict[str, Any] = response.body
+    return body
 
 
-def kinds(page: dict[str, Any]) -> list[str]:
+def event_kinds(page: dict[str, Any]) -> list[str]:
     return [event["kind"] for event in page["events"]]
 
 
-async def test_events_are_listed_oldest_first(api: Caller):
-    ns = await fleet(api)
+async def test_events_are_listed_oldest_first(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/move", {"to": "e2", "reason": "hot"})
     page = await events(api, ns)
-    assert kinds(page) == [
+    assert event_kinds(page) == [
         "executor_joined",
         "shards_placed",
         "executor_joined",
@@ -52,8 +52,8 @@ async def test_events_are_listed_oldest_first(api: Caller):
     assert (page["more"], page["missed"]) == (False, False)
 
 
-async def test_every_action_records_actor_and_reason(api: Caller):
-    ns = await fleet(api)
+async def test_every_action_records_actor_and_reason(api: ApiClient):
+    ns = await create_fleet(api)
     actions: list[tuple[str, dict[str, str], str]] = [
         ("executors/e2/drain", {"reason": "r"}, "drain_started"),
         ("executors/e2/undrain", {"reason": "r"}, "drain_ended"),
@@ -77,38 +77,38 @@ async def test_every_action_records_actor_and_reason(api: Caller):
         (event,) = (await events(api, ns, f"?after={after}&kind={kind}"))["events"]
         assert (event["by"], event["reason"]) == ("127.0.0.1", "r"), path
         assert event["at"] > "2020"
-    await api.ask("PATCH", ns, {"policy": {"lease_ttl_s": 30}})
+    await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 30}})
     changed = (await events(api, ns, "?kind=policy_changed"))["events"][-1]
     assert changed["detail"] == "lease_ttl_s 20.0 -> 30.0"
     assert changed["by"] == "127.0.0.1"
-    await api.ask("DELETE", f"{ns}/shards/a")
+    await api.request("DELETE", f"{ns}/shards/a")
     assert (await events(api, ns, "?kind=shard_retired"))["events"][0]["by"] == "127.0.0.1"
 
 
-async def test_events_filter_by_kind_shard_and_executor(api: Caller):
-    ns = await fleet(api)
+async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     joined = await events(api, ns, "?kind=executor_joined")
     assert [event["executor"] for event in joined["events"]] == ["e1", "e2"]
     both = await events(api, ns, "?kind=executor_joined,move_ordered")
-    assert kinds(both) == ["executor_joined", "executor_joined", "move_ordered"]
-    assert kinds(await events(api, ns, "?shard=a&executor=e2")) == [
+    assert event_kinds(both) == ["executor_joined", "executor_joined", "move_ordered"]
+    assert event_kinds(await events(api, ns, "?shard=a&executor=e2")) == [
         "move_ordered",
         "handoff_started",
     ]
-    assert kinds(await events(api, ns, "?executor=e9")) == []
+    assert event_kinds(await events(api, ns, "?executor=e9")) == []
 
 
 @pytest.mark.parametrize(
     "query",
     ["kind=odd", "shard=", "executor=a%20b", "limit=0", "limit=1001", "wait=5s", "after=x", "x=1"],
 )
-async def test_malformed_query_is_rejected(api: Caller, query: str):
+async def test_malformed_query_is_rejected(api: ApiClient, query: str):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/events?{query}")).reason == "invalid"
 
 
-async def test_pages_join_without_gap_or_repetition(api: Caller):
+async def test_pages_join_without_gap_or_repetition(api: ApiClient):
     ns = await api.namespace()
     start = (await events(api, ns))["cursor"]
     await api.join(ns, *(f"e{number}" for number in range(7)))
@@ -127,37 +127,37 @@ async def test_pages_join_without_gap_or_repetition(api: Caller):
     assert (await api.get(f"{ns}/events?after={cursor}")).status == 304
 
 
-async def test_poll_returns_only_on_a_matching_event(api: Caller):
-    ns = await fleet(api)
+async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
+    ns = await create_fleet(api)
     cursor = (await events(api, ns))["cursor"]
     query = f"?after={cursor}&wait=10s&kind=drain_started"
     waiting = asyncio.ensure_future(api.get(f"{ns}/events{query}"))
-    await polling(api, 1)
+    await wait_for_polls(api, 1)
     await api.post(f"{ns}/executors/e2/cordon")
     await asyncio.sleep(0.1)
     assert not waiting.done()
     await api.post(f"{ns}/executors/e2/drain", {"reason": "kernel"})
     response = await asyncio.wait_for(waiting, 2)
-    assert kinds(response.body) == ["drain_started"]
+    assert event_kinds(response.body) == ["drain_started"]
 
 
-async def test_changes_without_events_do_not_wake_polls(api: Caller, node: Node):
-    ns = await fleet(api)
+async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: Node):
+    ns = await create_fleet(api)
     cursor = (await events(api, ns))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=1s"))
     await asyncio.sleep(0.1)
     before = node.store.state.namespaces[ns.rpartition("/")[2]].revision
-    await api.beat(ns, "e1", 2, address="elsewhere:1")
+    await api.heartbeat(ns, "e1", 2, address="elsewhere:1")
     assert node.store.state.namespaces[ns.rpartition("/")[2]].revision > before
     assert (await waiting).status == 304
 
 
-async def test_timed_out_poll_advances_past_non_matching_events(api: Caller):
-    ns = await fleet(api)
+async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
+    ns = await create_fleet(api)
     cursor = (await events(api, ns))["cursor"]
     query = "&wait=1s&kind=executor_lost"
     waiting = asyncio.ensure_future(events(api, ns, f"?after={cursor}{query}"))
-    await polling(api, 1)
+    await wait_for_polls(api, 1)
     await api.post(f"{ns}/executors/e2/cordon")
     page = await waiting
     assert (page["events"], page["missed"]) == ([], False)
@@ -165,8 +165,8 @@ async def test_timed_out_poll_advances_past_non_matching_events(api: Caller):
     assert (await api.get(f"{ns}/events?after={page['cursor']}{query}")).status == 304
 
 
-async def test_expired_or_foreign_cursor_reports_missed_events(api: Caller, node: Node):
-    ns = await fleet(api)
+async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, node: Node):
+    ns = await create_fleet(api)
     page = await events(api, ns, "?limit=1")
     foreign = await events(api, ns, "?after=elsewhere:5")
     assert foreign["missed"]
@@ -182,17 +182,17 @@ async def test_expired_or_foreign_cursor_reports_missed_events(api: Caller, node
     ring.forgotten = 0
 
 
-async def test_cursor_ahead_of_the_node_never_gets_older_events(api: Caller):
-    ns = await fleet(api)
+async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
+    ns = await create_fleet(api)
     cluster_id = (await events(api, ns))["cursor"].partition(":")[0]
     response = await api.get(f"{ns}/events?after={cluster_id}:{2**52}")
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_deleting_the_namespace_ends_a_poll(api: Caller):
+async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
     ns = await api.namespace()
     cursor = (await events(api, ns))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=10s"))
-    await polling(api, 1)
-    await api.ask("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
+    await wait_for_polls(api, 1)
+    await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
     assert (await asyncio.wait_for(waiting, 2)).reason == "namespace_not_found"

@@ -8,7 +8,7 @@ import pytest
 from coordinator.core.commands import UnparkShard
 from coordinator.store.codec import FORMATS
 from tests.api.admin.test_poison import Fleet as CrashingFleet
-from tests.api.nodes import calling, settings_of
+from tests.api.nodes import api_client, settings_of
 from tests.test_upgrade import OLD, Fleet
 from tests.waiting import until
 from tests.windows import close_window
@@ -34,7 +34,7 @@ class Cluster(Fleet):
         await until(lambda: self.nodes["n1"].consensus.format_for_all == FORMATS.newest)
 
     async def change(self, **policy):
-        return await self.ask("n1", "PATCH", JOBS, {"policy": policy})
+        return await self.request("n1", "PATCH", JOBS, {"policy": policy})
 
     @property
     def state(self):
@@ -60,7 +60,7 @@ async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
     assert (await cluster.change(balancer={"budget_scope": "all"})).status == 409
     await cluster.start_third()
     again = {"kind": "open", "policy": {"balancer": budget}}
-    assert (await cluster.ask("n1", "PUT", JOBS, again)).status == 200
+    assert (await cluster.request("n1", "PUT", JOBS, again)).status == 200
     await cluster.change(balancer={"move_budget_ratio": 0.5})
     assert (cluster.policy.balancer.budget_caps_all, cluster.state.format) == (True, 1)
     await cluster.change(balancer=budget)
@@ -106,10 +106,10 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable):
     await cluster.start_two()
     if writable == 2:
         await cluster.start_third()
-    async with calling(cluster.nodes["n1"]) as api:
+    async with api_client(cluster.nodes["n1"]) as api:
         name, ns = "crashing", "/v1/namespaces/crashing"
         policy = {"lease_ttl_s": 30, "initial_hold_s": 0.1}
-        await api.ask("PUT", ns, {"kind": "fixed", "shard_count": 12, "policy": policy})
+        await api.request("PUT", ns, {"kind": "fixed", "shard_count": 12, "policy": policy})
         await close_window(list(cluster.nodes.values()), name)
         shards = cluster.state.namespaces[name].shards
         living = asyncio.create_task(CrashingFleet(api, ns, "7").live())

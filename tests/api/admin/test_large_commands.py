@@ -6,7 +6,7 @@ from coordinator.core.commands import CloseWindow
 from coordinator.core.controller import membership
 from coordinator.store import store
 from tests.api.admin.test_format_gate import cluster as cluster  # noqa: PLC0414 - a fixture
-from tests.api.nodes import calling
+from tests.api.nodes import api_client
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -21,7 +21,7 @@ async def test_creation(cluster, monkeypatch, expected_format):
 
     async def create(name, count):
         body = {"kind": "fixed", "shard_count": count}
-        return (await cluster.ask("n2", "PUT", f"/v1/namespaces/{name}", body)).status
+        return (await cluster.request("n2", "PUT", f"/v1/namespaces/{name}", body)).status
 
     assert [await create("small", 100), await create("small", 6_000)] == [201, 409]
     assert cluster.state.format == 1
@@ -36,9 +36,9 @@ async def test_announced_restart(cluster, monkeypatch, expected_format):
     await cluster.start_two()
     if expected_format == 2:
         await cluster.start_third()
-    async with calling(cluster.nodes["n1"]) as api:
+    async with api_client(cluster.nodes["n1"]) as api:
         ns, policy = "/v1/namespaces/large", {"initial_hold_s": 0, "lease_ttl_s": 60}
-        await api.ask("PUT", ns, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
+        await api.request("PUT", ns, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
         namespace = cluster.state.namespaces["large"]
         close = CloseWindow(
             namespace="large", created_revision=namespace.info.created_revision, at_ms=0
@@ -46,10 +46,10 @@ async def test_announced_restart(cluster, monkeypatch, expected_format):
         await cluster.nodes["n1"].store.execute(close)
         await api.join(ns, "e1")
         await until(lambda: not namespace.placeable)
-        await api.beat(ns, "e1", 2, status="leaving", back_within_s=60)
-        assert (await api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
+        await api.heartbeat(ns, "e1", 2, status="leaving", back_within_s=60)
+        assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
         await until(lambda: namespace.reserved_count == 3_000)
-        joined = await api.beat(ns, "e1", incarnation="e1-b")
+        joined = await api.heartbeat(ns, "e1", incarnation="e1-b")
         await until(lambda: len(namespace.assignments("e1", "e1-b")) == 3_000)
         path = f"{ns}/executors/e1/assignments?incarnation=e1-b"
         full = (await api.get(path)).body
@@ -70,6 +70,6 @@ async def test_only_entries_of_a_large_namespace_are_compressed(
         await cluster.start_third()
     keys = [f"tenant-{number}" for number in range(2_000)]
     for batch, number in ((keys[:1_000], 1), (keys[1_000:], expected_format)):
-        await cluster.ask("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": batch})
+        await cluster.request("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": batch})
         assert cluster.state.format == number
     await until(lambda: set(cluster.nodes["n2"].store.state.namespaces["jobs"].shards) == set(keys))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 LEASE_S = 2.0
 
 
-async def outage(api: Caller) -> str:
+async def create_outage(api: ApiClient) -> str:
     """Create a namespace with an alarm: three of four executors are unresponsive."""
     ns = await api.namespace(
         "fixed", 8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
@@ -21,28 +21,28 @@ async def outage(api: Caller) -> str:
     await api.join(ns, "e1", "e2", "e3", "e4")
 
     async def is_holding() -> bool:
-        await api.beat(ns, "e4", 2)
+        await api.heartbeat(ns, "e4", 2)
         return bool((await api.get(f"{ns}/mass-failure")).body["state"] == "holding")
 
     await until(is_holding)
     return ns
 
 
-async def keep_heartbeating(api: Caller, ns: str) -> None:
+async def keep_heartbeating(api: ApiClient, ns: str) -> None:
     while True:
-        await api.beat(ns, "e4", 3)
+        await api.heartbeat(ns, "e4", 3)
         await asyncio.sleep(0.15)
 
 
-async def owners(api: Caller, ns: str) -> set[str]:
+async def owners(api: ApiClient, ns: str) -> set[str]:
     listed = (await api.get(f"{ns}/shards")).body["shards"]
     return {shard["executor"] for shard in listed}
 
 
 async def test_alarm_appears_in_every_status_response(
-    api: Caller, caplog: pytest.LogCaptureFixture
+    api: ApiClient, caplog: pytest.LogCaptureFixture
 ):
-    ns = await outage(api)
+    ns = await create_outage(api)
     name = ns.rpartition("/")[2]
     result = (await api.get(f"{ns}/mass-failure")).body
     assert (result["silent"], result["total"], result["executors"]) == (3, 4, ["e1", "e2", "e3"])
@@ -64,8 +64,8 @@ async def test_alarm_appears_in_every_status_response(
     assert f"mass_failure_raised namespace={name} silent=3 total=4" in caplog.text
 
 
-async def test_proceed_reassigns_shards_of_unresponsive_executors(api: Caller):
-    ns = await outage(api)
+async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient):
+    ns = await create_outage(api)
     heartbeats = asyncio.ensure_future(keep_heartbeating(api, ns))
     try:
         preview = (await api.post(f"{ns}/mass-failure/proceed?dry_run=true")).body
@@ -105,13 +105,13 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: Caller):
         heartbeats.cancel()
 
 
-async def test_returning_executors_keep_their_shards(api: Caller):
-    ns = await outage(api)
+async def test_returning_executors_keep_their_shards(api: ApiClient):
+    ns = await create_outage(api)
     before = (await api.get(f"{ns}/shards")).body["shards"]
 
     async def is_over() -> bool:
         for name in ("e1", "e2", "e3", "e4"):
-            assert (await api.beat(ns, name, 5)).status == 200
+            assert (await api.heartbeat(ns, name, 5)).status == 200
         return bool((await api.get(f"{ns}/mass-failure")).body["state"] == "none")
 
     await until(is_over)
@@ -121,9 +121,9 @@ async def test_returning_executors_keep_their_shards(api: Caller):
     ]
 
 
-async def test_deregistration_is_accepted_during_an_alarm(api: Caller):
-    ns = await outage(api)
-    response = await api.ask("DELETE", f"{ns}/executors/e4?incarnation=e4-a")
+async def test_deregistration_is_accepted_during_an_alarm(api: ApiClient):
+    ns = await create_outage(api)
+    response = await api.request("DELETE", f"{ns}/executors/e4?incarnation=e4-a")
     assert response.status == 204
     listed = (await api.get(f"{ns}/executors")).body["executors"]
     assert [item["executor"] for item in listed] == ["e1", "e2", "e3"]
@@ -132,7 +132,7 @@ async def test_deregistration_is_accepted_during_an_alarm(api: Caller):
     assert [event["executor"] for event in left] == ["e4"]
 
 
-async def test_proceed_without_an_alarm_is_rejected(api: Caller):
+async def test_proceed_without_an_alarm_is_rejected(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     before = (await api.get(ns)).body
@@ -141,7 +141,7 @@ async def test_proceed_without_an_alarm_is_rejected(api: Caller):
     assert (await api.get(ns)).body == before
 
 
-async def test_unknown_namespace_is_not_found(api: Caller):
+async def test_unknown_namespace_is_not_found(api: ApiClient):
     assert (await api.get("/v1/namespaces/nowhere/mass-failure")).reason == "namespace_not_found"
     response = await api.post("/v1/namespaces/nowhere/mass-failure/proceed")
     assert response.reason == "namespace_not_found"

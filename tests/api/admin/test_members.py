@@ -156,7 +156,7 @@ async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_pa
         assert "is not a node of the cluster that this client reached first" in result.out
         await operator.cluster()
         await stop(leader, first)
-        async with running(replace(other.settings, **elsewhere(first))) as (reused,):
+        async with running(replace(other.settings, **settings_at_address_of(first))) as (reused,):
             await until(lambda: reused.store.state.cluster_id)
             assert (await operator.cluster()).cluster_id == leader.store.state.cluster_id
 
@@ -172,7 +172,7 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
         assert (await shardctl(node, "check")).status == 0
 
 
-def elsewhere(node):
+def settings_at_address_of(node):
     """The settings that make a single node use the API address of `node`."""
     return {"api": node.settings.api, "node": NodeSettings(name="n1", peers={"n1": address()})}
 
@@ -217,12 +217,12 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
         await start(*peers)
         await until(is_complete)
         await replace_node("n2", address())
-        await replace_node("n3", former := address())
+        await replace_node("n3", old_address := address())
         await stop_all()
         peers.update({name: address() for name in peers})
         await start(*peers)
         await until(is_complete)
-        await replace_node("n3", former)
+        await replace_node("n3", old_address)
 
         former_id = nodes["n1"].store.state.cluster_id
         await stop_all()

@@ -2,30 +2,30 @@
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def test_a_fixed_namespace_has_its_numbered_shards(api: Caller):
+async def test_a_fixed_namespace_has_its_numbered_shards(api: ApiClient):
     ns = await api.namespace("fixed", 4)
-    shown = (await api.get(ns)).body
-    assert (shown["kind"], shown["shard_count"], shown["shards"]) == ("fixed", 4, 4)
+    body = (await api.get(ns)).body
+    assert (body["kind"], body["shard_count"], body["shards"]) == ("fixed", 4, 4)
     keys = [shard["key"] for shard in (await api.get(f"{ns}/shards")).body["shards"]]
     assert keys == ["0", "1", "2", "3"]
 
 
-async def test_creating_an_existing_namespace_changes_nothing(api: Caller):
+async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
     ns = await api.namespace("fixed", 4)
-    again = await api.ask("PUT", ns, {"kind": "fixed", "shard_count": 4})
+    again = await api.request("PUT", ns, {"kind": "fixed", "shard_count": 4})
     assert again.status == 200
     assert again.body["cursor"] == (await api.get(ns)).body["cursor"]
 
 
 @pytest.mark.parametrize("body", [{"kind": "open"}, {"kind": "fixed", "shard_count": 5}])
-async def test_another_kind_or_count_is_rejected(api: Caller, body: dict[str, object]):
+async def test_another_kind_or_count_is_rejected(api: ApiClient, body: dict[str, object]):
     ns = await api.namespace("fixed", 4)
-    response = await api.ask("PUT", ns, body)
+    response = await api.request("PUT", ns, body)
     assert (response.status, response.reason) == (409, "namespace_exists")
 
 
@@ -49,80 +49,82 @@ async def test_another_kind_or_count_is_rejected(api: Caller, body: dict[str, ob
         ({}, "body"),
     ],
 )
-async def test_invalid_namespace_reports_the_field(api: Caller, body: dict[str, object], path: str):
-    response = await api.ask("PUT", "/v1/namespaces/never", body)
+async def test_invalid_namespace_reports_the_field(
+    api: ApiClient, body: dict[str, object], path: str
+):
+    response = await api.request("PUT", "/v1/namespaces/never", body)
     assert (response.status, response.reason) == (422, "invalid")
     assert response.body["errors"][0]["path"] == path
     assert (await api.get("/v1/namespaces/never")).reason == "namespace_not_found"
 
 
-async def test_all_namespaces_are_listed_by_name(api: Caller):
+async def test_all_namespaces_are_listed_by_name(api: ApiClient):
     created = {(await api.namespace()).rpartition("/")[2] for _ in range(2)}
     names = [view["namespace"] for view in (await api.get("/v1/namespaces")).body["namespaces"]]
     assert created <= set(names)
     assert names == sorted(names)
 
 
-async def test_a_patch_changes_only_what_it_names(api: Caller):
+async def test_a_patch_changes_only_what_it_names(api: ApiClient):
     ns = await api.namespace(balancer={"start_gap": 0.4})
-    response = await api.ask("PATCH", ns, {"policy": {"balancer": {"mode": "off"}}})
+    response = await api.request("PATCH", ns, {"policy": {"balancer": {"mode": "off"}}})
     assert response.status == 200
     assert response.body["policy"]["balancer"]["mode"] == "off"
     assert response.body["policy"]["balancer"]["start_gap"] == 0.4
     assert response.body["policy_version"] == 2
 
 
-async def test_patch_is_validated_against_unchanged_fields(api: Caller):
+async def test_patch_is_validated_against_unchanged_fields(api: ApiClient):
     ns = await api.namespace(heartbeat_interval_s=4)
-    response = await api.ask("PATCH", ns, {"policy": {"lease_ttl_s": 7}})
+    response = await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 7}})
     assert response.body["errors"][0]["path"] == "policy.heartbeat_interval_s"
 
 
-async def test_if_match_guards_a_patch(api: Caller):
+async def test_if_match_guards_a_patch(api: ApiClient):
     ns = await api.namespace()
     tag = (await api.get(ns)).headers["ETag"]
     change = {"policy": {"drain_in_flight": 8}}
-    first = await api.ask("PATCH", ns, change, headers={"If-Match": tag})
+    first = await api.request("PATCH", ns, change, headers={"If-Match": tag})
     assert (first.status, first.headers["ETag"]) == (200, '"2"')
-    late = await api.ask("PATCH", ns, change, headers={"If-Match": tag})
+    late = await api.request("PATCH", ns, change, headers={"If-Match": tag})
     assert (late.status, late.reason) == (412, "precondition_failed")
-    foreign = await api.ask("PATCH", ns, change, headers={"If-Match": '"abc"'})
+    foreign = await api.request("PATCH", ns, change, headers={"If-Match": '"abc"'})
     assert foreign.reason == "precondition_failed"
-    anything = await api.ask("PATCH", ns, change, headers={"If-Match": "*"})
+    anything = await api.request("PATCH", ns, change, headers={"If-Match": "*"})
     assert anything.status == 200
 
 
-async def test_deletion_requires_confirmation(api: Caller):
+async def test_deletion_requires_confirmation(api: ApiClient):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
     for query in ("", "?confirm=other"):
-        response = await api.ask("DELETE", ns + query)
+        response = await api.request("DELETE", ns + query)
         assert response.body["errors"][0]["path"] == "confirm"
-    assert (await api.ask("DELETE", f"{ns}?confirm={name}")).status == 204
+    assert (await api.request("DELETE", f"{ns}?confirm={name}")).status == 204
     assert (await api.get(ns)).reason == "namespace_not_found"
-    assert (await api.ask("DELETE", f"{ns}?confirm={name}")).reason == "namespace_not_found"
+    assert (await api.request("DELETE", f"{ns}?confirm={name}")).reason == "namespace_not_found"
 
 
-async def test_a_namespace_with_executors_is_deleted_by_force_only(api: Caller):
+async def test_a_namespace_with_executors_is_deleted_by_force_only(api: ApiClient):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1")
-    response = await api.ask("DELETE", f"{ns}?confirm={name}")
+    response = await api.request("DELETE", f"{ns}?confirm={name}")
     assert (response.status, response.reason) == (409, "namespace_not_empty")
-    assert (await api.ask("DELETE", f"{ns}?confirm={name}&force=true")).status == 204
+    assert (await api.request("DELETE", f"{ns}?confirm={name}&force=true")).status == 204
 
 
-async def test_recreated_namespace_has_higher_revisions(api: Caller):
+async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     before = (await api.get(ns)).body["cursor"]
-    await api.ask("DELETE", f"{ns}?confirm={name}")
-    again = (await api.ask("PUT", ns, {"kind": "open"})).body["cursor"]
+    await api.request("DELETE", f"{ns}?confirm={name}")
+    again = (await api.request("PUT", ns, {"kind": "open"})).body["cursor"]
     assert int(again.partition(":")[2]) > int(before.partition(":")[2])
 
 
-async def test_invalid_name_is_rejected(api: Caller):
-    response = await api.ask("PUT", "/v1/namespaces/UPPER", {"kind": "open"})
+async def test_invalid_name_is_rejected(api: ApiClient):
+    response = await api.request("PUT", "/v1/namespaces/UPPER", {"kind": "open"})
     assert response.body["errors"][0]["path"] == "namespace"
     assert (await api.get("/v1/namespaces/UPPER")).reason == "invalid"

@@ -9,7 +9,7 @@ import pytest
 from coordinator.leader.plan_worker import BusyError, PlanWorker
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 EXECUTORS = ("e1", "e2", "e3")
 
 
-async def uneven(api: Caller, **balancer: Any) -> str:
+async def create_uneven_fleet(api: ApiClient, **balancer: Any) -> str:
     """Three executors: the first has six shards with a load of 1 each, the others one."""
     ns = await api.namespace(balancer={"mode": "off", **balancer}, join_ramp_ratio=1.0)
     await api.join(ns, "e1", host="h1")
@@ -31,22 +31,22 @@ async def uneven(api: Caller, **balancer: Any) -> str:
     return ns
 
 
-async def report(api: Caller, ns: str, name: str, sequence: int = 2, **process: float) -> None:
-    shown = (await api.get(f"{ns}/shards?executor={name}")).body["shards"]
-    shards = {item["key"]: {"epoch": item["epoch"], "load": 1.0} for item in shown}
-    response = await api.beat(
+async def report(api: ApiClient, ns: str, name: str, sequence: int = 2, **process: float) -> None:
+    listed = (await api.get(f"{ns}/shards?executor={name}")).body["shards"]
+    shards = {item["key"]: {"epoch": item["epoch"], "load": 1.0} for item in listed}
+    response = await api.heartbeat(
         ns, name, sequence, host=f"h{name[1]}", shards=shards, process=process or None
     )
     assert response.status == 200, response.raw
 
 
-async def get_owners(api: Caller, ns: str) -> dict[str, str]:
-    shown = (await api.get(f"{ns}/shards")).body["shards"]
-    return {item["key"]: item["executor"] for item in shown}
+async def get_owners(api: ApiClient, ns: str) -> dict[str, str]:
+    shards = (await api.get(f"{ns}/shards")).body["shards"]
+    return {item["key"]: item["executor"] for item in shards}
 
 
-async def test_a_plan_shows_what_a_pass_would_do_and_moves_nothing(api: Caller):
-    ns = await uneven(api)
+async def test_a_plan_shows_what_a_pass_would_do_and_moves_nothing(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     before = await get_owners(api, ns)
     plan = (await api.get(f"{ns}/balance/plan")).body
     assert (plan["skipped"], plan["moves"] > 0) == ("off", True)
@@ -59,8 +59,8 @@ async def test_a_plan_shows_what_a_pass_would_do_and_moves_nothing(api: Caller):
     assert await get_owners(api, ns) == before
 
 
-async def test_a_tighter_level_goes_further(api: Caller):
-    ns = await uneven(api, stop_gap=0.9, start_gap=0.9, move_budget_ratio=1.0)
+async def test_a_tighter_level_goes_further(api: ApiClient):
+    ns = await create_uneven_fleet(api, stop_gap=0.9, start_gap=0.9, move_budget_ratio=1.0)
     plans = {
         level: (await api.get(f"{ns}/balance/plan?level={level}")).body
         for level in ("default", "level", "tight")
@@ -70,8 +70,8 @@ async def test_a_tighter_level_goes_further(api: Caller):
     assert (await api.get(f"{ns}/balance/plan?level=odd")).reason == "invalid"
 
 
-async def test_rejected_moves_name_their_rule(api: Caller):
-    ns = await uneven(api)
+async def test_rejected_moves_name_their_rule(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     await api.post(f"{ns}/shards/k0/pin", {"executor": "e1"})
     rejected = (await api.get(f"{ns}/balance/plan")).body["rejected"]
     rules = {item["key"]: item["rule"] for item in rejected}
@@ -79,8 +79,8 @@ async def test_rejected_moves_name_their_rule(api: Caller):
     assert all(item["why"] for item in rejected)
 
 
-async def test_what_if_simulates_other_fleets(api: Caller):
-    ns = await uneven(api)
+async def test_what_if_simulates_other_fleets(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     fewer = (await api.post(f"{ns}/balance/what-if", {"without_hosts": ["h2"]})).body
     assert (fewer["executors"], fewer["owed"], fewer["unplaced"]) == (2, 1, 0)
     assert fewer["plan"]["after"]["hottest"] == pytest.approx(4.0)
@@ -107,13 +107,13 @@ async def test_what_if_simulates_other_fleets(api: Caller):
         {"odd": 1},
     ],
 )
-async def test_invalid_what_if_is_rejected(api: Caller, body: dict[str, Any]):
+async def test_invalid_what_if_is_rejected(api: ApiClient, body: dict[str, Any]):
     ns = await api.namespace()
     assert (await api.post(f"{ns}/balance/what-if", body)).reason == "invalid"
 
 
-async def test_capacity_estimates_the_executors_needed(api: Caller):
-    ns = await uneven(api, high_mark=2.5)
+async def test_capacity_estimates_the_executors_needed(api: ApiClient):
+    ns = await create_uneven_fleet(api, high_mark=2.5)
     response = (await api.get(f"{ns}/balance/capacity?executors=2-5")).body
     assert (response["demand"], response["executors"], response["floor"]) == (
         8.0,
@@ -129,8 +129,8 @@ async def test_capacity_estimates_the_executors_needed(api: Caller):
     assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])  # 6 is above the mark
 
 
-async def test_a_saturated_executor_makes_the_figures_lower_bounds(api: Caller):
-    ns = await uneven(api)
+async def test_a_saturated_executor_makes_the_figures_lower_bounds(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     assert not (await api.get(f"{ns}/balance/capacity")).body["lower_bound"]
     for sequence in (3, 4, 5):
         await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
@@ -142,24 +142,24 @@ async def test_a_saturated_executor_makes_the_figures_lower_bounds(api: Caller):
 
 
 @pytest.mark.parametrize("text", ["0", "9-8", "1-200", "a", "1-2-3", "-3", "99999", ""])
-async def test_invalid_or_too_wide_range_is_rejected(api: Caller, text: str):
+async def test_invalid_or_too_wide_range_is_rejected(api: ApiClient, text: str):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/balance/capacity?executors={text}")).reason == "invalid"
 
 
 async def test_too_expensive_capacity_table_is_rejected(
-    api: Caller, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await uneven(api)
+    ns = await create_uneven_fleet(api)
     monkeypatch.setattr("coordinator.api.admin.plans.WORK_MAX", 16)
-    refused = await api.get(f"{ns}/balance/capacity?executors=1-3")
-    assert refused.reason == "invalid"
-    assert "at most 2 fleet sizes" in refused.body["errors"][0]["message"]
+    response = await api.get(f"{ns}/balance/capacity?executors=1-3")
+    assert response.reason == "invalid"
+    assert "at most 2 fleet sizes" in response.body["errors"][0]["message"]
     assert (await api.get(f"{ns}/balance/capacity?executors=1-2")).status == 200
 
 
-async def test_balance_reports_both_hash_baselines(api: Caller):
-    ns = await uneven(api)
+async def test_balance_reports_both_hash_baselines(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     balance = (await api.get(f"{ns}/balance")).body
     assert balance["static_hash"] >= balance["best_possible"]
     assert balance["static_ring"] >= balance["best_possible"]
@@ -167,8 +167,8 @@ async def test_balance_reports_both_hash_baselines(api: Caller):
     assert balance["skipped_why"] == "the balancer is off"
 
 
-async def test_dry_run_mode_records_decisions_and_moves_nothing(api: Caller, node: Node):
-    ns = await uneven(api, mode="dry_run", interval_s=0.05, move_budget_ratio=1.0)
+async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, node: Node):
+    ns = await create_uneven_fleet(api, mode="dry_run", interval_s=0.05, move_budget_ratio=1.0)
     before = await get_owners(api, ns)
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
     soft = node.leader.current().soft_state(state, 0.0)
@@ -178,26 +178,26 @@ async def test_dry_run_mode_records_decisions_and_moves_nothing(api: Caller, nod
     assert (result["dry_run"], result["effect"], result["realised"]) == (True, "pending", None)
     assert result["hottest_predicted"] < result["hottest_before"] == 6.0
     assert history["passes"][0]["decision"] == result["id"]
-    whole = (await api.get(f"{ns}/balance/decisions/{result['id']}")).body
-    assert whole["replayed"] is True
-    assert [member["executor"] for member in whole["executors"]] == list(EXECUTORS)
-    assert whole["plan"]["moves"] == result["moves"] == len(whole["plan"]["moved"])
+    body = (await api.get(f"{ns}/balance/decisions/{result['id']}")).body
+    assert body["replayed"] is True
+    assert [member["executor"] for member in body["executors"]] == list(EXECUTORS)
+    assert body["plan"]["moves"] == result["moves"] == len(body["plan"]["moved"])
     assert await get_owners(api, ns) == before
 
 
-async def find_decision(api: Caller, ns: str) -> Any:
+async def find_decision(api: ApiClient, ns: str) -> Any:
     history = (await api.get(f"{ns}/balance/history")).body
     return history if history["decisions"] else None
 
 
-async def test_an_unknown_decision_is_not_found(api: Caller):
+async def test_an_unknown_decision_is_not_found(api: ApiClient):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/balance/decisions/7")).reason == "decision_not_found"
     assert (await api.get(f"{ns}/balance/history")).body["decisions"] == []
 
 
-async def test_a_shard_is_explained_in_words(api: Caller):
-    ns = await uneven(api)
+async def test_a_shard_is_explained_in_words(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     shard = (await api.get(f"{ns}/shards/k0")).body
     assert shard["why_here"].startswith("it had no owner, and e1 was the least loaded")
     assert shard["why_no_move"] == "balancing is skipped: the balancer is off"
@@ -209,8 +209,8 @@ async def test_a_shard_is_explained_in_words(api: Caller):
     assert "why_here" not in (await api.get(f"{ns}/shards")).body["shards"][0]
 
 
-async def test_only_one_simulation_runs_at_a_time(api: Caller):
-    ns = await uneven(api)
+async def test_only_one_simulation_runs_at_a_time(api: ApiClient):
+    ns = await create_uneven_fleet(api)
     forecasts = PlanWorker(SystemClock())
     gate = threading.Event()
     first = asyncio.create_task(forecasts.run_in_thread(gate.wait))
@@ -222,11 +222,11 @@ async def test_only_one_simulation_runs_at_a_time(api: Caller):
     with pytest.raises(BusyError):
         await forecasts.run_in_thread(lambda: True)
     gate.set()
-    await until(lambda: free(forecasts))
+    await until(lambda: is_free(forecasts))
     assert (await api.get(f"{ns}/balance/plan")).status == 200
 
 
-async def free(forecasts: PlanWorker) -> bool:
+async def is_free(forecasts: PlanWorker) -> bool:
     try:
         return await forecasts.run_in_thread(lambda: True)
     except BusyError:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -16,24 +16,26 @@ NAMES = ("e1", "e2", "e3")
 class Fleet:
     """Executors that crash on one shard and restart at once with `predecessor_dead`."""
 
-    def __init__(self, api: Caller, ns: str, poison: str) -> None:
+    def __init__(self, api: ApiClient, ns: str, poison: str) -> None:
         self.api, self.ns, self.poison = api, ns, poison
         self.numbers = dict.fromkeys(NAMES, 1)
         self.crashes = 0
 
-    async def beat(self, name: str, sequence: int, **fields: Any) -> None:
+    async def heartbeat(self, name: str, sequence: int, **fields: Any) -> None:
         incarnation = f"{name}-{self.numbers[name]}"
-        response = await self.api.beat(self.ns, name, sequence, incarnation=incarnation, **fields)
+        response = await self.api.heartbeat(
+            self.ns, name, sequence, incarnation=incarnation, **fields
+        )
         assert response.status == 200, response.raw
 
-    async def live(self) -> None:
+    async def keep_heartbeating(self) -> None:
         sequence = 1
         for name in NAMES:
-            await self.beat(name, 1)
+            await self.heartbeat(name, 1)
         while True:
             sequence += 1
             for name in NAMES:
-                await self.beat(name, sequence)
+                await self.heartbeat(name, sequence)
                 if self.poison in await self.assigned(name):
                     await self.crash(name)
             await asyncio.sleep(0.02)
@@ -47,13 +49,13 @@ class Fleet:
         dead = f"{name}-{self.numbers[name]}"
         self.numbers[name] += 1
         self.crashes += 1
-        await self.beat(name, 1, joining=True, predecessor_dead=dead)
+        await self.heartbeat(name, 1, joining=True, predecessor_dead=dead)
 
 
-async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: Caller):
+async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiClient):
     ns = await api.namespace("fixed", 12, lease_ttl_s=30, initial_hold_s=0.1)
     fleet = Fleet(api, ns, "7")
-    living = asyncio.ensure_future(fleet.live())
+    living = asyncio.ensure_future(fleet.keep_heartbeating())
     try:
 
         async def parked() -> Any:
@@ -66,8 +68,8 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: Call
         assert len(shard["strikes"]) == fleet.crashes
         assert {strike["kind"] for strike in shard["strikes"]} == {"crash"}
         assert {strike["executor"] for strike in shard["strikes"]} <= set(NAMES)
-        refused = await api.get(f"{ns}/shards/7/owner")
-        assert (refused.status, refused.reason) == (409, "shard_parked")
+        response = await api.get(f"{ns}/shards/7/owner")
+        assert (response.status, response.reason) == (409, "shard_parked")
         routing = (await api.get(f"{ns}/routing")).body
         assert routing["parked"] == ["7"]
         (event,) = (await api.get(f"{ns}/events?kind=shard_parked")).body["events"]
@@ -91,10 +93,10 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: Call
         living.cancel()
 
 
-async def test_a_threshold_is_set_by_policy_and_null_parks_nothing(api: Caller):
+async def test_a_threshold_is_set_by_policy_and_null_parks_nothing(api: ApiClient):
     ns = await api.namespace(poison_threshold=None)
     assert (await api.get(ns)).body["policy"]["poison_threshold"] is None
-    changed = await api.ask("PATCH", ns, {"policy": {"poison_threshold": 5}})
+    changed = await api.request("PATCH", ns, {"policy": {"poison_threshold": 5}})
     assert changed.body["policy"]["poison_threshold"] == 5
-    refused = await api.ask("PATCH", ns, {"policy": {"poison_threshold": 1}})
-    assert refused.body["errors"][0]["path"] == "policy.poison_threshold"
+    response = await api.request("PATCH", ns, {"policy": {"poison_threshold": 1}})
+    assert response.body["errors"][0]["path"] == "policy.poison_threshold"

@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from coordinator.core.controller.controller import Controller, Step
-from tests.api.admin.test_plans import uneven
+from tests.api.admin.test_plans import create_uneven_fleet
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -25,7 +25,7 @@ def snapshot(soft):
 
 
 async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
-    path = await uneven(api)
+    path = await create_uneven_fleet(api)
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
     soft = node.leader.current()._soft_states[path.rpartition("/")[2]]

@@ -7,13 +7,13 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.api.nodes import Caller
+from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def fleet(api: Caller) -> str:
+async def create_fleet(api: ApiClient) -> str:
     """Two executors on two hosts, a shard on the first."""
     ns = await api.namespace()
     await api.join(ns, "e1")
@@ -22,15 +22,15 @@ async def fleet(api: Caller) -> str:
     return ns
 
 
-async def actions(api: Caller, ns: str, query: str = "") -> list[dict[str, Any]]:
+async def actions(api: ApiClient, ns: str, query: str = "") -> list[dict[str, Any]]:
     response = await api.get(f"{ns}/events?orders=true{query}")
     assert response.status == 200, response.raw
-    found: list[dict[str, Any]] = response.body["events"]
-    return found
+    events: list[dict[str, Any]] = response.body["events"]
+    return events
 
 
-async def test_undoing_a_pin_records_an_event(api: Caller):
-    ns = await fleet(api)
+async def test_undoing_a_pin_records_an_event(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e2", "reason": "oops"})
     (pinned,) = await actions(api, ns)
     assert (pinned["can_undo"], pinned["undoes"]) == (True, None)
@@ -47,8 +47,8 @@ async def test_undoing_a_pin_records_an_event(api: Caller):
     assert [item["id"] for item in await actions(api, ns)] == [pinned["id"], undone.body["id"]]
 
 
-async def test_idempotency_key_applies_an_undo_once(api: Caller):
-    ns = await fleet(api)
+async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
+    ns = await create_fleet(api)
     await api.post(f"{ns}/executors/e1/cordon")
     (cordoned,) = await actions(api, ns)
     path, key = f"{ns}/events/{cordoned['id']}/undo", {"Idempotency-Key": f"undo {ns}"}
@@ -60,8 +60,8 @@ async def test_idempotency_key_applies_an_undo_once(api: Caller):
     assert "came after it" in another.body["detail"]
 
 
-async def test_only_existing_action_events_can_be_undone(api: Caller):
-    ns = await fleet(api)
+async def test_only_existing_action_events_can_be_undone(api: ApiClient):
+    ns = await create_fleet(api)
     events = (await api.get(f"{ns}/events")).body["events"]
     joined = await api.post(f"{ns}/events/{events[0]['id']}/undo")
     assert (joined.status, joined.reason) == (409, "conflict")
@@ -70,8 +70,8 @@ async def test_only_existing_action_events_can_be_undone(api: Caller):
         assert (missing.status, missing.reason) == (404, "event_not_found")
 
 
-async def test_events_filter_by_host_and_time(api: Caller):
-    ns = await fleet(api)
+async def test_events_filter_by_host_and_time(api: ApiClient):
+    ns = await create_fleet(api)
     before = datetime.now(UTC) - timedelta(seconds=1)
     await api.post(f"{ns}/hosts/h2/drain", {"reason": "kernel"})
     await api.post(f"{ns}/executors/e1/cordon", {"reason": "sick"})
@@ -90,15 +90,15 @@ async def test_events_filter_by_host_and_time(api: Caller):
         assert (await api.get(f"{ns}/events?{wrong}")).reason == "invalid"
 
 
-async def owner_at(api: Caller, ns: str, at: str) -> dict[str, Any]:
+async def owner_at(api: ApiClient, ns: str, at: str) -> dict[str, Any]:
     response = await api.get(f"{ns}/shards/a?at={quote(at)}")
     assert response.status == 200, response.raw
-    found: dict[str, Any] = response.body["then"]
-    return found
+    body: dict[str, Any] = response.body["then"]
+    return body
 
 
-async def test_shard_shows_its_owner_at_a_past_time(api: Caller):
-    ns = await fleet(api)
+async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
+    ns = await create_fleet(api)
     now = (await api.get(f"{ns}/shards/a")).body
     assert "then" not in now
     created = (await api.get(ns)).body["created_at"]
@@ -127,8 +127,8 @@ async def test_shard_shows_its_owner_at_a_past_time(api: Caller):
         assert (await api.get(f"{ns}/shards/a?at={wrong}")).reason == "invalid"
 
 
-async def test_actions_expire_with_an_event(api: Caller):
-    ns = await fleet(api)
+async def test_actions_expire_with_an_event(api: ApiClient):
+    ns = await create_fleet(api)
     drain = (await api.post(f"{ns}/executors/e2/drain", {"expires_in_s": 1})).body
     assert drain["until"] > drain["since"]
     cordon = (await api.post(f"{ns}/hosts/h1/cordon", {"expires_in_s": 1, "reason": "sick"})).body
@@ -144,8 +144,8 @@ async def test_actions_expire_with_an_event(api: Caller):
 
     async def ended() -> list[dict[str, Any]]:
         query = "?kind=drain_ended,cordon_ended,shard_unpinned"
-        found: list[dict[str, Any]] = (await api.get(f"{ns}/events{query}")).body["events"]
-        return found if len(found) == 3 else []
+        events: list[dict[str, Any]] = (await api.get(f"{ns}/events{query}")).body["events"]
+        return events if len(events) == 3 else []
 
     result = await until(ended)
     assert {(item["cause"], item["by"]) for item in result} == {("expired", "")}
@@ -154,8 +154,8 @@ async def test_actions_expire_with_an_event(api: Caller):
     assert (shard["pinned"], shard["pinned_until"]) == (None, None)
 
 
-async def test_finished_drain_records_an_event(api: Caller):
-    ns = await fleet(api)
+async def test_finished_drain_records_an_event(api: ApiClient):
+    ns = await create_fleet(api)
     drain = (await api.post(f"{ns}/executors/e1/drain")).body
     assert (drain["state"], drain["finished_at"]) == ("draining", None)
 
@@ -181,6 +181,8 @@ async def test_finished_drain_records_an_event(api: Caller):
         ("executors/e1/undrain", {"force": True}),
     ],
 )
-async def test_invalid_times_and_fields_are_rejected(api: Caller, path: str, body: dict[str, Any]):
-    ns = await fleet(api)
+async def test_invalid_times_and_fields_are_rejected(
+    api: ApiClient, path: str, body: dict[str, Any]
+):
+    ns = await create_fleet(api)
     assert (await api.post(f"{ns}/{path}", body)).reason == "invalid"

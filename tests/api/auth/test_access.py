@@ -69,12 +69,12 @@ def is_open(route: Route) -> bool:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
-    made = Keys(tmp_path_factory.mktemp("keys"))
+    keys = Keys(tmp_path_factory.mktemp("keys"))
     for role in Role:
-        made.add(f"any-{role}", role=role.value)
+        keys.add(f"any-{role}", role=role.value)
         if role is not Role.METRICS:
-            made.add(f"mine-{role}", role=role.value, namespaces=["mine"])
-    return made
+            keys.add(f"mine-{role}", role=role.value, namespaces=["mine"])
+    return keys
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -94,21 +94,23 @@ class Client:
         self.base, self.session = node.settings.api_url, session
         self.known = frozenset(keys.secrets.values())
 
-    async def ask(self, method: str, path: str, token: str | None) -> tuple[int, dict[str, str]]:
+    async def request(
+        self, method: str, path: str, token: str | None
+    ) -> tuple[int, dict[str, str]]:
         """Return the status and the problem, without per-request fields."""
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         async with self.session.request(
             method, URL(self.base + path, encoded=True), headers=headers
         ) as response:
             raw = await response.read()
-            told = json.loads(raw) if response.content_type == "application/problem+json" else {}
-            told.pop("instance", None)
+            body = json.loads(raw) if response.content_type == "application/problem+json" else {}
+            body.pop("instance", None)
             if response.status == 401:
                 assert response.headers["WWW-Authenticate"].startswith("Bearer")
             if token not in self.known:
                 assert not {"X-Cluster-Id", "X-Leader"} & set(response.headers), path
-                assert "leader" not in told
-            return response.status, told
+                assert "leader" not in body
+            return response.status, body
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -117,7 +119,7 @@ async def client(node: Node, keys: Keys) -> AsyncIterator[Client]:
         yield Client(node, session, keys)
 
 
-def lines() -> Iterator[Route]:
+def routes_deletes_last() -> Iterator[Route]:
     # Deleting a namespace and transferring leadership come last: they disturb the other routes.
     return iter(sorted(ROUTES, key=lambda route: route.method == "DELETE"))
 
@@ -127,53 +129,53 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
     wrong = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
-    for route in lines():
+    for route in routes_deletes_last():
         access._failures = FailureCounter()
         for namespace in ("mine", "absent"):
             for token in (None, wrong):
-                status, told = await client.ask(route.method, path_of(route, namespace), token)
+                status, body = await client.request(route.method, path_of(route, namespace), token)
                 if is_open(route):
                     assert status not in {401, 403}, route.path
                 else:
-                    responses.add((status, json.dumps(told, sort_keys=True)))
-    ((status, told),) = responses
+                    responses.add((status, json.dumps(body, sort_keys=True)))
+    ((status, body),) = responses
     assert status == 401
-    assert "mine" not in told
+    assert "mine" not in body
 
 
 async def test_each_role_can_use_exactly_its_routes(keys: Keys, client: Client):
-    for route in lines():
+    for route in routes_deletes_last():
         for role in Role:
-            status, told = await client.ask(route.method, path_of(route), keys[f"any-{role}"])
+            status, body = await client.request(route.method, path_of(route), keys[f"any-{role}"])
             if role in roles_of(route):
-                assert status not in {401, 403}, (route.method, route.path, role, told)
+                assert status not in {401, 403}, (route.method, route.path, role, body)
             else:
                 assert status == 403, (route.method, route.path, role)
-                assert repr(route.permission.value) in told["detail"]
+                assert repr(route.permission.value) in body["detail"]
 
 
 async def test_namespace_scope_is_enforced_without_revealing_what_exists(
     keys: Keys, client: Client
 ):
-    for route in lines():
+    for route in routes_deletes_last():
         if is_open(route):
             continue
         for role in set(Role) - {Role.METRICS}:
             token = keys[f"mine-{role}"]
             if "namespace" not in route.variables:
-                status, _ = await client.ask(route.method, path_of(route), token)
+                status, _ = await client.request(route.method, path_of(route), token)
                 is_good = route.filters_namespaces and role in roles_of(route)
                 assert (status == 403) is not is_good, (route.path, role)
                 continue
             other, absent = await asyncio.gather(
-                client.ask(route.method, path_of(route, "other"), token),
-                client.ask(route.method, path_of(route, "absent"), token),
+                client.request(route.method, path_of(route, "other"), token),
+                client.request(route.method, path_of(route, "absent"), token),
             )
             assert other == absent, (route.method, route.path, role)
             assert other[0] == 403
             assert repr(route.permission.value) in other[1]["detail"]
-            status, told = await client.ask(route.method, path_of(route), token)
-            assert (status == 403) is (role not in roles_of(route)), (route.path, role, told)
+            status, body = await client.request(route.method, path_of(route), token)
+            assert (status == 403) is (role not in roles_of(route)), (route.path, role, body)
 
 
 async def test_namespace_lists_are_filtered_by_scope(keys: Keys, client: Client):
@@ -192,18 +194,18 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
     operator = keys.bearer("any-operator")
     ns = f"{client.base}/v1/namespaces/open"
     wanted = {"kind": "open", "policy": {"initial_hold_s": 0}}
-    async with client.session.put(ns, json=wanted, headers=operator) as made:
-        assert made.status == 201
+    async with client.session.put(ns, json=wanted, headers=operator) as response:
+        assert response.status == 201
     await close_window([node], "open")
-    beat = {"incarnation": "a", "sequence": 1, "joining": True}
+    heartbeat_body = {"incarnation": "a", "sequence": 1, "joining": True}
     async with client.session.post(
-        f"{ns}/executors/e1/heartbeat", json=beat, headers=operator
+        f"{ns}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
     ) as joined:
         assert joined.status == 200
     path = "/v1/namespaces/open/shards/fresh/owner"
-    assert (await client.ask("GET", path, keys["any-viewer"]))[0] == 404
-    status, told = await client.ask("GET", f"{path}?create=true", keys["any-viewer"])
-    assert (status, told["detail"]) == (403, "create=true needs the 'create' permission")
+    assert (await client.request("GET", path, keys["any-viewer"]))[0] == 404
+    status, body = await client.request("GET", f"{path}?create=true", keys["any-viewer"])
+    assert (status, body["detail"]) == (403, "create=true needs the 'create' permission")
     assert "fresh" not in node.store.state.namespaces["open"].shards
-    assert (await client.ask("GET", path, keys["any-router"]))[0] == 200
-    assert (await client.ask("GET", path, keys["any-viewer"]))[0] == 200
+    assert (await client.request("GET", path, keys["any-router"]))[0] == 200
+    assert (await client.request("GET", path, keys["any-viewer"]))[0] == 200

@@ -13,13 +13,13 @@ from coordinator.api.app import APP_CONTEXT
 from coordinator.api.auth.rate_limit import FAILURES_MAX
 from coordinator.node import Node, StartError
 from tests.api.keys import Keys
-from tests.api.nodes import Answer, Caller, calling, running, settings_of
+from tests.api.nodes import ApiClient, ApiResponse, api_client, running, settings_of
 from tests.waiting import until
 from tests.windows import close_window
 
 SEED = '[namespaces.jobs]\nkind = "open"\npolicy = { initial_hold_s = 0.0 }\n'
 NS = "/v1/namespaces/jobs"
-BEAT: dict[str, Any] = {"incarnation": "i1", "sequence": 1, "joining": True, "host": "h1"}
+HEARTBEAT: dict[str, Any] = {"incarnation": "i1", "sequence": 1, "joining": True, "host": "h1"}
 
 
 @pytest.fixture
@@ -28,27 +28,31 @@ def keys(tmp_path: Path) -> Keys:
 
 
 @contextlib.asynccontextmanager
-async def guarded(keys: Keys, count: int = 1) -> AsyncIterator[tuple[list[Node], list[Caller]]]:
+async def secured_nodes(
+    keys: Keys, count: int = 1
+) -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     """Run nodes with these tokens and a ready namespace."""
     settings = settings_of(count, extra=keys.settings + SEED)
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running(*settings))
-        callers = [await stack.enter_async_context(calling(node)) for node in nodes]
+        callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes))
         await close_window(nodes, "jobs")
         yield nodes, callers
 
 
-async def order(caller: Caller, token: dict[str, str], path: str = f"{NS}/balance/pause") -> Answer:
-    return await caller.ask("POST", path, {"reason": "test"}, headers=token)
+async def send_action(
+    caller: ApiClient, token: dict[str, str], path: str = f"{NS}/balance/pause"
+) -> ApiResponse:
+    return await caller.request("POST", path, {"reason": "test"}, headers=token)
 
 
 async def test_action_is_recorded_under_the_token_label(keys: Keys):
-    async with guarded(keys) as (_, (api,)):
+    async with secured_nodes(keys) as (_, (api,)):
         sent = keys.bearer("boss") | {"X-Forwarded-By": "n9", "X-Forwarded-Caller": "10.9.9.9"}
-        assert (await order(api, sent)).status == 200
-        shown = await api.get(f"{NS}/balance", **keys.bearer("eye"))
-        assert shown.body["pause"]["by"] == "boss"
+        assert (await send_action(api, sent)).status == 200
+        response = await api.get(f"{NS}/balance", **keys.bearer("eye"))
+        assert response.body["pause"]["by"] == "boss"
         events = await api.get(f"{NS}/events", **keys.bearer("eye"))
         assert "boss" in {event["by"] for event in events.body["events"]}
 
@@ -57,14 +61,14 @@ async def test_action_is_logged_with_actor_and_outcome(
     keys: Keys, caplog: pytest.LogCaptureFixture
 ):
     caplog.set_level(logging.INFO, "coordinator.api")
-    async with guarded(keys) as (_, (api,)):
-        await order(api, keys.bearer("boss"))
+    async with secured_nodes(keys) as (_, (api,)):
+        await send_action(api, keys.bearer("boss"))
         gone = f"{NS}?confirm=jobs&dry_run=true"
-        await api.ask("DELETE", gone, headers=keys.bearer("boss"))
-        await order(api, keys.bearer("boss"), f"{NS}/shards/none/drain")
-        await order(api, keys.bearer("eye"))
-    orders = [line.getMessage() for line in caplog.records if line.getMessage()[:6] == "order "]
-    assert orders == [
+        await api.request("DELETE", gone, headers=keys.bearer("boss"))
+        await send_action(api, keys.bearer("boss"), f"{NS}/shards/none/drain")
+        await send_action(api, keys.bearer("eye"))
+    lines = [line.getMessage() for line in caplog.records if line.getMessage()[:6] == "order "]
+    assert lines == [
         f"order by=boss method=POST path={NS}/balance/pause came_to=done",
         f"order by=boss method=DELETE path={gone} came_to=done",
         f"order by=boss method=POST path={NS}/shards/none/drain came_to=shard_not_found",
@@ -72,55 +76,55 @@ async def test_action_is_logged_with_actor_and_outcome(
 
 
 async def test_leader_authorizes_and_records_a_forwarded_action(keys: Keys):
-    async with guarded(keys, 3) as (nodes, callers):
+    async with secured_nodes(keys, 3) as (nodes, callers):
         leader = next(node for node in nodes if node.leader.is_leading)
         (follower, *_) = [
             caller for node, caller in zip(nodes, callers, strict=True) if node is not leader
         ]
-        assert (await order(follower, keys.bearer("boss"))).status == 200
+        assert (await send_action(follower, keys.bearer("boss"))).status == 200
         assert leader.store.state.namespaces["jobs"].info.pause.by == "boss"
         # A token that only the follower knows is rejected by the leader.
         store = leader.app[APP_CONTEXT].access.tokens
-        keys.withdraw("boss")
+        keys.revoke("boss")
         await until(lambda: leader.app[APP_CONTEXT].access.tokens is not store)
         others = [node for node in nodes if node is not leader]
         for node in others:
             node.app[APP_CONTEXT].access.set_tokens(store)
-        refused = await order(follower, keys.bearer("boss"))
-        assert (refused.status, refused.reason) == (401, "unauthenticated")
-        assert refused.headers["WWW-Authenticate"].startswith("Bearer")
+        response = await send_action(follower, keys.bearer("boss"))
+        assert (response.status, response.reason) == (401, "unauthenticated")
+        assert response.headers["WWW-Authenticate"].startswith("Bearer")
 
 
 async def test_tokens_can_be_added_and_revoked_while_running(keys: Keys):
-    async with guarded(keys) as ((node,), (api,)):
+    async with secured_nodes(keys) as ((node,), (api,)):
         keys.add("boss-2", role="operator")
         await until(lambda: "boss-2" in (node.app[APP_CONTEXT].access.tokens or set()).labels)
         for label in ("boss", "boss-2"):
-            assert (await order(api, keys.bearer(label))).status == 200
-        keys.withdraw("boss")
+            assert (await send_action(api, keys.bearer(label))).status == 200
+        keys.revoke("boss")
         await until(lambda: "boss" not in node.app[APP_CONTEXT].access.tokens.labels)
-        assert (await order(api, keys.bearer("boss"))).status == 401
-        assert (await order(api, keys.bearer("boss-2"))).status == 200
+        assert (await send_action(api, keys.bearer("boss"))).status == 401
+        assert (await send_action(api, keys.bearer("boss-2"))).status == 200
 
 
 async def test_token_revoked_during_a_long_poll_gets_no_data(keys: Keys):
-    async with guarded(keys) as ((node,), (api,)):
+    async with secured_nodes(keys) as ((node,), (api,)):
         cursor = (await api.get(f"{NS}/events", **keys.bearer("eye"))).body["cursor"]
         path = f"{NS}/events?after={cursor}&wait=30s"
         polls = [
             asyncio.ensure_future(api.get(path, **keys.bearer(label))) for label in ("eye", "boss")
         ]
         await until(lambda: node.app[APP_CONTEXT].polls.count == 2)
-        keys.withdraw("eye")
+        keys.revoke("eye")
         await until(lambda: "eye" not in node.app[APP_CONTEXT].access.tokens.labels)
-        assert (await order(api, keys.bearer("boss"))).status == 200
+        assert (await send_action(api, keys.bearer("boss"))).status == 200
         withdrawn, known = await asyncio.gather(*polls)
         assert (withdrawn.status, known.status) == (401, 200)
 
 
 async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.INFO)
-    async with guarded(keys) as ((node,), (api,)):
+    async with secured_nodes(keys) as ((node,), (api,)):
         for spoil in (
             lambda: keys.path.write_text("[tokens"),
             lambda: keys.path.chmod(0o644),
@@ -130,8 +134,8 @@ async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest
             spoil()
             node.reload()
             await until(lambda: "tokens_kept" in caplog.text)
-            assert (await order(api, keys.bearer("boss"))).status == 200
-            assert (await order(api, {})).status == 401
+            assert (await send_action(api, keys.bearer("boss"))).status == 200
+            assert (await send_action(api, {})).status == 401
         caplog.clear()
         keys.write()
         node.reload()
@@ -142,7 +146,7 @@ async def test_reload_rereads_a_file_that_looks_unchanged(
     keys: Keys, caplog: pytest.LogCaptureFixture
 ):
     caplog.set_level(logging.INFO)
-    async with guarded(keys) as ((node,), _):
+    async with secured_nodes(keys) as ((node,), _):
         node.reload()
         await until(lambda: "tokens_read" in caplog.text)
 
@@ -157,14 +161,14 @@ async def test_invalid_file_prevents_startup(keys: Keys):
 async def test_repeated_failures_get_429_but_valid_tokens_still_work(
     keys: Keys, caplog: pytest.LogCaptureFixture
 ):
-    async with guarded(keys) as ((node,), (api,)):
+    async with secured_nodes(keys) as ((node,), (api,)):
         caplog.clear()
         wrong = {"Authorization": "Bearer shc_wrong"}
-        told = [await order(api, wrong) for _ in range(FAILURES_MAX + 5)]
-        assert [response.status for response in told] == [401] * FAILURES_MAX + [429] * 5
-        assert int(told[-1].headers["Retry-After"]) > 1
-        assert not {"X-Cluster-Id", "X-Leader"} & set(told[-1].headers)
-        assert (await order(api, keys.bearer("boss"))).status == 200
+        responses = [await send_action(api, wrong) for _ in range(FAILURES_MAX + 5)]
+        assert [response.status for response in responses] == [401] * FAILURES_MAX + [429] * 5
+        assert int(responses[-1].headers["Retry-After"]) > 1
+        assert not {"X-Cluster-Id", "X-Leader"} & set(responses[-1].headers)
+        assert (await send_action(api, keys.bearer("boss"))).status == 200
         counted = node.store.stats.rejected
         assert counted["unknown_credential"] == FAILURES_MAX
         assert counted["too_many_failures"] == 5
@@ -174,11 +178,11 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
 
 async def test_token_rate_limit_is_enforced(keys: Keys):
     keys.add("slow", role="viewer", requests_per_s=0.001)
-    async with guarded(keys) as (_, (api,)):
+    async with secured_nodes(keys) as (_, (api,)):
         assert (await api.get(NS, **keys.bearer("slow"))).status == 200
-        refused = await api.get(NS, **keys.bearer("slow"))
-        assert (refused.status, refused.reason) == (429, "rate_limited")
-        assert int(refused.headers["Retry-After"]) > 100
+        response = await api.get(NS, **keys.bearer("slow"))
+        assert (response.status, response.reason) == (429, "rate_limited")
+        assert int(response.headers["Retry-After"]) > 100
         assert (await api.get(NS, **keys.bearer("eye"))).status == 200
 
 
@@ -186,36 +190,36 @@ async def test_token_rate_limit_is_enforced(keys: Keys):
     "header", ["", "Bearer", "Bearer ", "Basic Zm9v", "bearer\tx", "Token x", "Bearer x y"]
 )
 async def test_other_authentication_schemes_are_rejected(keys: Keys, header: str):
-    async with guarded(keys) as (_, (api,)):
-        assert (await order(api, {"Authorization": header})).status == 401
+    async with secured_nodes(keys) as (_, (api,)):
+        assert (await send_action(api, {"Authorization": header})).status == 401
 
 
 async def test_token_in_the_query_is_neither_accepted_nor_echoed(keys: Keys):
-    async with guarded(keys) as (_, (api,)):
-        asked = f"{NS}?token={keys['boss']}"
-        assert (await api.get(asked)).status == 401
-        refused = await api.get(asked, **keys.bearer("boss"))
-        assert refused.status == 422
-        assert keys["boss"] not in refused.raw.decode()
+    async with secured_nodes(keys) as (_, (api,)):
+        path = f"{NS}?token={keys['boss']}"
+        assert (await api.get(path)).status == 401
+        response = await api.get(path, **keys.bearer("boss"))
+        assert response.status == 422
+        assert keys["boss"] not in response.raw.decode()
 
 
 async def test_cross_site_actions_are_forbidden():
-    async with running(*settings_of(extra=SEED)) as (node,), calling(node) as api:
+    async with running(*settings_of(extra=SEED)) as (node,), api_client(node) as api:
         await until(lambda: "jobs" in node.store.state.namespaces)
         for origin in ("http://evil.example", "null", f"http://evil.example/{api.base}"):
-            refused = await order(api, {"Origin": origin})
-            assert (refused.status, refused.reason) == (403, "forbidden")
-        assert (await order(api, {"Origin": api.base})).status == 200
-        assert (await order(api, {})).status == 200
+            response = await send_action(api, {"Origin": origin})
+            assert (response.status, response.reason) == (403, "forbidden")
+        assert (await send_action(api, {"Origin": api.base})).status == 200
+        assert (await send_action(api, {})).status == 200
 
 
 async def test_loopback_node_checks_the_host_header():
-    async with running(*settings_of(extra=SEED)) as (node,), calling(node) as api:
+    async with running(*settings_of(extra=SEED)) as (node,), api_client(node) as api:
         await until(lambda: "jobs" in node.store.state.namespaces)
         port = api.base.rpartition(":")[2]
         for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example"):
-            refused = await api.get("/v1/namespaces", Host=host)
-            assert (refused.status, refused.reason) == (403, "forbidden")
+            response = await api.get("/v1/namespaces", Host=host)
+            assert (response.status, response.reason) == (403, "forbidden")
         for host in (f"localhost:{port}", f"127.0.0.1:{port}", "[::1]:7070"):
             assert (await api.get("/v1/namespaces", Host=host)).status == 200
         assert (await api.get("/livez", Host="anything.example")).status == 200
@@ -223,29 +227,29 @@ async def test_loopback_node_checks_the_host_header():
 
 async def test_executor_scope_is_enforced(keys: Keys):
     keys.add("one", role="executor", namespaces=["jobs"], executors=["e-*"])
-    one = keys.bearer("one")
-    async with guarded(keys) as (_, (api,)):
-        assert (await api.post(f"{NS}/executors/e-1/heartbeat", BEAT, **one)).status == 200
+    token = keys.bearer("one")
+    async with secured_nodes(keys) as (_, (api,)):
+        assert (await api.post(f"{NS}/executors/e-1/heartbeat", HEARTBEAT, **token)).status == 200
         for method, path in (
             ("POST", "executors/f-1/heartbeat"),
             ("GET", "executors/f-1/assignments?incarnation=i1"),
             ("POST", "executors/f-1/acks"),
             ("DELETE", "executors/f-1?incarnation=i1"),
         ):
-            refused = await api.ask(method, f"{NS}/{path}", headers=one)
-            assert (refused.status, refused.reason) == (403, "forbidden"), path
+            response = await api.request(method, f"{NS}/{path}", headers=token)
+            assert (response.status, response.reason) == (403, "forbidden"), path
 
 
 async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys):
     for host in ("h1", "h2"):
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
     ours, theirs = keys.bearer("h1"), keys.bearer("h2")
-    async with guarded(keys) as (_, (api,)):
+    async with secured_nodes(keys) as (_, (api,)):
         path = f"{NS}/executors/e1"
-        lying = await api.post(f"{path}/heartbeat", BEAT, **theirs)
+        lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **theirs)
         assert lying.reason == "forbidden", "it says that it is on h1"
-        assert (await api.post(f"{path}/heartbeat", BEAT, **ours)).status == 200
-        taking = BEAT | {"incarnation": "i2", "host": "h2"}
+        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
+        taking = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
         assert (await api.post(f"{path}/heartbeat", taking, **theirs)).reason == "forbidden"
         for method, rest, body in (
             ("GET", "/assignments?incarnation=i1", None),
@@ -253,13 +257,13 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
             ("DELETE", "?incarnation=i1", None),
         ):
             responses = [
-                await api.ask(method, f"{NS}/executors/{name}{rest}", body, headers=theirs)
+                await api.request(method, f"{NS}/executors/{name}{rest}", body, headers=theirs)
                 for name in ("e1", "absent")
             ]
             assert {response.reason for response in responses} == {"forbidden"}
             assert responses[0].body["detail"] == responses[1].body["detail"]
-            assert (await api.ask(method, path + rest, body, headers=ours)).status < 300
-        again = await api.ask("DELETE", f"{path}?incarnation=i1", headers=ours)
+            assert (await api.request(method, path + rest, body, headers=ours)).status < 300
+        again = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
         assert again.status == 204, "saying so twice is saying it once"
 
 
@@ -268,16 +272,21 @@ async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Key
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
     ours, theirs = keys.bearer("h1"), keys.bearer("h2")
     path = f"{NS}/executors/e1"
-    leaving = BEAT | {"sequence": 2, "joining": False, "status": "leaving", "back_within_s": 20}
-    async with guarded(keys) as ((node,), (api,)):
-        assert (await api.post(f"{path}/heartbeat", BEAT, **ours)).status == 200
+    leaving = HEARTBEAT | {
+        "sequence": 2,
+        "joining": False,
+        "status": "leaving",
+        "back_within_s": 20,
+    }
+    async with secured_nodes(keys) as ((node,), (api,)):
+        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
         assert (await api.get(f"{NS}/shards/a/owner", **keys.bearer("boss"))).status == 200
         assert (await api.post(f"{path}/heartbeat", leaving, **ours)).status == 200
-        left = await api.ask("DELETE", f"{path}?incarnation=i1", headers=ours)
+        left = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
         assert left.status == 204
         assert "e1" in node.store.state.namespaces["jobs"].reservations
-        taking = BEAT | {"incarnation": "i2", "host": "h2"}
+        taking = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
         assert (await api.post(f"{path}/heartbeat", taking, **theirs)).reason == "forbidden"
-        back = BEAT | {"incarnation": "i3"}
+        back = HEARTBEAT | {"incarnation": "i3"}
         assert (await api.post(f"{path}/heartbeat", back, **ours)).status == 200
         assert list(node.store.state.namespaces["jobs"].owned("e1")) == ["a"]

@@ -17,7 +17,7 @@ from coordinator.core.state.namespace import CLOSED_MAX
 from coordinator.core.tracking.strays import STRAYS_MAX
 from coordinator.node import Node
 from tests.api.keys import Keys
-from tests.api.nodes import Answer, Caller, calling, running, settings_of
+from tests.api.nodes import ApiClient, ApiResponse, api_client, running, settings_of
 from tests.waiting import until
 from tests.windows import close_window
 
@@ -38,25 +38,25 @@ kind = "open"
 
 
 @dataclass(slots=True)
-class Scene:
+class CompromisedCluster:
     """A namespace with an honest executor and the thief, each with shards of its own."""
 
     node: Node
-    api: Caller
+    api: ApiClient
     keys: Keys
     sequence: int = 1
 
-    async def ask(self, who: str, method: str, path: str, body: Any = None) -> Answer:
-        return await self.api.ask(method, path, body, headers=self.keys.bearer(who))
+    async def request(self, who: str, method: str, path: str, body: Any = None) -> ApiResponse:
+        return await self.api.request(method, path, body, headers=self.keys.bearer(who))
 
-    async def beat(self, who: str, executor: str = "", **fields: Any) -> Answer:
+    async def heartbeat(self, who: str, executor: str = "", **fields: Any) -> ApiResponse:
         self.sequence += 1
         body = {"incarnation": f"{who}-1", "sequence": self.sequence, "host": who, **fields}
-        return await self.ask(who, "POST", f"{NS}/executors/{executor or who}/heartbeat", body)
+        return await self.request(who, "POST", f"{NS}/executors/{executor or who}/heartbeat", body)
 
-    async def ack(self, who: str, executor: str = "", **words: Any) -> Answer:
-        body = {"incarnation": f"{who}-1", **words}
-        return await self.ask(who, "POST", f"{NS}/executors/{executor or who}/acks", body)
+    async def ack(self, who: str, executor: str = "", **fields: Any) -> ApiResponse:
+        body = {"incarnation": f"{who}-1", **fields}
+        return await self.request(who, "POST", f"{NS}/executors/{executor or who}/acks", body)
 
     def owners(self) -> dict[str, tuple[str | None, int]]:
         shards = self.node.store.state.namespaces["mine"].shards
@@ -67,7 +67,7 @@ class Scene:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
     keys = Keys(tmp_path, boss={"role": "operator"})
     for name in ("bad", "good"):
         keys.add(
@@ -78,18 +78,18 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
         (node,) = await stack.enter_async_context(
             running(*settings_of(extra=keys.settings + SEEDS))
         )
-        api = await stack.enter_async_context(calling(node))
+        api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)
         await close_window([node], "mine")
-        made = Scene(node, api, keys)
+        created = CompromisedCluster(node, api, keys)
         for name in ("bad", "good"):
-            assert (await made.beat(name, joining=True)).status == 200
+            assert (await created.heartbeat(name, joining=True)).status == 200
         for key in range(8):
             path = f"{NS}/shards/k{key}/owner"
-            assert (await made.ask("boss", "GET", path)).status == 200
-        assert made.held_by("bad")
-        assert made.held_by("good")
-        yield made
+            assert (await created.request("boss", "GET", path)).status == 200
+        assert created.held_by("bad")
+        assert created.held_by("good")
+        yield created
 
 
 def path_of(route: Route, namespace: str) -> str:
@@ -97,119 +97,121 @@ def path_of(route: Route, namespace: str) -> str:
     return route.path.format_map(names)
 
 
-async def test_stolen_token_has_minimal_read_access(scene: Scene):
+async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster):
     good = {"heartbeat", "assignments", "acks"}
     for route in ROUTES:
         if "namespace" not in route.variables:
             continue
-        other = await scene.ask("bad", route.method, path_of(route, "other"))
-        absent = await scene.ask("bad", route.method, path_of(route, "absent"))
+        other = await cluster.request("bad", route.method, path_of(route, "other"))
+        absent = await cluster.request("bad", route.method, path_of(route, "absent"))
         assert other.status == absent.status == 403, route.path
         if route.method == "GET" and route.path.rpartition("/")[2] not in good:
-            assert (await scene.ask("bad", "GET", path_of(route, "mine"))).status == 403
-    told = await scene.ask("bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1")
-    assert {line["key"] for line in told.body["assignments"]} == set(scene.held_by("bad"))
-    assert "good" not in told.raw.decode()
+            assert (await cluster.request("bad", "GET", path_of(route, "mine"))).status == 403
+    response = await cluster.request(
+        "bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1"
+    )
+    assert {line["key"] for line in response.body["assignments"]} == set(cluster.held_by("bad"))
+    assert "good" not in response.raw.decode()
 
 
-async def test_stolen_token_cannot_take_shards(scene: Scene):
-    before = scene.owners()
-    theirs = scene.held_by("good")
+async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
+    before = cluster.owners()
+    theirs = cluster.held_by("good")
     raised = {key: epoch + 5 for key, epoch in theirs.items()}
     for held in (theirs, raised):
         claims = {key: {"epoch": epoch, "load": 1.0} for key, epoch in held.items()}
-        assert (await scene.beat("bad", shards=claims)).status == 200
-        assert (await scene.beat("bad", last_held=held)).status == 200
-    words = [{"key": key, "epoch": epoch} for key, epoch in theirs.items()]
+        assert (await cluster.heartbeat("bad", shards=claims)).status == 200
+        assert (await cluster.heartbeat("bad", last_held=held)).status == 200
+    stolen = [{"key": key, "epoch": epoch} for key, epoch in theirs.items()]
     for kind in ("released", "prepared", "failed"):
-        assert (await scene.ack("bad", **{kind: words})).status < 500
-        assert (await scene.ack("bad", "good", **{kind: words})).reason == "forbidden"
+        assert (await cluster.ack("bad", **{kind: stolen})).status < 500
+        assert (await cluster.ack("bad", "good", **{kind: stolen})).reason == "forbidden"
     # Using another executor's name, or an unused one, fails too.
     for name in ("good", "fresh"):
-        assert (await scene.beat("bad", name, joining=True)).reason == "forbidden"
+        assert (await cluster.heartbeat("bad", name, joining=True)).reason == "forbidden"
         path = f"{NS}/executors/{name}?incarnation=good-1"
-        assert (await scene.ask("bad", "DELETE", path)).reason == "forbidden"
+        assert (await cluster.request("bad", "DELETE", path)).reason == "forbidden"
     again = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
-    assert (await scene.beat("bad", **again)).status == 200
-    assert {key: scene.owners()[key] for key in theirs} == {key: before[key] for key in theirs}
+    assert (await cluster.heartbeat("bad", **again)).status == 200
+    assert {key: cluster.owners()[key] for key in theirs} == {key: before[key] for key in theirs}
 
 
-async def test_false_ownership_report_is_detected(scene: Scene):
-    key, epoch = next(iter(scene.held_by("good").items()))
-    held = {**scene.held_by("bad"), key: epoch}
+async def test_false_ownership_report_is_detected(cluster: CompromisedCluster):
+    key, epoch = next(iter(cluster.held_by("good").items()))
+    held = {**cluster.held_by("bad"), key: epoch}
     claims = {item: {"epoch": at} for item, at in held.items()}
 
     async def noticed() -> bool:
-        await scene.beat("bad", shards=claims)
-        events = (await scene.ask("boss", "GET", f"{NS}/events?limit=50")).body["events"]
+        await cluster.heartbeat("bad", shards=claims)
+        events = (await cluster.request("boss", "GET", f"{NS}/events?limit=50")).body["events"]
         return any(event["shard"] == key and "held_astray" in event["kind"] for event in events)
 
     await until(noticed)
 
 
-async def test_stolen_token_cannot_lower_or_exhaust_epochs(scene: Scene):
-    before, counter = scene.owners(), scene.node.store.state.next_epoch
+async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedCluster):
+    before, counter = cluster.owners(), cluster.node.store.state.next_epoch
     for epoch in (0, 1, EPOCH_MAX):
         claims = {key: {"epoch": epoch} for key in before}
-        assert (await scene.beat("bad", shards=claims)).status < 500
-        assert (await scene.beat("bad", last_held=dict.fromkeys(before, epoch))).status < 500
-        words = [{"key": key, "epoch": epoch} for key in before]
-        await scene.ack("bad", released=words, prepared=words, failed=words)
+        assert (await cluster.heartbeat("bad", shards=claims)).status < 500
+        assert (await cluster.heartbeat("bad", last_held=dict.fromkeys(before, epoch))).status < 500
+        args = [{"key": key, "epoch": epoch} for key in before]
+        await cluster.ack("bad", released=args, prepared=args, failed=args)
     beyond = {"k0": {"epoch": EPOCH_MAX + 1}}
-    assert (await scene.beat("bad", shards=beyond)).reason == "invalid"
-    assert (await scene.beat("bad", shards={"k0": {"epoch": -1}})).reason == "invalid"
-    assert all(epoch >= before[key][1] for key, (_, epoch) in scene.owners().items())
-    assert scene.node.store.state.next_epoch - counter <= len(before)
+    assert (await cluster.heartbeat("bad", shards=beyond)).reason == "invalid"
+    assert (await cluster.heartbeat("bad", shards={"k0": {"epoch": -1}})).reason == "invalid"
+    assert all(epoch >= before[key][1] for key, (_, epoch) in cluster.owners().items())
+    assert cluster.node.store.state.next_epoch - counter <= len(before)
 
 
-async def test_stolen_token_cannot_exhaust_memory(scene: Scene):
-    state = scene.node.store.state.namespaces["mine"]
+async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
+    state = cluster.node.store.state.namespaces["mine"]
     shards = len(state.shards)
     for flood in range(2):
         names = [f"stray-{flood}-{item}" for item in range(STRAYS_MAX + 2_000)]
         strays = {key: {"epoch": 1, "load": 1.0} for key in names}
-        assert (await scene.beat("bad", shards=strays)).status == 200
+        assert (await cluster.heartbeat("bad", shards=strays)).status == 200
         last = dict.fromkeys(names, 1)
-        assert (await scene.beat("bad", last_held=last)).status == 200
-    _, soft = scene.node.app[APP_CONTEXT].leader.view("mine")
+        assert (await cluster.heartbeat("bad", last_held=last)).status == 200
+    _, soft = cluster.node.app[APP_CONTEXT].leader.view("mine")
     assert len(soft.strays) <= STRAYS_MAX
     assert soft.claims.last_held == {}, "what was held before counts in claim windows only"
     assert set(soft.loads.means()) <= set(state.shards), "loads of what is not its own are not kept"
-    assert len(scene.node.store.state.namespaces["mine"].shards) == shards
+    assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
     many = {f"l{item}": "x" for item in range(33)}
-    assert (await scene.beat("bad", labels=many)).reason == "invalid"
-    assert (await scene.beat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
+    assert (await cluster.heartbeat("bad", labels=many)).reason == "invalid"
+    assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
     # The history of closed incarnations is bounded.
-    for life in range(3, 40):
+    for number in range(3, 40):
         lived = {
-            "incarnation": f"bad-{life}",
+            "incarnation": f"bad-{number}",
             "joining": True,
-            "predecessor_dead": f"bad-{life - 1}",
+            "predecessor_dead": f"bad-{number - 1}",
         }
-        await scene.beat("bad", **lived)
-    assert len(scene.node.store.state.namespaces["mine"].closed) <= CLOSED_MAX
-    assert len(scene.node.store.state.namespaces["mine"].executors) == 2
+        await cluster.heartbeat("bad", **lived)
+    assert len(cluster.node.store.state.namespaces["mine"].closed) <= CLOSED_MAX
+    assert len(cluster.node.store.state.namespaces["mine"].executors) == 2
 
 
-async def test_stolen_token_cannot_hide_load(scene: Scene):
-    mine = scene.held_by("bad")
-    theirs = {key: {"epoch": epoch, "load": 0.5} for key, epoch in scene.held_by("good").items()}
-    await scene.beat("good", shards=theirs)
-    silent = {key: {"epoch": epoch} for key, epoch in mine.items()}
-    assert (await scene.beat("bad", shards=silent, process={"cpu_cores": 1.9})).status == 200
-    shown = (await scene.ask("boss", "GET", f"{NS}/balance")).body
-    assert shown["unmeasured"] == len(mine), "no news is shown as such, not as zero"
-    record = (await scene.ask("boss", "GET", f"{NS}/executors/bad")).body
+async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
+    owned = cluster.held_by("bad")
+    theirs = {key: {"epoch": epoch, "load": 0.5} for key, epoch in cluster.held_by("good").items()}
+    await cluster.heartbeat("good", shards=theirs)
+    silent = {key: {"epoch": epoch} for key, epoch in owned.items()}
+    assert (await cluster.heartbeat("bad", shards=silent, process={"cpu_cores": 1.9})).status == 200
+    body = (await cluster.request("boss", "GET", f"{NS}/balance")).body
+    assert body["unmeasured"] == len(owned), "no news is shown as such, not as zero"
+    record = (await cluster.request("boss", "GET", f"{NS}/executors/bad")).body
     assert record["process"]["cpu_cores"] == pytest.approx(1.9)
-    assert record["shards"] == len(mine)
+    assert record["shards"] == len(owned)
     # An inflated capacity or an invalid load cannot make it look idle.
-    assert (await scene.beat("bad", capacity=2.5)).reason == "forbidden"
+    assert (await cluster.heartbeat("bad", capacity=2.5)).reason == "forbidden"
     for capacity in (0, -1):
-        assert (await scene.beat("bad", capacity=capacity)).reason == "invalid"
-    key, epoch = next(iter(mine.items()))
+        assert (await cluster.heartbeat("bad", capacity=capacity)).reason == "invalid"
+    key, epoch = next(iter(owned.items()))
     for load in (-1.0, 1e13):
         lying = {key: {"epoch": epoch, "load": load}}
-        assert (await scene.beat("bad", shards=lying)).reason == "invalid"
+        assert (await cluster.heartbeat("bad", shards=lying)).reason == "invalid"
     # Shards omitted from a report are still assigned to it.
-    assert (await scene.beat("bad", shards={})).status == 200
-    assert set(scene.held_by("bad")) == set(mine)
+    assert (await cluster.heartbeat("bad", shards={})).status == 200
+    assert set(cluster.held_by("bad")) == set(owned)

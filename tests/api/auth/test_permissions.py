@@ -10,7 +10,7 @@ from coordinator.api.auth.permissions import (
     ANONYMOUS,
     GRANTS,
     UNRESTRICTED,
-    Caller,
+    ApiClient,
     Permission,
     Role,
     Scope,
@@ -60,11 +60,11 @@ def test_scope_matches_names_and_prefixes(patterns: tuple[str, ...], name: str, 
 
 
 def test_executor_scope_applies_only_to_executor_permissions():
-    one = Caller("one", Role.EXECUTOR, executors=Scope(("e-*",)))
+    caller = ApiClient("one", Role.EXECUTOR, executors=Scope(("e-*",)))
 
     def error(right: Permission, executor: str) -> str | None:
         return permission_error(
-            one, right, namespace="n", executor=executor, filters_namespaces=False
+            caller, right, namespace="n", executor=executor, filters_namespaces=False
         )
 
     assert error(Permission.REPORT, "e-1") is None
@@ -94,8 +94,8 @@ def test_only_a_valid_authorization_header_is_accepted(text: str):
     for header in (text, f"Bearer {text}", f"Bearer {token}{text or '.'}", f"Basic {token}"):
         request = make_mocked_request("GET", "/v1/namespaces", headers={"Authorization": header})
         if header.strip() != f"Bearer {token}":
-            with pytest.raises(ApiError) as refused:
+            with pytest.raises(ApiError) as raised:
                 access.authorize(request, {}, VIEWED)
-            assert refused.value.reason in {"unauthenticated", "rate_limited"}
+            assert raised.value.reason in {"unauthenticated", "rate_limited"}
     known = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
     assert access.authorize(known, {}, VIEWED).label == "a"

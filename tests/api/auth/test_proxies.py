@@ -6,7 +6,7 @@ from coordinator.api.auth.proxies import TrustedProxies
 from coordinator.api.auth.rate_limit import FAILURES_MAX
 from coordinator.config.settings import SettingsError
 from tests.api.keys import Keys
-from tests.api.nodes import calling, running, settings_of
+from tests.api.nodes import api_client, running, settings_of
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_a_host_name_is_rejected():
 @pytest.mark.parametrize(("trusted", "status"), [("127.0.0.1", 401), ("127.0.0.2", 429)])
 async def test_only_a_trusted_proxy_can_name_the_client(tmp_path, trusted, status):
     settings = settings_of(extra=f'trusted_proxies = ["{trusted}"]\n{Keys(tmp_path).settings}')
-    async with running(*settings) as (node,), calling(node) as api:
+    async with running(*settings) as (node,), api_client(node) as api:
         for number in range(FAILURES_MAX + 1):
             response = await api.get("/v1/cluster", **{"X-Forwarded-For": f"192.0.2.{number}"})
         assert response.status == status

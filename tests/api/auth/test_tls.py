@@ -32,7 +32,7 @@ BOTH_LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asy
 Runner = Callable[[Any], None]
 
 
-def secured(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
+def tls_nodes(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
     """Nodes that are reached as https://localhost, with the tokens of `folder`."""
     ports = free_ports(2 * count)
     peers = ", ".join(f'n{at + 1} = "127.0.0.1:{ports[at]}"' for at in range(count))
@@ -61,7 +61,7 @@ def secured(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def certificate_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a CA, its server and client certificates, and one certificate from an unknown CA."""
     folder = tmp_path_factory.mktemp("certs")
     make_certs(folder, "localhost", "router.example", "nobody.example", "boss.example")
@@ -70,22 +70,22 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def folder(made: Path, tmp_path: Path) -> Path:
-    return copy_of(made, tmp_path)
+def folder(certificate_dir: Path, tmp_path: Path) -> Path:
+    return copy_of(certificate_dir, tmp_path)
 
 
 @contextlib.asynccontextmanager
-async def tls_client(folder: Path, shown: str = "") -> AsyncIterator[aiohttp.ClientSession]:
+async def tls_client(folder: Path, certificate: str = "") -> AsyncIterator[aiohttp.ClientSession]:
     """A client that trusts the folder's CA, with an optional certificate."""
     context = ssl.create_default_context(cafile=folder / "ca.pem")
-    if shown:
-        context.load_cert_chain(folder / f"{shown}.pem", folder / f"{shown}.key")
+    if certificate:
+        context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")
     connector = aiohttp.TCPConnector(ssl=context, force_close=True)
     async with aiohttp.ClientSession(connector=connector) as session:
         yield session
 
 
-async def settled(*nodes: Node) -> None:
+async def wait_for_namespace(*nodes: Node) -> None:
     await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes))
 
 
@@ -101,8 +101,8 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             return response.status
 
     async def life() -> None:
-        async with running(*secured(folder)) as (node,), tls_client(folder) as session:
-            await settled(node)
+        async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
+            await wait_for_namespace(node)
             assert await asked(node, session) == 200
             port = node.settings.api_address[1]
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -110,20 +110,20 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             with contextlib.suppress(ConnectionResetError):
                 assert b"HTTP" not in await reader.read()
             writer.close()
-            held, kept = await asyncio.open_connection(
+            held, open_writer = await asyncio.open_connection(
                 "localhost", port, ssl=ssl.create_default_context(cafile=folder / "ca.pem")
             )
             ask = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
-            kept.write(ask + b"\r\n")
+            open_writer.write(ask + b"\r\n")
             await held.readuntil(b"ok\n")
             before = await asyncio.to_thread(serial, port)
             make_certs(folder, "localhost")
             node.reload()
             await until(lambda: asyncio.to_thread(lambda: serial(port) != before))
             assert await asked(node, session) == 200
-            kept.write(ask + b"Connection: close\r\n\r\n")
+            open_writer.write(ask + b"Connection: close\r\n\r\n")
             assert (await held.read()).startswith(b"HTTP/1.1 200"), "nobody is cut off"
-            kept.close()
+            open_writer.close()
 
     def serial(port: int) -> str:
         context = ssl.create_default_context(cafile=folder / "ca.pem")
@@ -141,7 +141,7 @@ def test_slow_handshake_is_aborted(folder: Path):
     Keys(folder)
 
     async def life() -> None:
-        async with running(*secured(folder, extra="[limits]\nheader_timeout_s = 0.3")) as (node,):
+        async with running(*tls_nodes(folder, extra="[limits]\nheader_timeout_s = 0.3")) as (node,):
             port = node.settings.api_address[1]
             for begun in (b"", b"\x16\x03\x01"):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -160,7 +160,7 @@ def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runne
 
     async def life() -> None:
         few = "[limits]\nconnections = 8\nconnections_per_address = 8"
-        async with running(*secured(folder, extra=few)) as (node,):
+        async with running(*tls_nodes(folder, extra=few)) as (node,):
             port = node.settings.api_address[1]
             dawdlers = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
             for dawdler in dawdlers[::2]:
@@ -190,7 +190,7 @@ def test_silent_clients_do_not_block_handshakes(folder: Path, run: Runner):
     Keys(folder)
 
     async def life() -> None:
-        async with running(*secured(folder)) as (node,):
+        async with running(*tls_nodes(folder)) as (node,):
             port = node.settings.api_address[1]
             silent = [
                 socket.create_connection(("127.0.0.1", port)) for _ in range(2 * HANDSHAKES_MAX)
@@ -216,7 +216,7 @@ def test_failed_handshakes_throttle_the_address(
 
     async def life() -> None:
         slowly = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
-        async with running(*secured(folder, extra=slowly)) as (node,):
+        async with running(*tls_nodes(folder, extra=slowly)) as (node,):
             port = node.settings.api_address[1]
             for _ in range(5):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -226,12 +226,12 @@ def test_failed_handshakes_throttle_the_address(
                         assert b"HTTP" not in await reader.read()
                 writer.close()
             context = ssl.create_default_context(cafile=folder / "ca.pem")
-            asking = [
+            tasks = [
                 asyncio.ensure_future(asyncio.open_connection("localhost", port, ssl=context))
                 for _ in range(4)
             ]
             await until(lambda: node._listener.held_back >= 2)
-            for _, writer in await asyncio.gather(*asking):  # no queued data is lost
+            for _, writer in await asyncio.gather(*tasks):  # no queued data is lost
                 writer.close()
             await until(lambda: node._listener.count == 0)
 
@@ -242,10 +242,10 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
     keys = Keys(folder)
     keys.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
 
-    async def status(url: str, shown: str, of: Path, method: str = "GET") -> int:
+    async def status(url: str, certificate: str, of: Path, method: str = "GET") -> int:
         context = ssl.create_default_context(cafile=folder / "ca.pem")
-        if shown:
-            context.load_cert_chain(of / f"{shown}.pem", of / f"{shown}.key")
+        if certificate:
+            context.load_cert_chain(of / f"{certificate}.pem", of / f"{certificate}.key")
         async with (
             aiohttp.ClientSession() as session,
             session.request(method, url, ssl=context) as response,
@@ -253,9 +253,9 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
             return response.status
 
     async def life() -> None:
-        settings = secured(folder, extra=f'api_client_ca = "{folder}/ca.pem"')
+        settings = tls_nodes(folder, extra=f'api_client_ca = "{folder}/ca.pem"')
         async with running(*settings) as (node,):
-            await settled(node)
+            await wait_for_namespace(node)
             url = f"{node.settings.api_url}/v1/namespaces/jobs"
             routing = f"{url}/routing"
             assert await status(routing, "router.example", folder) == 503  # claims come first
@@ -275,9 +275,9 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
     )
 
     async def life() -> None:
-        settings = secured(folder, 3, f'api_client_ca = "{folder}/ca.pem"')
+        settings = tls_nodes(folder, 3, f'api_client_ca = "{folder}/ca.pem"')
         async with running(*settings) as nodes, tls_client(folder, "boss.example") as session:
-            await settled(*nodes)
+            await wait_for_namespace(*nodes)
             (leader,) = [node for node in nodes if node.leader.is_leading]
             follower = next(node for node in nodes if node is not leader)
             path = "/v1/namespaces/jobs/balance/pause"
@@ -294,15 +294,15 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
 
             assert (await order(follower, **keys.bearer("boss"))).status == 200
             assert by() == "boss"
-            refused = await order(follower)
-            assert refused.status == 503
-            assert refused.headers["X-Leader"] == leader.settings.api_url
+            reply = await order(follower)
+            assert reply.status == 503
+            assert reply.headers["X-Leader"] == leader.settings.api_url
             assert (await order(leader)).status == 200
             assert by() == "boss.example"
             # The kit follows X-Leader.
-            shown = ssl.create_default_context(cafile=folder / "ca.pem")
-            shown.load_cert_chain(folder / "boss.example.pem", folder / "boss.example.key")
-            async with Operator([follower.settings.api_url], tls=shown) as operator:
+            context = ssl.create_default_context(cafile=folder / "ca.pem")
+            context.load_cert_chain(folder / "boss.example.pem", folder / "boss.example.key")
+            async with Operator([follower.settings.api_url], tls=context) as operator:
                 await operator.resume_balance("jobs")
             assert leader.store.state.namespaces["jobs"].info.pause is None
 
@@ -315,7 +315,7 @@ async def test_certificate_lifetime_is_reported(
 ):
     make_certs(folder, "localhost", days=days)
     keys = Keys(folder, eye={"role": "metrics"})
-    async with running(*secured(folder)) as (node,), tls_client(folder) as session:
+    async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
         url = f"{node.settings.api_url}/metrics"
         async with session.get(url, headers=keys.bearer("eye")) as response:
             text = await response.text()
@@ -332,14 +332,14 @@ async def test_certificate_lifetime_is_reported(
 
 def test_expired_certificate_is_reported(folder: Path):
     make_certs(folder, "localhost", days=0)
-    (settings,) = secured(folder)
+    (settings,) = tls_nodes(folder)
     ends_at_s = read_tls(settings).ends_at_s
     assert ends_at_s is not None
     assert ends_at_s <= time.time()
 
 
 @pytest.mark.parametrize(
-    ("spoil", "told"),
+    ("spoil", "expected"),
     [
         (lambda folder: (folder / "localhost.key").chmod(0o640), "mode 0640"),
         (lambda folder: (folder / "localhost.pem").write_text(""), "localhost.pem with"),
@@ -348,18 +348,18 @@ def test_expired_certificate_is_reported(folder: Path):
     ],
 )
 async def test_errors_name_the_invalid_file(
-    folder: Path, spoil: Callable[[Path], object], told: str
+    folder: Path, spoil: Callable[[Path], object], expected: str
 ):
     Keys(folder)
     spoil(folder)
-    with pytest.raises(StartError, match=told):
-        Node(*secured(folder))
+    with pytest.raises(StartError, match=expected):
+        Node(*tls_nodes(folder))
 
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):
     make_certs(folder, "localhost")
     Keys(folder, eye={"role": "viewer"})
-    async with running(*secured(folder)) as (node,):
+    async with running(*tls_nodes(folder)) as (node,):
         async with Operator([node.settings.api_url], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable, match="its certificate is not trusted: "):
                 await operator.namespaces()

@@ -29,7 +29,7 @@ NOW_MS = 1_800_000_000_000
 SHA = hash_token("x").hex()
 
 
-def errors(text: str) -> list[str]:
+def parse_errors(text: str) -> list[str]:
     with pytest.raises(TokenFileError) as caught:
         parse_tokens(text)
     return list(caught.value.errors)
@@ -55,9 +55,9 @@ def test_token_is_found_by_its_hash():
 
 
 def test_tokens_are_long_random_and_found_by_scanners():
-    made = {generate_token() for _ in range(100)}
-    assert len(made) == 100
-    assert all(token.startswith(PREFIX) and len(token) == len(PREFIX) + 43 for token in made)
+    tokens = {generate_token() for _ in range(100)}
+    assert len(tokens) == 100
+    assert all(token.startswith(PREFIX) and len(token) == len(PREFIX) + 43 for token in tokens)
 
 
 def test_a_token_that_is_too_long_is_not_even_hashed():
@@ -84,7 +84,7 @@ def test_certificate_must_match_exactly_one_entry():
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "expected"),
     [
         ("[tokens]\na = 5", "tokens.a: must be a table, not a number"),
         (f'[tokens]\na = {{ sha256 = "{SHA}" }}', "tokens.a.role: is missing"),
@@ -130,8 +130,8 @@ def test_certificate_must_match_exactly_one_entry():
         ("tokens = []", "tokens: must be a table, not a list"),
     ],
 )
-def test_each_error_names_its_location(text: str, fault: str):
-    assert any(told.startswith(fault) for told in errors(text)), errors(text)
+def test_each_error_names_its_location(text: str, expected: str):
+    assert any(error.startswith(expected) for error in parse_errors(text)), parse_errors(text)
 
 
 def test_errors_never_quote_a_secret():
@@ -143,12 +143,14 @@ def test_errors_never_quote_a_secret():
         f'[tokens]\na = {{ role = "viewer", token = "{secret}" }}',
         f'[tokens]\na = "{secret}"',
     ):
-        assert secret not in "".join(errors(text))
+        assert secret not in "".join(parse_errors(text))
 
 
 def test_too_many_entries_are_rejected():
     lines = [f"a{number} = {line(str(number))}" for number in range(ENTRIES_MAX + 1)]
-    assert errors("[tokens]\n" + "\n".join(lines)) == [f"tokens: more than {ENTRIES_MAX} entries"]
+    assert parse_errors("[tokens]\n" + "\n".join(lines)) == [
+        f"tokens: more than {ENTRIES_MAX} entries"
+    ]
 
 
 VALUES = st.recursive(
@@ -168,14 +170,18 @@ FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at
 @given(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=7), st.text(max_size=8))
 def test_arbitrary_text_parses_or_raises_token_file_error(fields: dict[str, str], label: str):
     good = {"role": '"executor"', "sha256": f'"{SHA}"'} if len(fields) % 2 else {}
-    told = ", ".join(f"{key} = {value}" for key, value in (good | fields).items())
-    for text in (f"[tokens]\n{json.dumps(label)} = {{ {told} }}", told, f"[certificates]\n{told}"):
+    inline = ", ".join(f"{key} = {value}" for key, value in (good | fields).items())
+    for text in (
+        f"[tokens]\n{json.dumps(label)} = {{ {inline} }}",
+        inline,
+        f"[certificates]\n{inline}",
+    ):
         with contextlib.suppress(TokenFileError):
             parse_tokens(text)
 
 
 def test_deep_nesting_is_rejected():
-    assert errors("tokens = " + "[" * 100_000)[0].startswith("is not TOML")
+    assert parse_errors("tokens = " + "[" * 100_000)[0].startswith("is not TOML")
 
 
 @pytest.mark.parametrize("mode", [0o660, 0o644, 0o602, 0o601])
@@ -205,10 +211,10 @@ def test_missing_oversized_or_binary_file_is_rejected(tmp_path: Path):
         read_tokens(str(path))
     with pytest.raises(TokenFileError, match="cannot be read: Is a directory"):
         read_tokens(str(tmp_path))
-    for data, told in ((b"#" * (FILE_BYTES_MAX + 1), "is larger"), (b"\xff", "is not UTF-8")):
+    for data, expected in ((b"#" * (FILE_BYTES_MAX + 1), "is larger"), (b"\xff", "is not UTF-8")):
         path.write_bytes(data)
         path.chmod(0o600)
-        with pytest.raises(TokenFileError, match=told):
+        with pytest.raises(TokenFileError, match=expected):
             read_tokens(str(path))
 
 

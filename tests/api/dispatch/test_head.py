@@ -2,20 +2,20 @@
 
 import asyncio
 
-from tests.api.nodes import calling, ready, running, settings_of
+from tests.api.nodes import api_client, ready, running, settings_of
 
 
 async def test_leader_and_followers_serve_head(monkeypatch):
     monkeypatch.setattr("coordinator.api.http.body_limits.LARGE_BYTES", 10)
-    async with running(*settings_of(3)) as nodes, calling(nodes[0]) as api:
+    async with running(*settings_of(3)) as nodes, api_client(nodes[0]) as api:
         await ready(api)
         ns = await api.namespace()
-        found = ["/", "/assets/main.js", "/metrics", "/v1/cluster/holds", ns, f"{ns}/routing"]
+        paths = ["/", "/assets/main.js", "/metrics", "/v1/cluster/holds", ns, f"{ns}/routing"]
         for node in nodes:
-            for path in [*found, "/v1/namespaces/none"]:
+            for path in [*paths, "/v1/namespaces/none"]:
                 reader, writer = await asyncio.open_connection(*node.settings.api_address)
                 request = f"HEAD {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
                 writer.write(request.encode())
                 head, _, body = (await asyncio.wait_for(reader.read(), 5)).partition(b"\r\n\r\n")
                 writer.close()
-                assert (int(head.split()[1]), body) == (200 if path in found else 404, b""), path
+                assert (int(head.split()[1]), body) == (200 if path in paths else 404, b""), path

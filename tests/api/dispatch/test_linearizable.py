@@ -1,6 +1,6 @@
 import pytest
 
-from tests.api.nodes import calling, running, settings_of
+from tests.api.nodes import api_client, running, settings_of
 from tests.waiting import until
 
 
@@ -8,23 +8,23 @@ from tests.waiting import until
 async def test_linearizable_read_confirms_leadership_once(
     path: str, monkeypatch: pytest.MonkeyPatch
 ):
-    async with running(*settings_of()) as (node,), calling(node) as caller:
+    async with running(*settings_of()) as (node,), api_client(node) as caller:
 
         async def leads() -> bool | None:
             return (await caller.get("/leader")).status == 200 or None
 
         await until(leads)
         ns = await caller.namespace()
-        asked = 0
+        calls = 0
         confirm = node.consensus.when_confirmed
 
         def counted(*args, **kwargs):
-            nonlocal asked
-            asked += 1
+            nonlocal calls
+            calls += 1
             return confirm(*args, **kwargs)
 
         monkeypatch.setattr(node.consensus, "when_confirmed", counted)
         assert (await caller.get(f"{ns}/{path}")).status == 200
-        assert asked == 0
+        assert calls == 0
         assert (await caller.get(f"{ns}/{path}?consistency=linearizable")).status == 200
-        assert asked == 1
+        assert calls == 1

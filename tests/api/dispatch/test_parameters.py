@@ -7,7 +7,7 @@ import pytest
 from coordinator.api.dispatch.parameters import CURSOR_PATTERN
 from coordinator.api.dispatch.route import KEY_IN_QUERY, Parameter, Route
 from coordinator.api.routes import ROUTES
-from tests.api.nodes import DOCUMENT, Caller
+from tests.api.nodes import DOCUMENT, ApiClient
 
 VALUES = {
     "namespace": "n",
@@ -33,33 +33,35 @@ FREE = {"confirm"}
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_junk_is_refused_for_every_parameter_before_anything_is_looked_up(api: Caller):
+async def test_junk_is_refused_for_every_parameter_before_anything_is_looked_up(api: ApiClient):
     for route, parameter in ASKED:
         if parameter.name in FREE or parameter is KEY_IN_QUERY:  # checked like a key in the path
             continue
-        answer = await api.ask(
+        response = await api.request(
             route.method,
             f"{path_of(route)}?{parameter.name}=%E2%80%AE%20nothing,%20of%20any%20kind%00",
         )
-        assert (answer.status, answer.reason) == (422, "invalid"), (route.path, parameter.name)
-        assert answer.body["errors"][0]["path"] == parameter.name
+        assert (response.status, response.reason) == (422, "invalid"), (route.path, parameter.name)
+        assert response.body["errors"][0]["path"] == parameter.name
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_every_action_rejects_a_malformed_idempotency_key(api: Caller):
+async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
     for route in ROUTES:
         if route.is_action:
-            answer = await api.ask(
+            response = await api.request(
                 route.method, path_of(route), headers={"Idempotency-Key": "k" * 129}
             )
-            assert answer.body["errors"][0]["path"] == "Idempotency-Key", route.path
+            assert response.body["errors"][0]["path"] == "Idempotency-Key", route.path
 
 
 @pytest.mark.parametrize(("route", "parameter"), ASKED)
 def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parameter: Parameter):
     operation = DOCUMENT["paths"][route.path][route.method.lower()]
     (schema,) = (
-        told["schema"] for told in operation["parameters"] if told["name"] == parameter.name
+        described["schema"]
+        for described in operation["parameters"]
+        if described["name"] == parameter.name
     )
     if "pattern" in schema:
         assert not re.search(schema["pattern"], JUNK + "\x00")
@@ -81,7 +83,7 @@ def test_valid_cursors_match_the_pattern(text: str):
 def test_every_link_supplies_its_targets_parameters():
     targets = {
         operation["operationId"]: {
-            told["name"] for told in operation["parameters"] if told["in"] == "path"
+            described["name"] for described in operation["parameters"] if described["in"] == "path"
         }
         for operations in DOCUMENT["paths"].values()
         for operation in operations.values()

@@ -20,7 +20,15 @@ from coordinator.consensus import (
     TooLarge,
 )
 from coordinator.node import Node, StartError
-from tests.api.nodes import Answer, Caller, calling, polling, ready, running, settings_of
+from tests.api.nodes import (
+    ApiClient,
+    ApiResponse,
+    api_client,
+    ready,
+    running,
+    settings_of,
+    wait_for_polls,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -28,37 +36,37 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 BEAT = b'{"incarnation":"a","sequence":1,"joining":true'
 
 
-async def test_responses_have_request_id_and_cluster_headers(api: Caller):
+async def test_responses_have_request_id_and_cluster_headers(api: ApiClient):
     ns = await api.namespace()
     for path in (ns, "/livez", "/nowhere"):
-        answer = await api.get(path)
-        assert answer.headers["X-Request-Id"]
-        assert answer.headers["X-Cluster-Id"]
-        assert answer.headers["X-Leader"] == api.base
+        response = await api.get(path)
+        assert response.headers["X-Request-Id"]
+        assert response.headers["X-Cluster-Id"]
+        assert response.headers["X-Leader"] == api.base
 
 
-async def test_valid_client_request_id_is_kept(api: Caller):
-    kept = await api.get("/livez", **{"X-Request-Id": "abc-1._Z"})
-    assert kept.headers["X-Request-Id"] == "abc-1._Z"
+async def test_valid_client_request_id_is_kept(api: ApiClient):
+    response = await api.get("/livez", **{"X-Request-Id": "abc-1._Z"})
+    assert response.headers["X-Request-Id"] == "abc-1._Z"
     for odd in ("a b", "x" * 65, "", "a\u00e4"):
-        answer = await api.get("/livez", **{"X-Request-Id": odd})
-        assert answer.headers["X-Request-Id"] != odd
+        reply = await api.get("/livez", **{"X-Request-Id": odd})
+        assert reply.headers["X-Request-Id"] != odd
 
 
-async def test_an_unknown_path_is_a_problem(api: Caller):
+async def test_an_unknown_path_is_a_problem(api: ApiClient):
     for path in ("/nowhere", "/v1", "/v1/namespaces/a/b/c", "/v1/namespaces/n/shards//owner"):
-        answer = await api.get(path)
-        assert (answer.status, answer.reason) == (404, "route_not_found")
+        response = await api.get(path)
+        assert (response.status, response.reason) == (404, "route_not_found")
 
 
-async def test_wrong_method_lists_the_allowed_ones(api: Caller):
-    answer = await api.ask("POST", "/v1/namespaces/n")
-    assert (answer.status, answer.reason) == (405, "method_not_allowed")
-    assert answer.headers["Allow"] == "DELETE, GET, HEAD, PATCH, PUT"
+async def test_wrong_method_lists_the_allowed_ones(api: ApiClient):
+    response = await api.request("POST", "/v1/namespaces/n")
+    assert (response.status, response.reason) == (405, "method_not_allowed")
+    assert response.headers["Allow"] == "DELETE, GET, HEAD, PATCH, PUT"
 
 
 @pytest.mark.parametrize("query", ["?x=1", "?consistency=local&consistency=local", "?=1"])
-async def test_unknown_or_repeated_parameter_is_rejected(api: Caller, query: str):
+async def test_unknown_or_repeated_parameter_is_rejected(api: ApiClient, query: str):
     ns = await api.namespace()
     assert (await api.get(ns + query)).reason == "invalid"
 
@@ -74,48 +82,48 @@ async def test_unknown_or_repeated_parameter_is_rejected(api: Caller, query: str
         "",
     ],
 )
-async def test_other_bodies_than_json_are_refused(api: Caller, media: str):
+async def test_other_bodies_than_json_are_refused(api: ApiClient, media: str):
     ns = await api.namespace()
-    answer = await api.ask(
+    response = await api.request(
         "POST", f"{ns}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
     )
-    assert (answer.status, answer.reason) == (415, "unsupported_media")
+    assert (response.status, response.reason) == (415, "unsupported_media")
 
 
 @pytest.mark.parametrize(
     "media",
     ["application/json", "application/json; charset=utf-8", 'Application/JSON;charset="UTF-8"'],
 )
-async def test_json_accepts_a_utf8_charset(api: Caller, media: str):
+async def test_json_accepts_a_utf8_charset(api: ApiClient, media: str):
     ns = await api.namespace()
-    answer = await api.ask(
+    response = await api.request(
         "POST", f"{ns}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
     )
-    assert answer.status == 201
+    assert response.status == 201
 
 
-async def test_msgpack_is_for_heartbeats_only(api: Caller):
+async def test_msgpack_is_for_heartbeats_only(api: ApiClient):
     ns = await api.namespace()
-    answer = await api.ask(
+    response = await api.request(
         "POST", f"{ns}/shards", data=b"\x80", headers={"Content-Type": "application/msgpack"}
     )
-    assert answer.reason == "unsupported_media"
+    assert response.reason == "unsupported_media"
     for data in (b"", b"\x80", b"\xc1", b"\x91" * 100_000, b"\xdf\xff\xff\xff\xff"):
-        beat = await api.ask(
+        reply = await api.request(
             "POST",
             f"{ns}/executors/e1/heartbeat",
             data=data,
             headers={"Content-Type": "application/msgpack"},
         )
-        assert beat.reason == "invalid"
+        assert reply.reason == "invalid"
 
 
-async def test_compressed_bodies_are_refused(api: Caller):
+async def test_compressed_bodies_are_refused(api: ApiClient):
     ns = await api.namespace()
-    answer = await api.ask(
+    response = await api.request(
         "POST", f"{ns}/shards", data=b"\x1f\x8b", headers={"Content-Encoding": "gzip"}
     )
-    assert (answer.status, answer.reason) == (415, "unsupported_media")
+    assert (response.status, response.reason) == (415, "unsupported_media")
 
 
 def padded(data: bytes, size: int) -> bytes:
@@ -133,18 +141,18 @@ def padded(data: bytes, size: int) -> bytes:
 )
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 async def test_body_size_limit_is_exact(
-    api: Caller, path: str, data: bytes, limit: int, framing: str
+    api: ApiClient, path: str, data: bytes, limit: int, framing: str
 ):
     ns = await api.namespace()
     await api.join(ns, "e1")
 
-    async def send(size: int) -> Answer:
-        whole = padded(data, size)
-        body: Any = chunks(whole) if framing == "chunked" else io.BytesIO(whole)
+    async def send(size: int) -> ApiResponse:
+        content = padded(data, size)
+        body: Any = chunks(content) if framing == "chunked" else io.BytesIO(content)
         async with api.session.post(
             api.base + ns + path, data=body, headers={"Content-Type": "application/json"}
         ) as response:
-            return Answer(response.status, response.headers, await response.read())
+            return ApiResponse(response.status, response.headers, await response.read())
 
     assert (await send(limit)).status in {200, 201}
     over = await send(limit + 1)
@@ -157,7 +165,7 @@ async def chunks(body: bytes) -> AsyncIterator[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("fault", "reason"),
+    ("error", "reason"),
     [
         (NotLeader("n2"), "no_leader"),
         (ProbeTimeout("late"), "no_leader"),
@@ -170,12 +178,12 @@ async def chunks(body: bytes) -> AsyncIterator[bytes]:
         (ZeroDivisionError(), "internal"),
     ],
 )
-async def test_exceptions_map_to_error_reasons(fault: Exception, reason: str):
-    assert to_api_error(fault).reason == reason
+async def test_exceptions_map_to_error_reasons(error: Exception, reason: str):
+    assert to_api_error(error).reason == reason
 
 
 async def test_internal_error_reveals_no_details(
-    caplog: pytest.LogCaptureFixture, api: Caller, node: Node
+    caplog: pytest.LogCaptureFixture, api: ApiClient, node: Node
 ):
     from coordinator.api.dispatch.pipeline import Pipeline
     from coordinator.api.dispatch.router import to_aiohttp_handler
@@ -185,23 +193,23 @@ async def test_internal_error_reveals_no_details(
     async def broken(_: web.Request, _path: Mapping[str, str]) -> web.Response:
         raise ZeroDivisionError("a secret")
 
-    answer = Pipeline(node.app[APP_CONTEXT]).wrap(broken, "/broken")
-    app.router.add_get("/broken", to_aiohttp_handler(answer))
+    handler = Pipeline(node.app[APP_CONTEXT]).wrap(broken, "/broken")
+    app.router.add_get("/broken", to_aiohttp_handler(handler))
     runner = web.AppRunner(app)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     try:
         async with api.session.get(f"http://127.0.0.1:{site.port}/broken") as response:
-            answer = Answer(response.status, response.headers, await response.read())
+            handler = ApiResponse(response.status, response.headers, await response.read())
     finally:
         await runner.cleanup()
-    assert (answer.status, answer.reason) == (500, "internal")
-    assert b"secret" not in answer.raw
-    assert answer.headers["X-Request-Id"] in caplog.text
+    assert (handler.status, handler.reason) == (500, "internal")
+    assert b"secret" not in handler.raw
+    assert handler.headers["X-Request-Id"] in caplog.text
 
 
-class Raw:
+class RawClient:
     """A client that sends raw bytes."""
 
     def __init__(self, base: str) -> None:
@@ -224,7 +232,7 @@ class Raw:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def strict() -> AsyncIterator[Caller]:
+async def limited_api() -> AsyncIterator[ApiClient]:
     """A node with limits that a test can reach."""
     limits = """
     [limits]
@@ -234,45 +242,45 @@ async def strict() -> AsyncIterator[Caller]:
     body_timeout_s = 0.3
     shutdown_timeout_s = 1
     """
-    async with running(*settings_of(extra=limits)) as (node,), calling(node) as caller:
+    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
         yield caller
 
 
-async def test_slow_first_header_is_aborted(strict: Caller):
-    raw = Raw(strict.base)
-    began = time.monotonic()
+async def test_slow_first_header_is_aborted(limited_api: ApiClient):
+    raw = RawClient(limited_api.base)
+    started_at = time.monotonic()
     assert await raw.exchange(b"GET /livez HT") == b""
     assert await raw.exchange() == b""
-    assert time.monotonic() - began < 2.0
+    assert time.monotonic() - started_at < 2.0
 
 
 @pytest.mark.parametrize(
     ("expect", "status"), [(b"\xff", 400), (b"x", 400), (b"100-Continue", 100)]
 )
 async def test_unknown_expect_header_is_rejected_without_logging(
-    strict: Caller, caplog: pytest.LogCaptureFixture, expect: bytes, status: int
+    limited_api: ApiClient, caplog: pytest.LogCaptureFixture, expect: bytes, status: int
 ):
     sent = b"GET /no HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: %s\r\n\r\n" % expect
-    assert int((await Raw(strict.base).exchange(sent)).split()[1]) == status
+    assert int((await RawClient(limited_api.base).exchange(sent)).split()[1]) == status
     assert not any(record.exc_info for record in caplog.records)
 
 
-async def test_a_header_may_come_in_pieces(strict: Caller):
-    told = await Raw(strict.base).exchange(
+async def test_a_header_may_come_in_pieces(limited_api: ApiClient):
+    response = await RawClient(limited_api.base).exchange(
         b"GET /livez HT", b"TP/1.1\r\nHost: x\r\n", b"Connection: close\r\n\r\n", pause_s=0.05
     )
-    assert told.startswith(b"HTTP/1.1 200 OK")
+    assert response.startswith(b"HTTP/1.1 200 OK")
 
 
-async def test_slow_body_is_rejected(strict: Caller):
-    told = await Raw(strict.base).exchange(
+async def test_slow_body_is_rejected(limited_api: ApiClient):
+    response = await RawClient(limited_api.base).exchange(
         b"POST /v1/namespaces/n/shards HTTP/1.1\r\nHost: localhost\r\n"
         b"Content-Type: application/json\r\n"
         b"Content-Length: 20\r\n\r\n{"
     )
-    assert b"422" in told.partition(b"\r\n")[0]
-    assert b"the body did not arrive" in told
+    assert b"422" in response.partition(b"\r\n")[0]
+    assert b"the body did not arrive" in response
 
 
 async def test_total_size_of_incoming_bodies_is_limited():
@@ -282,7 +290,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
         b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n"
     )
     limits = "[limits]\nbody_bytes = 16777216"
-    async with running(*settings_of(extra=limits)) as (node,), calling(node) as caller:
+    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
         ns = await caller.namespace()
         name = ns.rpartition("/")[2].encode()
@@ -295,20 +303,24 @@ async def test_total_size_of_incoming_bodies_is_limited():
                 writer.write(head % (name, len(piece) + 1) + piece)
                 pairs.append(reader)
             # Three bodies fit. The fourth is rejected and its connection closed.
-            heard = [asyncio.create_task(reader.readline()) for reader in pairs]
-            done, others = await asyncio.wait(heard, return_when=asyncio.FIRST_COMPLETED)
+            reads = [asyncio.create_task(reader.readline()) for reader in pairs]
+            done, others = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             assert [item.result().split()[1] for item in done] == [b"429"]
-            assert (await caller.beat(ns, "e1")).status == 200  # small bodies arrive in one read
+            assert (
+                await caller.heartbeat(ns, "e1")
+            ).status == 200  # small bodies arrive in one read
             for item in others:
                 item.cancel()
         # A disconnect frees its share.
-        whole = {"Content-Type": "application/json"}
+        json_headers = {"Content-Type": "application/json"}
         body = b'{"incarnation":"e1-1","sequence":2}' + b" " * (15 << 20)
 
         async def is_heard() -> bool:
             path = f"{caller.base}{ns}/executors/e1/heartbeat"
-            async with caller.session.post(path, data=io.BytesIO(body), headers=whole) as answer:
-                return answer.status != 429
+            async with caller.session.post(
+                path, data=io.BytesIO(body), headers=json_headers
+            ) as response:
+                return response.status != 429
 
         await until(is_heard)
 
@@ -323,41 +335,41 @@ async def test_total_size_of_incoming_bodies_is_limited():
         b"GET /livez HTTP/1.1\r\nHost: x\r\n" + b"A: b\r\n" * 5000 + b"\r\n",
     ],
 )
-async def test_malformed_http_gets_400_and_is_closed(strict: Caller, request_line: bytes):
-    told = await Raw(strict.base).exchange(request_line)
-    assert told.startswith((b"HTTP/1.1 400", b"HTTP/1.0 400"))
+async def test_malformed_http_gets_400_and_is_closed(limited_api: ApiClient, request_line: bytes):
+    response = await RawClient(limited_api.base).exchange(request_line)
+    assert response.startswith((b"HTTP/1.1 400", b"HTTP/1.0 400"))
 
 
-async def test_long_poll_limit_is_enforced_and_slots_are_freed(strict: Caller):
-    ns = await strict.namespace()
-    cursor = (await strict.get(f"{ns}/routing")).body["cursor"]
+async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiClient):
+    ns = await limited_api.namespace()
+    cursor = (await limited_api.get(f"{ns}/routing")).body["cursor"]
     path = f"{ns}/routing?after={cursor}&wait=20s"
-    polls = [asyncio.ensure_future(strict.get(path)) for _ in range(2)]
-    await polling(strict, 2)
-    refused = await strict.get(path)
-    assert (refused.status, refused.reason) == (429, "too_many_waiters")
-    assert refused.headers["Retry-After"] == "1"
+    polls = [asyncio.ensure_future(limited_api.get(path)) for _ in range(2)]
+    await wait_for_polls(limited_api, 2)
+    response = await limited_api.get(path)
+    assert (response.status, response.reason) == (429, "too_many_waiters")
+    assert response.headers["Retry-After"] == "1"
     polls[0].cancel()  # a disconnect frees the slot at once
     await asyncio.gather(polls[0], return_exceptions=True)
-    await polling(strict, 1)
-    third = asyncio.ensure_future(strict.get(path))
-    await polling(strict, 2)
+    await wait_for_polls(limited_api, 1)
+    third = asyncio.ensure_future(limited_api.get(path))
+    await wait_for_polls(limited_api, 2)
     assert not third.done()
-    await strict.join(ns, "e1")
-    assert {answer.status for answer in await asyncio.gather(polls[1], third)} == {200}
+    await limited_api.join(ns, "e1")
+    assert {reply.status for reply in await asyncio.gather(polls[1], third)} == {200}
 
 
-async def test_waiting_lookups_use_long_poll_slots(strict: Caller):
-    ns = await strict.namespace()
-    waiting = [asyncio.ensure_future(strict.get(f"{ns}/shards/{key}/owner")) for key in "ab"]
-    await polling(strict, 2)
-    assert (await strict.get(f"{ns}/shards/c/owner")).reason == "too_many_waiters"
-    await strict.join(ns, "e1")
-    assert {answer.status for answer in await asyncio.gather(*waiting)} == {200}
+async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
+    ns = await limited_api.namespace()
+    waiting = [asyncio.ensure_future(limited_api.get(f"{ns}/shards/{key}/owner")) for key in "ab"]
+    await wait_for_polls(limited_api, 2)
+    assert (await limited_api.get(f"{ns}/shards/c/owner")).reason == "too_many_waiters"
+    await limited_api.join(ns, "e1")
+    assert {response.status for response in await asyncio.gather(*waiting)} == {200}
 
 
 async def test_a_stopping_node_releases_its_long_polls_at_once():
-    async with running(*settings_of()) as (node,), calling(node) as caller:
+    async with running(*settings_of()) as (node,), api_client(node) as caller:
         await ready(caller)
         ns = await caller.namespace()
         cursor = (await caller.get(f"{ns}/routing")).body["cursor"]
@@ -366,25 +378,27 @@ async def test_a_stopping_node_releases_its_long_polls_at_once():
             for _ in range(20)
         ]
         await until(lambda: node.app[APP_CONTEXT].polls.count == len(polls))
-        began = time.monotonic()
+        started_at = time.monotonic()
         await node.stop()
         responses = await asyncio.gather(*polls)
-        assert {(answer.status, answer.reason) for answer in responses} == {(503, "shutting_down")}
-        assert time.monotonic() - began < 2.0
+        assert {(response.status, response.reason) for response in responses} == {
+            (503, "shutting_down")
+        }
+        assert time.monotonic() - started_at < 2.0
 
 
 async def test_shutdown_closes_silent_connections():
-    async with running(*settings_of()) as (node,), calling(node) as caller:
+    async with running(*settings_of()) as (node,), api_client(node) as caller:
         await ready(caller)
-        idle = asyncio.ensure_future(Raw(caller.base).exchange())
+        idle = asyncio.ensure_future(RawClient(caller.base).exchange())
         await asyncio.sleep(0.05)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await node.stop()
         assert await idle == b""
-        assert time.monotonic() - began < 2.0
+        assert time.monotonic() - started_at < 2.0
 
 
-async def test_port_in_use_is_reported(api: Caller):
+async def test_port_in_use_is_reported(api: ApiClient):
     (settings,) = settings_of(api_port=int(api.base.rpartition(":")[2]))
     with pytest.raises(StartError, match="cannot start"):
         async with running(settings):

@@ -13,10 +13,10 @@ BELOW = [route for route in ROUTES if route.path.startswith(f"{NAMESPACES}/")]
 
 @pytest.fixture
 def index():
-    made = RouteIndex(NAMESPACES)
+    route_index = RouteIndex(NAMESPACES)
     for route in BELOW:
-        made.register(route.method, route.pattern, handler_of(route))
-    return made
+        route_index.register(route.method, route.pattern, handler_of(route))
+    return route_index
 
 
 def handler_of(route):
@@ -39,10 +39,10 @@ async def dispatch(index, request):
 @pytest.mark.parametrize("route", BELOW, ids=lambda route: f"{route.method} {route.path}")
 async def test_every_path_leads_to_its_own_route_with_its_variables(index, route):
     path = route.path.replace("{", "an-").replace("}", "%2F-%C3%A9")
-    found, _ = await index.resolve(make_mocked_request(route.method, path))
-    response = await found.handler(made_with(found, route.method, path))
+    match_info, _ = await index.resolve(make_mocked_request(route.method, path))
+    response = await match_info.handler(request_with_match(match_info, route.method, path))
     assert response.text.startswith(f"{route.method} {route.path} ")
-    assert set(found) == set(route.variables)
+    assert set(match_info) == set(route.variables)
     assert await dispatch(index, make_mocked_request(route.method, path)) == "not at once"
 
 
@@ -50,8 +50,8 @@ async def test_every_path_leads_to_its_own_route_with_its_variables(index, route
 async def test_direct_dispatch_agrees_with_the_router(index, route):
     path = route.path.format(**{name: f"an-{name}.1:@" for name in route.variables})
     request = make_mocked_request(route.method, path)
-    found, _ = await index.resolve(request)
-    routed = await found.handler(made_with(found, route.method, path))
+    match_info, _ = await index.resolve(request)
+    routed = await match_info.handler(request_with_match(match_info, route.method, path))
     assert await dispatch(index, request) == routed.text
 
 
@@ -72,27 +72,29 @@ async def test_unusual_requests_fall_back_to_aiohttp(index, method, path, header
     assert await dispatch(index, request) == "not at once"
 
 
-def made_with(found, method, path):
+def request_with_match(match_info, method, path):
     request = make_mocked_request(method, path)
-    request._match_info = found
+    request._match_info = match_info
     return request
 
 
 async def test_variable_may_equal_another_routes_last_segment(index):
     key = "pin"  # also the name of a verb
-    found, _ = await index.resolve(make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
-    assert dict(found) == {"namespace": "n", "key": "pin"}
-    told = await dispatch(index, make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
-    assert told.startswith("GET /v1/namespaces/{namespace}/shards/{key} ")
+    match_info, _ = await index.resolve(make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
+    assert dict(match_info) == {"namespace": "n", "key": "pin"}
+    response = await dispatch(index, make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
+    assert response.startswith("GET /v1/namespaces/{namespace}/shards/{key} ")
 
 
 async def test_allowed_methods_are_returned_only_for_known_paths(index):
-    found, allowed = await index.resolve(
+    match_info, allowed = await index.resolve(
         make_mocked_request("DELETE", f"{NAMESPACES}/n/shards/k/pin")
     )
-    assert (found, allowed) == (None, {"POST"})
-    found, allowed = await index.resolve(make_mocked_request("GET", f"{NAMESPACES}/n/nothing/of"))
-    assert (found, allowed) == (None, set())
+    assert (match_info, allowed) == (None, {"POST"})
+    match_info, allowed = await index.resolve(
+        make_mocked_request("GET", f"{NAMESPACES}/n/nothing/of")
+    )
+    assert (match_info, allowed) == (None, set())
 
 
 async def test_few_resources_are_tried_for_any_path(index, monkeypatch):

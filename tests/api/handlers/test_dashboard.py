@@ -11,14 +11,14 @@ from coordinator.api.http.cors import cluster_origins, content_security_policy
 from coordinator.consensus import PeerStatus, Status
 from coordinator.dashboard import assets
 from coordinator.node import Node
-from tests.api.nodes import Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
 from tests.waiting import until
 
 in_session = pytest.mark.asyncio(loop_scope="session")
 
 
 @in_session
-async def test_the_page_and_all_it_loads_are_served(api: Caller):
+async def test_the_page_and_all_it_loads_are_served(api: ApiClient):
     page = await api.get("/")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
     assert page.raw == assets()["index.html"].body
@@ -33,7 +33,7 @@ async def test_the_page_and_all_it_loads_are_served(api: Caller):
 
 
 @in_session
-async def test_page_has_security_headers(api: Caller):
+async def test_page_has_security_headers(api: ApiClient):
     headers = (await api.get("/")).headers
     policy = headers["Content-Security-Policy"]
     for rule in (
@@ -53,7 +53,7 @@ async def test_page_has_security_headers(api: Caller):
 
 
 @in_session
-async def test_files_are_revalidated_by_etag(api: Caller):
+async def test_files_are_revalidated_by_etag(api: ApiClient):
     first = await api.get("/")
     assert first.headers["Cache-Control"] == "no-cache"
     again = await api.get("/", **{"If-None-Match": first.headers["ETag"]})
@@ -65,7 +65,7 @@ async def test_files_are_revalidated_by_etag(api: Caller):
 
 @pytest.mark.parametrize("name", ["nothing.js", "index.html", "..%2Findex.html", "__init__.py"])
 @in_session
-async def test_nothing_else_is_served(api: Caller, name: str):
+async def test_nothing_else_is_served(api: ApiClient, name: str):
     assert (await api.get(f"/assets/{name}")).reason == "route_not_found"
 
 
@@ -92,7 +92,7 @@ STATUS = Status(
 
 
 def status(**peers: str | None) -> Status:
-    told = [
+    peer_statuses = [
         PeerStatus(
             name,
             "h:1",
@@ -104,11 +104,11 @@ def status(**peers: str | None) -> Status:
         )
         for name, url in peers.items()
     ]
-    return replace(STATUS, peers=tuple(told))
+    return replace(STATUS, peers=tuple(peer_statuses))
 
 
 def test_only_valid_origins_appear_in_headers():
-    found = cluster_origins(
+    origins = cluster_origins(
         "http://n1:7070",
         status(
             n2="https://N2.example:7070/",
@@ -120,61 +120,61 @@ def test_only_valid_origins_appear_in_headers():
         ),
         {"n5": "http://moved:1"},
     )
-    assert found == (
+    assert origins == (
         "http://n1:7070",
         "https://n2.example:7070",
         "http://moved:1",
         "http://[::1]:7070",
     )
-    assert content_security_policy(found).endswith(
+    assert content_security_policy(origins).endswith(
         "connect-src 'self' http://n1:7070 https://n2.example:7070 http://moved:1 http://[::1]:7070"
     )
 
 
-async def preflight(api: Caller, path: str, origin: str, method: str = "GET") -> Any:
+async def preflight(api: ApiClient, path: str, origin: str, method: str = "GET") -> Any:
     headers = {"Origin": origin, "Access-Control-Request-Method": method}
     async with api.session.options(api.base + path, headers=headers) as response:
         return response.status, response.headers
 
 
 @in_session
-async def test_only_cluster_origins_may_read(api: Caller):
+async def test_only_cluster_origins_may_read(api: ApiClient):
     ns = await api.namespace()
     for path in (ns, "/v1/namespaces/absent", "/nowhere"):
         kin = await api.get(path, Origin=api.base)
         assert kin.headers["Access-Control-Allow-Origin"] == api.base
         assert "X-Leader-Contact-Seconds" in kin.headers["Access-Control-Expose-Headers"]
         for origin in ("http://evil.example", "null", api.base + "0", f"{api.base}/"):
-            stranger = await api.get(path, Origin=origin)
-            assert "Access-Control-Allow-Origin" not in stranger.headers
-            assert stranger.headers["Vary"] == "Origin"
+            response = await api.get(path, Origin=origin)
+            assert "Access-Control-Allow-Origin" not in response.headers
+            assert response.headers["Vary"] == "Origin"
         assert "Vary" not in (await api.get(path)).headers
 
 
 @in_session
-async def test_preflight_allows_only_get_with_a_token(api: Caller):
+async def test_preflight_allows_only_get_with_a_token(api: ApiClient):
     ns = await api.namespace()
-    told, headers = await preflight(api, ns, api.base)
-    assert (told, headers["Access-Control-Allow-Methods"]) == (204, "GET")
+    status_code, headers = await preflight(api, ns, api.base)
+    assert (status_code, headers["Access-Control-Allow-Methods"]) == (204, "GET")
     assert headers["Access-Control-Allow-Headers"] == "Authorization"
     assert headers["Access-Control-Allow-Origin"] == api.base
     assert "Access-Control-Allow-Credentials" not in headers
     for origin, method in ((api.base, "DELETE"), ("http://evil.example", "GET")):
-        told, headers = await preflight(api, ns, origin, method)
-        assert told == 405
+        status_code, headers = await preflight(api, ns, origin, method)
+        assert status_code == 405
         assert "Access-Control-Allow-Methods" not in headers
 
 
 @in_session
 async def test_every_node_allows_every_cluster_origin():
     async with running(*settings_of(3)) as nodes:
-        async with calling(nodes[0]) as first:
+        async with api_client(nodes[0]) as first:
             await ready(first)
             urls = [node.settings.api_url for node in nodes]
             for node in nodes:
-                await until(lambda node=node: knows_all(node, urls))
+                await until(lambda node=node: lists_all_nodes(node, urls))
         for node in nodes:
-            async with calling(node) as caller:
+            async with api_client(node) as caller:
                 policy = (await caller.get("/")).headers["Content-Security-Policy"]
                 assert set(urls) <= set(policy.partition("connect-src")[2].split())
                 for url in urls:
@@ -182,10 +182,10 @@ async def test_every_node_allows_every_cluster_origin():
                     assert response.headers["Access-Control-Allow-Origin"] == url
 
 
-async def knows_all(node: Node, urls: list[str]) -> bool:
+async def lists_all_nodes(node: Node, urls: list[str]) -> bool:
     async with (
         aiohttp.ClientSession() as session,
         session.get(f"{node.settings.api_url}/v1/cluster") as response,
     ):
-        told = await response.json()
-    return {item["api"] for item in told["nodes"]} == set(urls)
+        body = await response.json()
+    return {item["api"] for item in body["nodes"]} == set(urls)

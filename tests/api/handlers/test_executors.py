@@ -6,19 +6,19 @@ import time
 import msgspec
 import pytest
 
-from tests.api.nodes import Answer, Caller, polling
+from tests.api.nodes import ApiClient, ApiResponse, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def assignments(api: Caller, ns: str, executor: str, query: str = "") -> Answer:
+async def assignments(api: ApiClient, ns: str, executor: str, query: str = "") -> ApiResponse:
     return await api.get(f"{ns}/executors/{executor}/assignments?incarnation={executor}-a{query}")
 
 
-async def test_first_heartbeat_joins_and_returns_the_lease(api: Caller):
+async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
     ns = await api.namespace(lease_ttl_s=7, heartbeat_interval_s=1)
-    response = await api.beat(ns, "e1")
+    response = await api.heartbeat(ns, "e1")
     assert response.status == 200
     cluster = response.headers["X-Cluster-Id"]
     assert response.body["cursor"].startswith(f"{cluster}:")
@@ -37,17 +37,17 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: Caller):
     }
 
 
-async def test_heartbeat_returns_the_lease_loss_policy(api: Caller):
+async def test_heartbeat_returns_the_lease_loss_policy(api: ApiClient):
     ns = await api.namespace(on_lease_loss="continue")
-    assert (await api.beat(ns, "e1")).body["on_lease_loss"] == "continue"
-    await api.ask("PATCH", ns, {"policy": {"on_lease_loss": "stop"}})
-    assert (await api.beat(ns, "e1", sequence=2)).body["on_lease_loss"] == "stop"
+    assert (await api.heartbeat(ns, "e1")).body["on_lease_loss"] == "continue"
+    await api.request("PATCH", ns, {"policy": {"on_lease_loss": "stop"}})
+    assert (await api.heartbeat(ns, "e1", sequence=2)).body["on_lease_loss"] == "stop"
 
 
-async def test_heartbeat_supports_msgpack(api: Caller):
+async def test_heartbeat_supports_msgpack(api: ApiClient):
     ns = await api.namespace()
     body = {"incarnation": "i", "sequence": 1, "joining": True, "shards": {"a": {"epoch": 1}}}
-    response = await api.ask(
+    response = await api.request(
         "POST",
         f"{ns}/executors/e1/heartbeat",
         data=msgspec.msgpack.encode(body),
@@ -59,11 +59,11 @@ async def test_heartbeat_supports_msgpack(api: Caller):
 
 
 @pytest.mark.parametrize("load", [math.nan, math.inf, -math.inf, -1.0, 1e13, True, "1"])
-async def test_msgpack_load_must_be_finite(api: Caller, load: object):
+async def test_msgpack_load_must_be_finite(api: ApiClient, load: object):
     ns = await api.namespace()
     shards = {"a": {"epoch": 1, "load": load}}
     body = {"incarnation": "i", "sequence": 1, "joining": True, "shards": shards}
-    response = await api.ask(
+    response = await api.request(
         "POST",
         f"{ns}/executors/e1/heartbeat",
         data=msgspec.msgpack.encode(body),
@@ -72,29 +72,29 @@ async def test_msgpack_load_must_be_finite(api: Caller, load: object):
     assert response.body["errors"][0]["path"] == "shards[...].load"
 
 
-async def test_unknown_incarnation_without_joining_is_closed(api: Caller):
+async def test_unknown_incarnation_without_joining_is_closed(api: ApiClient):
     ns = await api.namespace()
-    response = await api.beat(ns, "e1", joining=False)
+    response = await api.heartbeat(ns, "e1", joining=False)
     assert (response.status, response.reason) == (409, "incarnation_closed")
     assert response.body["cause"] == "expired"
 
 
-async def test_a_new_incarnation_closes_the_old_one(api: Caller):
+async def test_a_new_incarnation_closes_the_old_one(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    assert (await api.beat(ns, "e1", incarnation="e1-b")).status == 200
-    old = await api.beat(ns, "e1", 2)
+    assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
+    old = await api.heartbeat(ns, "e1", 2)
     assert (old.reason, old.body["cause"]) == ("incarnation_closed", "superseded")
     poll = await assignments(api, ns, "e1")
     assert (poll.reason, poll.body["cause"]) == ("incarnation_closed", "superseded")
 
 
-async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: Caller):
+async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    assert (await api.beat(ns, "e1", 5)).status == 200
-    assert (await api.beat(ns, "e1", 5)).status == 200
-    stale = await api.beat(ns, "e1", 4)
+    assert (await api.heartbeat(ns, "e1", 5)).status == 200
+    assert (await api.heartbeat(ns, "e1", 5)).status == 200
+    stale = await api.heartbeat(ns, "e1", 4)
     assert (stale.status, stale.reason) == (409, "stale_sequence")
 
 
@@ -135,17 +135,19 @@ async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: Caller):
         ({"lasst_held": {}}, "body"),
     ],
 )
-async def test_invalid_heartbeat_names_the_field(api: Caller, fields: dict[str, object], path: str):
+async def test_invalid_heartbeat_names_the_field(
+    api: ApiClient, fields: dict[str, object], path: str
+):
     ns = await api.namespace()
-    response = await api.beat(ns, "e1", **fields)
+    response = await api.heartbeat(ns, "e1", **fields)
     assert (response.status, response.reason) == (422, "invalid"), response.raw
     assert response.body["errors"][0]["path"] == path
     assert (await api.get(f"{ns}/executors")).body["executors"] == []
 
 
-async def test_heartbeat_at_every_limit_is_accepted(api: Caller):
+async def test_heartbeat_at_every_limit_is_accepted(api: ApiClient):
     ns = await api.namespace()
-    response = await api.beat(
+    response = await api.heartbeat(
         ns,
         "e" * 128,
         incarnation="a" * 64,
@@ -159,9 +161,9 @@ async def test_heartbeat_at_every_limit_is_accepted(api: Caller):
         process={"cpu_cores": 0, "event_loop_lag_s": 0.5, "backlog": 3},
     )
     assert response.status == 200, response.raw
-    (shown,) = (await api.get(f"{ns}/executors")).body["executors"]
-    assert len(shown["labels"]) == 32
-    assert shown["process"] == {"event_loop_lag_s": 0.5, "backlog": 3.0, "cpu_cores": 0.0}
+    (executor,) = (await api.get(f"{ns}/executors")).body["executors"]
+    assert len(executor["labels"]) == 32
+    assert executor["process"] == {"event_loop_lag_s": 0.5, "backlog": 3.0, "cpu_cores": 0.0}
 
 
 @pytest.mark.parametrize(
@@ -183,29 +185,29 @@ async def test_heartbeat_at_every_limit_is_accepted(api: Caller):
         b"\xef\xbb\xbf{}",
     ],
 )
-async def test_malformed_heartbeat_is_a_client_error(api: Caller, data: bytes):
+async def test_malformed_heartbeat_is_a_client_error(api: ApiClient, data: bytes):
     ns = await api.namespace()
-    response = await api.ask("POST", f"{ns}/executors/e1/heartbeat", data=data)
+    response = await api.request("POST", f"{ns}/executors/e1/heartbeat", data=data)
     assert (response.status, response.reason) == (422, "invalid"), response.raw
 
 
-async def test_last_duplicate_key_in_a_heartbeat_wins(api: Caller):
+async def test_last_duplicate_key_in_a_heartbeat_wins(api: ApiClient):
     ns = await api.namespace()
     data = b'{"incarnation":"a","sequence":1,"joining":true,"zone":"x","zone":"y"}'
-    response = await api.ask("POST", f"{ns}/executors/e1/heartbeat", data=data)
+    response = await api.request("POST", f"{ns}/executors/e1/heartbeat", data=data)
     assert response.status == 200
     assert (await api.get(f"{ns}/executors/e1")).body["zone"] == "y"
 
 
 @pytest.mark.parametrize("executor", ["-x", "a%20b", "a%2Fb", "%0d%0aX", "e" * 129])
-async def test_invalid_name_cannot_join(api: Caller, executor: str):
+async def test_invalid_name_cannot_join(api: ApiClient, executor: str):
     ns = await api.namespace()
     body = {"incarnation": "a", "sequence": 1, "joining": True}
     response = await api.post(f"{ns}/executors/{executor}/heartbeat", body)
     assert response.body["errors"][0]["path"] == "executor"
 
 
-async def test_assignments_are_always_the_full_set(api: Caller):
+async def test_assignments_are_always_the_full_set(api: ApiClient):
     ns = await api.namespace("fixed", 4)
     await api.join(ns, "e1")
 
@@ -221,7 +223,7 @@ async def test_assignments_are_always_the_full_set(api: Caller):
     assert float(response.headers["X-Leader-Contact-Seconds"]) >= 0
 
 
-async def test_assignments_come_in_msgpack_when_asked_for(api: Caller):
+async def test_assignments_come_in_msgpack_when_asked_for(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(
@@ -230,19 +232,19 @@ async def test_assignments_come_in_msgpack_when_asked_for(api: Caller):
     assert response.body["assignments"] == []
 
 
-async def test_a_poll_of_assignments_ends_when_its_own_set_changes(api: Caller):
+async def test_a_poll_of_assignments_ends_when_its_own_set_changes(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     cursor = (await assignments(api, ns, "e1")).body["cursor"]
     poll = asyncio.ensure_future(assignments(api, ns, "e1", f"&after={cursor}&wait=20s"))
-    await polling(api, 1)
+    await wait_for_polls(api, 1)
     assert not poll.done()
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     response = await poll
     assert [line["key"] for line in response.body["assignments"]] == ["a"]
 
 
-async def test_a_poll_of_assignments_ignores_what_happens_to_others(api: Caller):
+async def test_a_poll_of_assignments_ignores_what_happens_to_others(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.join(ns, "e2")
@@ -254,25 +256,25 @@ async def test_a_poll_of_assignments_ignores_what_happens_to_others(api: Caller)
     assert (await poll).status == 304
 
 
-async def test_poll_without_changes_times_out_with_no_body(api: Caller):
+async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     cursor = (await assignments(api, ns, "e1")).body["cursor"]
-    began = time.monotonic()
+    started_at = time.monotonic()
     response = await assignments(api, ns, "e1", f"&after={cursor}&wait=400ms")
     assert (response.status, response.raw) == (304, b"")
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5
-    assert 0.4 * 15 / 16 - 0.02 <= time.monotonic() - began < 1.0
+    assert 0.4 * 15 / 16 - 0.02 <= time.monotonic() - started_at < 1.0
 
 
-async def test_assignments_require_a_known_incarnation(api: Caller):
+async def test_assignments_require_a_known_incarnation(api: ApiClient):
     ns = await api.namespace()
     missing = await api.get(f"{ns}/executors/e1/assignments")
     assert missing.body["errors"][0]["path"] == "incarnation"
     assert (await assignments(api, ns, "e1")).reason == "executor_not_found"
 
 
-async def test_acknowledging_a_release_hands_the_shard_over(api: Caller):
+async def test_acknowledging_a_release_hands_the_shard_over(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
@@ -289,7 +291,7 @@ async def test_acknowledging_a_release_hands_the_shard_over(api: Caller):
     assert response.body["cursor"] == after["cursor"]
 
 
-async def test_a_failed_start_places_the_shard_elsewhere(api: Caller):
+async def test_a_failed_start_places_the_shard_elsewhere(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", "e2")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
@@ -304,55 +306,55 @@ async def test_a_failed_start_places_the_shard_elsewhere(api: Caller):
     assert second["executor"] != first["executor"]
 
 
-async def test_acknowledgements_of_a_closed_incarnation_are_refused(api: Caller):
+async def test_acknowledgements_of_a_closed_incarnation_are_refused(api: ApiClient):
     ns = await api.namespace()
     response = await api.post(f"{ns}/executors/e1/acks", {"incarnation": "x"})
     assert (response.reason, response.body["cause"]) == ("incarnation_closed", "expired")
 
 
-async def test_invalid_acknowledgement_names_the_field(api: Caller):
+async def test_invalid_acknowledgement_names_the_field(api: ApiClient):
     ns = await api.namespace()
     body = {"incarnation": "x", "released": [{"key": "", "epoch": 1}]}
     response = await api.post(f"{ns}/executors/e1/acks", body)
     assert response.body["errors"][0]["path"] == "released[0].key"
 
 
-async def test_deregistering_reassigns_shards_at_once(api: Caller):
+async def test_deregistering_reassigns_shards_at_once(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await api.join(ns, "e2")
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     for _ in range(2):  # deregistering is idempotent
-        assert (await api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
+        assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    late = await api.beat(ns, "e1", 2)
+    late = await api.heartbeat(ns, "e1", 2)
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "left")
 
 
-async def leave_for_restart(api: Caller, ns: str, back_within_s: float = 20) -> None:
+async def leave_for_restart(api: ApiClient, ns: str, back_within_s: float = 20) -> None:
     """Let e1, which owns shard a, leave for a restart while e2 stays."""
     await api.join(ns, "e1", version="v1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     await api.join(ns, "e2")
-    leaving = await api.beat(
+    leaving = await api.heartbeat(
         ns, "e1", 2, status="leaving", back_within_s=back_within_s, version="v1"
     )
     assert leaving.body["status"] == "cordoned"
     assert (await assignments(api, ns, "e1")).body["assignments"][0]["state"] == "run"
-    left = await api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
+    left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
     assert left.status == 204
 
 
-async def test_shards_are_reserved_for_a_restarting_executor(api: Caller):
+async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
     ns = await api.namespace()
     await leave_for_restart(api, ns)
     asked_at = time.monotonic()
-    refused = await api.get(f"{ns}/shards/a/owner")
-    assert (refused.status, refused.reason) == (503, "shard_unassigned")
+    response = await api.get(f"{ns}/shards/a/owner")
+    assert (response.status, response.reason) == (503, "shard_unassigned")
     assert time.monotonic() - asked_at < 1  # no caller waits for a restart
-    assert "e1" in refused.body["detail"]
+    assert "e1" in response.body["detail"]
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["reserved"], shard["executor"]) == ("vacant", "e1", None)
     returning = (await api.get(f"{ns}/executors")).body["returning"]
@@ -361,7 +363,7 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: Caller):
     ]
     assert returning[0]["version"] == "v1"
     epoch = shard["epoch"]
-    back = await api.beat(ns, "e1", incarnation="e1-b")
+    back = await api.heartbeat(ns, "e1", incarnation="e1-b")
     assert back.status == 200
     owner = await api.owner(ns, "a")
     assert owner["executor"] == "e1"
@@ -369,7 +371,7 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: Caller):
     assert (await api.get(f"{ns}/executors")).body["returning"] == []
 
 
-async def test_expired_reservation_reassigns_the_shards(api: Caller):
+async def test_expired_reservation_reassigns_the_shards(api: ApiClient):
     ns = await api.namespace(return_window_s=0.3)
     await leave_for_restart(api, ns)
 
@@ -379,7 +381,7 @@ async def test_expired_reservation_reassigns_the_shards(api: Caller):
     await until(moved)
 
 
-async def test_eviction_ends_a_reservation(api: Caller):
+async def test_eviction_ends_a_reservation(api: ApiClient):
     ns = await api.namespace()
     await leave_for_restart(api, ns)
     response = await api.post(f"{ns}/executors/e1/evict", {"reason": "gone for good"})
@@ -388,72 +390,72 @@ async def test_eviction_ends_a_reservation(api: Caller):
     assert (await api.owner(ns, "a"))["executor"] == "e2"
 
 
-async def test_drain_ends_a_reservation(api: Caller):
+async def test_drain_ends_a_reservation(api: ApiClient):
     ns = await api.namespace()
     await leave_for_restart(api, ns)
     assert (await api.post(f"{ns}/executors/e1/drain", {"reason": "gone"})).status == 200
     assert (await api.owner(ns, "a"))["executor"] == "e2"
 
 
-async def test_back_within_is_ignored_unless_leaving(api: Caller):
+async def test_back_within_is_ignored_unless_leaving(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", back_within_s=9)
     assert (await api.get(f"{ns}/executors/e1")).body["back_within_s"] is None
-    await api.beat(ns, "e1", 2, status="leaving", back_within_s=9)
-    shown = (await api.get(f"{ns}/executors/e1")).body
-    assert (shown["leaving"], shown["back_within_s"]) == (True, 9.0)
-    assert (await api.beat(ns, "e1", 3, status="leaving", back_within_s=-1)).status == 422
+    await api.heartbeat(ns, "e1", 2, status="leaving", back_within_s=9)
+    body = (await api.get(f"{ns}/executors/e1")).body
+    assert (body["leaving"], body["back_within_s"]) == (True, 9.0)
+    assert (await api.heartbeat(ns, "e1", 3, status="leaving", back_within_s=-1)).status == 422
 
 
-async def test_balance_reports_mixed_versions(api: Caller):
+async def test_balance_reports_mixed_versions(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", version="v1")
     await api.join(ns, "e2", version="v2")
     assert (await api.get(f"{ns}/balance")).body["skipped"] == "mixed_versions"
 
 
-async def test_deregistering_another_incarnation_is_rejected(api: Caller):
+async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    other = await api.ask("DELETE", f"{ns}/executors/e1?incarnation=other")
+    other = await api.request("DELETE", f"{ns}/executors/e1?incarnation=other")
     assert (other.reason, other.body["cause"]) == ("incarnation_closed", "expired")
-    assert (await api.ask("DELETE", f"{ns}/executors/e9?incarnation=x")).reason == (
+    assert (await api.request("DELETE", f"{ns}/executors/e9?incarnation=x")).reason == (
         "executor_not_found"
     )
-    assert (await api.ask("DELETE", f"{ns}/executors/e1")).body["errors"][0]["path"] == (
+    assert (await api.request("DELETE", f"{ns}/executors/e1")).body["errors"][0]["path"] == (
         "incarnation"
     )
 
 
-async def test_leaving_is_drained_by_handoff(api: Caller):
+async def test_leaving_is_drained_by_handoff(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await api.owner(ns, "a")
     await api.join(ns, "e2")
-    leaving = await api.beat(ns, "e1", 2, status="leaving")
+    leaving = await api.heartbeat(ns, "e1", 2, status="leaving")
     assert leaving.body["status"] == "draining"
     await until(lambda: api.release(ns, "e1"))
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    assert (await api.beat(ns, "e1", 3, status="leaving")).body["status"] == "drained"
+    assert (await api.heartbeat(ns, "e1", 3, status="leaving")).body["status"] == "drained"
 
 
-async def test_superseded_incarnation_hands_over_when_it_deregisters(api: Caller):
+async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiClient):
     ns = await api.namespace(lease_ttl_s=300)
     await api.join(ns, "e1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     before = await api.owner(ns, "a")
-    assert (await api.beat(ns, "e1", incarnation="e1-b")).status == 200
+    assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
     successors = f"{ns}/executors/e1/assignments?incarnation=e1-b"
     assert (await api.get(successors)).body["assignments"] == []
-    left = await api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
+    left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
     assert left.status == 204
     (row,) = (await api.get(successors)).body["assignments"]
     assert (row["key"], row["state"]) == ("a", "run")
     assert row["epoch"] > before["epoch"]
 
 
-async def test_a_hundred_loads_reach_the_balance(api: Caller):
+async def test_a_hundred_loads_reach_the_balance(api: ApiClient):
     ns = await api.namespace("fixed", 100)
     await api.join(ns, "e1")
 
@@ -465,35 +467,35 @@ async def test_a_hundred_loads_reach_the_balance(api: Caller):
         line["key"]: {"epoch": line["epoch"], "load": 0.01}
         for line in (await assignments(api, ns, "e1")).body["assignments"]
     }
-    assert (await api.beat(ns, "e1", 2, shards=held)).status == 200
-    shown = (await api.get(f"{ns}/executors/e1")).body
-    assert shown["load"] == pytest.approx(1.0)
-    assert shown["shards"] == 100
-    assert json.loads(json.dumps(shown)) == shown
+    assert (await api.heartbeat(ns, "e1", 2, shards=held)).status == 200
+    body = (await api.get(f"{ns}/executors/e1")).body
+    assert body["load"] == pytest.approx(1.0)
+    assert body["shards"] == 100
+    assert json.loads(json.dumps(body)) == body
 
 
 @pytest.mark.parametrize("_try", range(4))
 async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
-    api: Caller, _try: int
+    api: ApiClient, _try: int
 ):
     ns = await api.namespace("fixed", 2)
     await api.join(ns, "e1")
     await until(lambda: _has_all(api, ns, "e1-a", 2))
     # Both requests are validated before either is committed.
     await asyncio.gather(
-        api.beat(ns, "e1", incarnation="e1-b"),
-        api.ask("DELETE", f"{ns}/executors/e1?incarnation=e1-a"),
+        api.heartbeat(ns, "e1", incarnation="e1-b"),
+        api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a"),
     )
     await until(lambda: _has_all(api, ns, "e1-b", 2), within_s=3.0)
 
 
-async def _has_all(api: Caller, ns: str, incarnation: str, count: int) -> bool:
+async def _has_all(api: ApiClient, ns: str, incarnation: str, count: int) -> bool:
     response = await api.get(f"{ns}/executors/e1/assignments?incarnation={incarnation}")
     return response.status == 200 and len(response.body["assignments"]) == count
 
 
 @pytest.mark.parametrize(
-    ("key", "fault"),
+    ("key", "failure"),
     [
         ("", "must be 1 to 256 bytes, is 0"),
         ("a\nb", "must not contain control characters"),
@@ -503,32 +505,32 @@ async def _has_all(api: Caller, ns: str, incarnation: str, count: int) -> bool:
         ("ä" * 129, "must be 1 to 256 bytes, is 258"),
     ],
 )
-@pytest.mark.parametrize("place", ["shards", "last_held", "released", "prepared", "failed"])
+@pytest.mark.parametrize("field", ["shards", "last_held", "released", "prepared", "failed"])
 async def test_invalid_key_is_rejected_and_named_in_every_field(
-    api: Caller, key: str, fault: str, place: str
+    api: ApiClient, key: str, failure: str, field: str
 ):
     ns = await api.namespace()
     await api.join(ns, "e1")
     keys = ["good", key]
-    if place in {"shards", "last_held"}:
+    if field in {"shards", "last_held"}:
         held: dict[str, object] = dict.fromkeys(keys, 1)
-        if place == "shards":
+        if field == "shards":
             held = {name: {"epoch": 1} for name in keys}
-        response = await api.beat(ns, "e1", sequence=9, **{place: held})
+        response = await api.heartbeat(ns, "e1", sequence=9, **{field: held})
     else:
-        body = {"incarnation": "e1-a", place: [{"key": name, "epoch": 1} for name in keys]}
-        response = await api.ask("POST", f"{ns}/executors/e1/acks", body)
+        body = {"incarnation": "e1-a", field: [{"key": name, "epoch": 1} for name in keys]}
+        response = await api.request("POST", f"{ns}/executors/e1/acks", body)
     assert (response.status, response.reason) == (422, "invalid")
     (error,) = response.body["errors"]
-    if place == "shards" or "control" in fault or (key and len(key) <= 256):
-        assert error == {"path": place, "message": f"the key {key[:64]!r} {fault}"}
+    if field == "shards" or "control" in failure or (key and len(key) <= 256):
+        assert error == {"path": field, "message": f"the key {key[:64]!r} {failure}"}
     # The lease survives: the same heartbeat without the key is accepted.
-    assert (await api.beat(ns, "e1", sequence=10, shards={"good": {"epoch": 1}})).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=10, shards={"good": {"epoch": 1}})).status == 200
 
 
-async def test_unicode_keys_up_to_the_limit_are_accepted(api: Caller):
+async def test_unicode_keys_up_to_the_limit_are_accepted(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     keys = ["ä" * 128, "k" * 256, "a/b", "..", "a\u202eb", " ", "🐘"]
     held = {key: {"epoch": 1} for key in keys}
-    assert (await api.beat(ns, "e1", sequence=9, shards=held)).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=9, shards=held)).status == 200

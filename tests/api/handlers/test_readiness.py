@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from coordinator.config.settings import parse_settings
-from tests.api.nodes import calling, ready, running
+from tests.api.nodes import api_client, ready, running
 from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.waiting import until
@@ -37,22 +37,22 @@ class Pods:
             {},
         )
         (self.nodes[number],) = await stack.enter_async_context(running(settings))
-        self.callers[number] = await stack.enter_async_context(calling(self.nodes[number]))
+        self.callers[number] = await stack.enter_async_context(api_client(self.nodes[number]))
         return self.callers[number]
 
 
 @pytest.fixture
 async def pods(tmp_path, monkeypatch):
-    made = Pods(tmp_path, StubDns(monkeypatch))
+    created = Pods(tmp_path, StubDns(monkeypatch))
     try:
         for number in range(3):
-            made.dns.records[f"n{number}.test"] = "127.0.0.1"
-            await made.replace(number, "127.0.0.1")
-        for caller in made.callers.values():
+            created.dns.records[f"n{number}.test"] = "127.0.0.1"
+            await created.replace(number, "127.0.0.1")
+        for caller in created.callers.values():
             await ready(caller)
-        yield made
+        yield created
     finally:
-        for stack in made.stacks:
+        for stack in created.stacks:
             await stack.aclose()
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.api.nodes import Caller, polling
+from tests.api.nodes import ApiClient, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -14,23 +14,23 @@ POLICY = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 0.4, "initial_hold_s":
 LONG = {"lease_ttl_s": 30}
 
 
-async def held(api: Caller, ns: str, executor: str, sequence: int = 1, **fields: object):
+async def report_held(api: ApiClient, ns: str, executor: str, sequence: int = 1, **fields: object):
     """A heartbeat from an executor that outlived the previous cluster."""
-    return await api.beat(ns, executor, sequence, joining=False, **fields)
+    return await api.heartbeat(ns, executor, sequence, joining=False, **fields)
 
 
-async def lengthen(api: Caller, ns: str) -> None:
+async def lengthen_lease(api: ApiClient, ns: str) -> None:
     """A lease that outlasts the test; the window stays as short as it was."""
-    assert (await api.ask("PATCH", ns, {"policy": LONG})).status == 200
-    assert (await held(api, ns, "e1", 2, shards=None)).status == 200
+    assert (await api.request("PATCH", ns, {"policy": LONG})).status == 200
+    assert (await report_held(api, ns, "e1", 2, shards=None)).status == 200
 
 
-async def is_open(api: Caller, ns: str) -> bool:
+async def is_open(api: ApiClient, ns: str) -> bool:
     recovering: bool = (await api.get(ns)).body["recovering"]
     return recovering
 
 
-async def closed(api: Caller, ns: str) -> None:
+async def wait_until_closed(api: ApiClient, ns: str) -> None:
     async def is_closed() -> bool:
         return not await is_open(api, ns)
 
@@ -47,7 +47,7 @@ async def closed(api: Caller, ns: str) -> None:
         "/executors/nobody/assignments?incarnation=x",
     ],
 )
-async def test_reads_are_rejected_during_the_claim_window(api: Caller, path: str):
+async def test_reads_are_rejected_during_the_claim_window(api: ApiClient, path: str):
     ns = await api.namespace(is_recovering=True)
     await api.join(ns, "e1")
     response = await api.get(ns + path)
@@ -56,28 +56,30 @@ async def test_reads_are_rejected_during_the_claim_window(api: Caller, path: str
     assert (await api.get(f"{ns}/shards")).body["shards"] == []
 
 
-async def test_a_long_poll_that_outlives_its_namespace_is_refused_as_well(api: Caller):
+async def test_a_long_poll_that_outlives_its_namespace_is_refused_as_well(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.create_task(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await polling(api, 1)
+    await wait_for_polls(api, 1)
     name = ns.rpartition("/")[2]
-    assert (await api.ask("DELETE", f"{ns}?confirm={name}")).status == 204
-    assert (await api.ask("PUT", ns, {"kind": "open"})).status == 201
+    assert (await api.request("DELETE", f"{ns}?confirm={name}")).status == 204
+    assert (await api.request("PUT", ns, {"kind": "open"})).status == 201
     assert (await poll).reason in {"recovering", "namespace_not_found"}
 
 
-async def test_claims_are_adopted_before_the_heartbeat_response(api: Caller):
+async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     ns = await api.namespace(is_recovering=True, **POLICY)
-    assert (await held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})).status == 200
+    assert (
+        await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
+    ).status == 200
     rows = (await api.get(f"{ns}/shards")).body["shards"]
     assert [(row["key"], row["executor"], row["state"]) for row in rows] == [
         ("a", "e1", "owned"),
         ("b", "e1", "owned"),
     ]
     assert all(row["epoch"] > 8 for row in rows)
-    await lengthen(api, ns)
-    await closed(api, ns)
+    await lengthen_lease(api, ns)
+    await wait_until_closed(api, ns)
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     sets = await api.get(f"{ns}/executors/e1/assignments?incarnation=e1-a")
     assert [line["key"] for line in sets.body["assignments"]] == ["a", "b"]
@@ -85,21 +87,21 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: Caller):
     assert {"claims_adopted", "claims_closed"} <= set(kinds)
 
 
-async def test_last_held_shards_are_restored_when_the_window_closes(api: Caller):
+async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
     ns = await api.namespace(is_recovering=True, **POLICY)
-    assert (await held(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
-    await lengthen(api, ns)
+    assert (await report_held(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
+    await lengthen_lease(api, ns)
     assert (await api.get(f"{ns}/shards")).body["shards"] == []
-    await closed(api, ns)
+    await wait_until_closed(api, ns)
     owner = await api.owner(ns, "a")
     assert owner["executor"] == "e1"
     assert owner["epoch"] > 7
 
 
-async def test_a_large_report_is_adopted_in_several_commits(api: Caller):
+async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
     shards = {f"shard-{number:05}": {"epoch": 7} for number in range(3_000)}
-    assert (await held(api, ns, "e1", shards=shards)).status == 200
+    assert (await report_held(api, ns, "e1", shards=shards)).status == 200
     assert (await api.get(ns)).body["shards"] == 3_000
     metrics = (await api.get("/metrics")).raw.decode()
     name = ns.rpartition("/")[2]
@@ -107,43 +109,43 @@ async def test_a_large_report_is_adopted_in_several_commits(api: Caller):
     assert f'claims_open{{namespace="{name}"}} 1.0' in metrics
 
 
-async def test_impossible_epoch_is_rejected(api: Caller):
+async def test_impossible_epoch_is_rejected(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    response = await held(api, ns, "e1", shards={"a": {"epoch": 2**53 - 1}})
+    response = await report_held(api, ns, "e1", shards={"a": {"epoch": 2**53 - 1}})
     assert (response.status, response.reason) == (422, "invalid")
     assert (await api.get(f"{ns}/executors")).body["executors"] == []
 
 
-async def test_newest_claim_wins_and_the_other_is_not_renewed(api: Caller):
+async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    first = await held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    first = await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
     assert first.body["not_renewed"] == []
-    assert (await held(api, ns, "e2", shards={"a": {"epoch": 8}})).body["not_renewed"] == []
-    again = await held(api, ns, "e1", 2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    assert (await report_held(api, ns, "e2", shards={"a": {"epoch": 8}})).body["not_renewed"] == []
+    again = await report_held(api, ns, "e1", 2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
     assert again.body["not_renewed"] == ["a"]
     conflicts = (await api.get(f"{ns}/events?kind=claim_conflict")).body["events"]
-    told = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
-    assert told == {("e1", "e2", "a")}
+    pairs = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
+    assert pairs == {("e1", "e2", "a")}
 
 
-async def test_executor_that_reports_no_shards_field_is_closed(api: Caller):
+async def test_executor_that_reports_no_shards_field_is_closed(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    response = await held(api, ns, "e1")
+    response = await report_held(api, ns, "e1")
     assert (response.status, response.body["cause"]) == (409, "expired")
 
 
-async def test_manual_moves_are_rejected_during_the_claim_window(api: Caller):
+async def test_manual_moves_are_rejected_during_the_claim_window(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    await held(api, ns, "e1", shards={"a": {"epoch": 7}})
+    await report_held(api, ns, "e1", shards={"a": {"epoch": 7}})
     await api.join(ns, "e2")
     response = await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_a_later_survivor_inherits_every_batch_before_it_is_renewed(api: Caller):
+async def test_a_later_survivor_inherits_every_batch_before_it_is_renewed(api: ApiClient):
     ns = await api.namespace(is_recovering=True, **LONG)
     earlier = {f"k{number}": {"epoch": 7} for number in range(700)}
-    assert (await held(api, ns, "e1", shards=earlier)).status == 200
-    later = await held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
+    assert (await report_held(api, ns, "e1", shards=earlier)).status == 200
+    later = await report_held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
     assert (later.status, later.body["status"], later.body["not_renewed"]) == (200, "active", [])
     assert (await api.get(f"{ns}/shards/other")).body["executor"] == "e1"

@@ -4,13 +4,13 @@ import gzip
 import msgspec
 import pytest
 
-from tests.api.nodes import Caller, polling
+from tests.api.nodes import ApiClient, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def test_a_lookup_creates_the_shard_of_an_open_namespace_once(api: Caller):
+async def test_a_lookup_creates_the_shard_of_an_open_namespace_once(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", "e2")
     responses = await asyncio.gather(*(api.owner(ns, "new") for _ in range(20)))
@@ -18,7 +18,7 @@ async def test_a_lookup_creates_the_shard_of_an_open_namespace_once(api: Caller)
     assert (await api.get(f"{ns}/shards")).body["total"] == 1
 
 
-async def test_lookup_returns_address_host_and_epoch(api: Caller):
+async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     owner = await api.owner(ns, "a")
@@ -51,7 +51,7 @@ async def test_lookup_returns_address_host_and_epoch(api: Caller):
         ("k" * 256, "k" * 256),
     ],
 )
-async def test_a_key_in_a_path_is_percent_decoded_once(api: Caller, sent: str, key: str):
+async def test_a_key_in_a_path_is_percent_decoded_once(api: ApiClient, sent: str, key: str):
     ns = await api.namespace()
     await api.join(ns, "e1")
     assert (await api.owner(ns, sent))["key"] == key
@@ -60,7 +60,7 @@ async def test_a_key_in_a_path_is_percent_decoded_once(api: Caller, sent: str, k
 
 
 @pytest.mark.parametrize("sent", ["%00", "%0A", "%ff", "%7F", "%zz", "k" * 257])
-async def test_invalid_key_creates_no_shard(api: Caller, sent: str):
+async def test_invalid_key_creates_no_shard(api: ApiClient, sent: str):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/shards/{sent}/owner")
@@ -68,7 +68,7 @@ async def test_invalid_key_creates_no_shard(api: Caller, sent: str):
     assert (await api.get(f"{ns}/shards")).body["total"] == 0
 
 
-async def test_without_create_an_unknown_key_stays_unknown(api: Caller):
+async def test_without_create_an_unknown_key_stays_unknown(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/shards/a/owner?create=false")
@@ -77,7 +77,7 @@ async def test_without_create_an_unknown_key_stays_unknown(api: Caller):
     assert (await api.get(f"{ns}/shards")).body["total"] == 0
 
 
-async def test_a_fixed_namespace_knows_only_its_numbers(api: Caller):
+async def test_a_fixed_namespace_knows_only_its_numbers(api: ApiClient):
     ns = await api.namespace("fixed", 2)
     await api.join(ns, "e1")
     assert (await api.owner(ns, "1"))["executor"] == "e1"
@@ -85,14 +85,14 @@ async def test_a_fixed_namespace_knows_only_its_numbers(api: Caller):
         assert (await api.get(f"{ns}/shards/2/owner{query}")).reason == "shard_not_found"
 
 
-async def test_without_an_executor_a_shard_is_unassigned(api: Caller):
+async def test_without_an_executor_a_shard_is_unassigned(api: ApiClient):
     ns = await api.namespace()
     response = await api.get(f"{ns}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
     assert response.headers["Retry-After"] == "1"
 
 
-async def test_a_lookup_waits_for_the_first_executor(api: Caller):
+async def test_a_lookup_waits_for_the_first_executor(api: ApiClient):
     ns = await api.namespace()
     looking = asyncio.ensure_future(api.get(f"{ns}/shards/a/owner"))
     await asyncio.sleep(0.1)
@@ -100,7 +100,7 @@ async def test_a_lookup_waits_for_the_first_executor(api: Caller):
     assert (await looking).body["executor"] == "e1"
 
 
-async def test_lookup_reports_a_parked_shard(api: Caller):
+async def test_lookup_reports_a_parked_shard(api: ApiClient):
     ns = await api.namespace()
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await api.post(f"{ns}/shards/a/drain", {"reason": "poison"})
@@ -109,7 +109,7 @@ async def test_lookup_reports_a_parked_shard(api: Caller):
     assert "poison" in response.body["detail"]
 
 
-async def test_lookup_during_a_handoff_returns_both_owners(api: Caller):
+async def test_lookup_during_a_handoff_returns_both_owners(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -123,7 +123,7 @@ async def test_lookup_during_a_handoff_returns_both_owners(api: Caller):
     assert set(table["executors"]) == {"e1", "e2"}
 
 
-async def test_a_linearizable_lookup_is_confirmed_by_a_quorum(api: Caller):
+async def test_a_linearizable_lookup_is_confirmed_by_a_quorum(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/shards/a/owner?consistency=linearizable")
@@ -132,7 +132,7 @@ async def test_a_linearizable_lookup_is_confirmed_by_a_quorum(api: Caller):
     assert bad.body["errors"][0]["path"] == "consistency"
 
 
-async def test_a_table_without_a_cursor_is_a_snapshot(api: Caller):
+async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     epoch = (await api.owner(ns, "a"))["epoch"]
@@ -144,7 +144,7 @@ async def test_a_table_without_a_cursor_is_a_snapshot(api: Caller):
     }
 
 
-async def test_a_delta_holds_only_what_changed_since(api: Caller):
+async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -154,8 +154,10 @@ async def test_a_delta_holds_only_what_changed_since(api: Caller):
     await api.post(f"{ns}/shards", {"keys": ["p"]})
     await api.owner(ns, "p")
     for key in ("p", "gone"):
-        order = ("POST", f"{ns}/shards/p/drain") if key == "p" else ("DELETE", f"{ns}/shards/gone")
-        await api.ask(*order)
+        request = (
+            ("POST", f"{ns}/shards/p/drain") if key == "p" else ("DELETE", f"{ns}/shards/gone")
+        )
+        await api.request(*request)
         await api.release(ns, "e1")
     delta = (await api.get(f"{ns}/routing?after={cursor}")).body
     assert delta["kind"] == "delta"
@@ -164,7 +166,7 @@ async def test_a_delta_holds_only_what_changed_since(api: Caller):
     assert set(delta["executors"]) == {"e1"}
 
 
-async def test_a_poll_of_the_table_sees_a_change_at_once(api: Caller):
+async def test_a_poll_of_the_table_sees_a_change_at_once(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -172,14 +174,14 @@ async def test_a_poll_of_the_table_sees_a_change_at_once(api: Caller):
     polls = [
         asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s")) for _ in range(5)
     ]
-    await polling(api, 5)
+    await wait_for_polls(api, 5)
     await api.post(f"{ns}/executors/e1/cordon")
     responses = await asyncio.gather(*polls)
     assert len({response.raw for response in responses}) == 1
     assert responses[0].body["executors"]["e1"]["status"] == "cordoned"
 
 
-async def test_current_cursor_without_wait_gets_304(api: Caller):
+async def test_current_cursor_without_wait_gets_304(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     response = await api.get(f"{ns}/routing?after={cursor}")
@@ -188,7 +190,7 @@ async def test_current_cursor_without_wait_gets_304(api: Caller):
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5
 
 
-async def test_a_cursor_of_another_cluster_gets_a_snapshot_at_once(api: Caller):
+async def test_a_cursor_of_another_cluster_gets_a_snapshot_at_once(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/routing?after=elsewhere:99999999&wait=20s")
@@ -199,14 +201,14 @@ async def test_a_cursor_of_another_cluster_gets_a_snapshot_at_once(api: Caller):
     assert poll.status == 200
 
 
-async def test_a_cursor_from_before_the_namespace_gets_a_snapshot(api: Caller):
+async def test_a_cursor_from_before_the_namespace_gets_a_snapshot(api: ApiClient):
     ns = await api.namespace()
     cluster = (await api.get(ns)).headers["X-Cluster-Id"]
     assert (await api.get(f"{ns}/routing?after={cluster}:0")).body["kind"] == "snapshot"
 
 
 @pytest.mark.parametrize("path", ["routing?", "executors/e1/assignments?incarnation=e1-a&"])
-async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: Caller, path: str):
+async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: ApiClient, path: str):
     ns = await api.namespace()
     await api.join(ns, "e1")
     cluster = (await api.get(ns)).headers["X-Cluster-Id"]
@@ -214,7 +216,7 @@ async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: Caller, pa
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: Caller):
+async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: ApiClient):
     ns = await api.namespace()
     cluster, _, revision = (await api.get(ns)).body["cursor"].partition(":")
     ahead = asyncio.ensure_future(api.get(f"{ns}/routing?after={cluster}:{int(revision) + 1}"))
@@ -225,13 +227,13 @@ async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: Call
 
 
 @pytest.mark.parametrize("cursor", ["x", "x:", ":5", "x:-1", "x:1e3", "a" * 200 + ":1"])
-async def test_malformed_cursor_is_rejected(api: Caller, cursor: str):
+async def test_malformed_cursor_is_rejected(api: ApiClient, cursor: str):
     ns = await api.namespace()
     response = await api.get(f"{ns}/routing?after={cursor}")
     assert response.body["errors"][0]["path"] == "after"
 
 
-async def test_a_wait_needs_a_cursor_and_a_bound(api: Caller):
+async def test_a_wait_needs_a_cursor_and_a_bound(api: ApiClient):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/routing?wait=1s")).body["errors"][0]["path"] == "wait"
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
@@ -240,7 +242,7 @@ async def test_a_wait_needs_a_cursor_and_a_bound(api: Caller):
         assert response.body["errors"][0]["path"] == "wait"
 
 
-async def test_the_table_comes_in_msgpack_when_asked_for(api: Caller):
+async def test_the_table_comes_in_msgpack_when_asked_for(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -251,7 +253,7 @@ async def test_the_table_comes_in_msgpack_when_asked_for(api: Caller):
 
 
 @pytest.mark.parametrize("shards", [200, 5000])
-async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: Caller, shards: int):
+async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: ApiClient, shards: int):
     ns = await api.namespace("fixed", shards)
     await api.join(ns, "e1")
 
@@ -270,25 +272,25 @@ async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: Caller,
     assert len(packed) < len(plain.raw) / 2
 
 
-async def test_a_small_table_is_not_compressed(api: Caller):
+async def test_a_small_table_is_not_compressed(api: ApiClient):
     ns = await api.namespace()
     response = await api.get(f"{ns}/routing", **{"Accept-Encoding": "gzip"})
     assert "Content-Encoding" not in response.headers
     assert response.body["owners"] == {}
 
 
-async def test_missing_namespace_has_no_table(api: Caller):
+async def test_missing_namespace_has_no_table(api: ApiClient):
     for path in ("routing", "shards/a/owner", "executors/e1/assignments?incarnation=x"):
         response = await api.get(f"/v1/namespaces/nowhere/{path}")
         assert (response.status, response.reason) == (404, "namespace_not_found")
 
 
-async def test_deleting_a_namespace_ends_its_polls(api: Caller):
+async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await polling(api, 1)
-    await api.ask("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
+    await wait_for_polls(api, 1)
+    await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
     assert (await poll).reason == "namespace_not_found"
 
 
@@ -302,12 +304,12 @@ async def test_deleting_a_namespace_ends_its_polls(api: Caller):
     ],
     ids=str,
 )
-async def test_cross_site_lookup_cannot_create_a_shard(api: Caller, header: dict[str, str]):
+async def test_cross_site_lookup_cannot_create_a_shard(api: ApiClient, header: dict[str, str]):
     ns = await api.namespace()
     await api.join(ns, "e1")
     look_up = f"{ns}/shards/born/owner"
-    refused = await api.get(look_up, **header)
-    assert (refused.status, refused.reason) == (403, "forbidden")
+    response = await api.get(look_up, **header)
+    assert (response.status, response.reason) == (403, "forbidden")
     assert (await api.get(f"{ns}/shards/born")).status == 404
     assert (await api.get(look_up, **{"Sec-Fetch-Site": "same-origin"})).status == 200
     assert (await api.get(look_up, **header)).status == 200  # the shard exists now

@@ -8,33 +8,33 @@ from prometheus_client.parser import text_string_to_metric_families as plain
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
 from coordinator.metrics.definitions import METRICS, PREFIX
-from tests.api.nodes import DOCUMENT, Caller, polling
+from tests.api.nodes import DOCUMENT, ApiClient, wait_for_polls
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.mark.parametrize("path", ["/livez", "/readyz", "/leader"])
-async def test_single_node_is_live_ready_and_leader(api: Caller, path: str):
+async def test_single_node_is_live_ready_and_leader(api: ApiClient, path: str):
     assert (await api.get(path)).raw == b"ok\n"
     for query in ("?verbose", "?verbose=true"):
         verbose = await api.get(path + query)
         assert verbose.raw.decode().splitlines()[-1] == "ok"
         assert all(line.startswith("[+] ") for line in verbose.raw.decode().splitlines()[:-1])
-    assert (await api.ask("HEAD", path)).status == 200
+    assert (await api.request("HEAD", path)).status == 200
 
 
 @pytest.mark.parametrize("reason", PROBLEMS)
-async def test_every_problem_type_has_a_page(api: Caller, reason: str):
-    answer = await api.get(f"/problems/{reason}")
-    assert answer.status == 200
-    assert answer.raw.decode().startswith(reason)
+async def test_every_problem_type_has_a_page(api: ApiClient, reason: str):
+    response = await api.get(f"/problems/{reason}")
+    assert response.status == 200
+    assert response.raw.decode().startswith(reason)
 
 
-async def test_an_unknown_problem_has_no_page(api: Caller):
+async def test_an_unknown_problem_has_no_page(api: ApiClient):
     assert (await api.get("/problems/nonsense")).reason == "route_not_found"
 
 
-async def test_the_document_is_valid_openapi(api: Caller):
+async def test_the_document_is_valid_openapi(api: ApiClient):
     served = (await api.get("/openapi.json")).body
     assert served == DOCUMENT
     OpenAPIV31SpecValidator(served).validate()
@@ -61,16 +61,16 @@ async def test_every_route_specific_reason_is_documented():
     assert {reason for reason in PROBLEMS if reason not in documented} == {"method_not_allowed"}
 
 
-async def test_metrics_are_prometheus_text_and_openmetrics_when_asked_for(api: Caller):
-    answer = await api.get("/metrics")
-    assert answer.headers["Content-Type"].startswith("text/plain")
-    assert list(plain(answer.raw.decode()))
+async def test_metrics_are_prometheus_text_and_openmetrics_when_asked_for(api: ApiClient):
+    response = await api.get("/metrics")
+    assert response.headers["Content-Type"].startswith("text/plain")
+    assert list(plain(response.raw.decode()))
     modern = await api.get("/metrics", Accept="application/openmetrics-text; version=1.0.0")
     assert modern.headers["Content-Type"].startswith("application/openmetrics-text")
     assert list(openmetrics(modern.raw.decode()))
 
 
-async def figures(api: Caller) -> dict[tuple[str, tuple[str, ...]], float]:
+async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], float]:
     text = (await api.get("/metrics")).raw.decode()
     return {
         (sample.name.removeprefix(PREFIX), tuple(sample.labels.values())): sample.value
@@ -79,14 +79,14 @@ async def figures(api: Caller) -> dict[tuple[str, tuple[str, ...]], float]:
     }
 
 
-async def test_metrics_reflect_the_state(api: Caller):
+async def test_metrics_reflect_the_state(api: ApiClient):
     ns = await api.namespace("fixed", 4)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1")
     for key in "0123":
         await api.owner(ns, key)
     await api.post(f"{ns}/shards/0/drain")
-    before = await figures(api)
+    before = await scrape_metrics(api)
     assert before["raft_is_leader", ()] == before["raft_has_quorum", ()] == 1
     assert before["executors", (name, "active")] == 1
     assert before["shards", (name, "owned")] == 3
@@ -94,8 +94,8 @@ async def test_metrics_reflect_the_state(api: Caller):
     assert before["shards_unassigned", (name,)] == 0
     await api.release(ns, "e1")
     await api.post(f"{ns}/executors/e1/cordon")
-    await api.beat(ns, "e1", 2)
-    after = await figures(api)
+    await api.heartbeat(ns, "e1", 2)
+    after = await scrape_metrics(api)
     assert after["shards", (name, "parked")] == 1
     assert after["executors", (name, "cordoned")] == 1
     assert after["heartbeats_total", ("ok",)] == before["heartbeats_total", ("ok",)] + 1
@@ -107,7 +107,7 @@ async def test_metrics_reflect_the_state(api: Caller):
     )
 
 
-async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: Caller):
+async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a-very-unusual-key")
@@ -124,38 +124,38 @@ async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: Ca
             assert sample.labels.keys() - {"le"} == set(labels), sample
 
 
-async def test_open_long_polls_are_counted(api: Caller):
+async def test_open_long_polls_are_counted(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await polling(api, 1)
-    assert (await figures(api))["watch_waiters", ()] == 1
+    await wait_for_polls(api, 1)
+    assert (await scrape_metrics(api))["watch_waiters", ()] == 1
     await api.join(ns, "e1")
     assert (await poll).status == 200
-    assert (await figures(api))["watch_waiters", ()] == 0
+    assert (await scrape_metrics(api))["watch_waiters", ()] == 0
 
 
-async def test_the_cluster_is_shown(api: Caller):
-    shown = (await api.get("/v1/cluster")).body
-    assert (shown["node"], shown["leader"], shown["storage"]) == ("n1", "n1", "memory")
-    assert shown["cluster_id"] == (await api.get("/livez")).headers["X-Cluster-Id"]
-    (node,) = shown["nodes"]
+async def test_the_cluster_is_shown(api: ApiClient):
+    body = (await api.get("/v1/cluster")).body
+    assert (body["node"], body["leader"], body["storage"]) == ("n1", "n1", "memory")
+    assert body["cluster_id"] == (await api.get("/livez")).headers["X-Cluster-Id"]
+    (node,) = body["nodes"]
     assert (node["role"], node["api"]) == ("leader", api.base)
-    assert shown["leader_api"] == api.base
-    assert shown["applied_index"] >= 1
+    assert body["leader_api"] == api.base
+    assert body["applied_index"] >= 1
 
 
-async def test_members_do_not_change_without_a_journal(api: Caller):
-    place = {"node": "n9", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
-    unknown = await api.post("/v1/cluster/members", place)
+async def test_members_do_not_change_without_a_journal(api: ApiClient):
+    member = {"node": "n9", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
+    unknown = await api.post("/v1/cluster/members", member)
     assert (unknown.status, unknown.reason) == (409, "conflict")
     assert "set storage.dir on every node" in unknown.body["detail"].lower()
-    gone = await api.ask("DELETE", "/v1/cluster/members/n1")
+    gone = await api.request("DELETE", "/v1/cluster/members/n1")
     assert (gone.status, gone.reason) == (409, "conflict")
 
 
 @pytest.mark.parametrize(
-    ("place", "path"),
+    ("member", "path"),
     [
         ({"node": "n1", "api": "127.0.0.1:9"}, "api"),
         ({"node": "n 9", "api": "http://h", "raft": "h:1"}, "node"),
@@ -164,23 +164,25 @@ async def test_members_do_not_change_without_a_journal(api: Caller):
         ({"node": "n1", "api": "http://h", "raft": "h:0"}, "raft"),
     ],
 )
-async def test_member_move_requires_valid_addresses(api: Caller, place: dict[str, str], path: str):
-    answer = await api.post("/v1/cluster/members", place)
-    assert (answer.status, answer.reason) == (422, "invalid")
-    assert answer.body["errors"][0]["path"] == path
+async def test_member_move_requires_valid_addresses(
+    api: ApiClient, member: dict[str, str], path: str
+):
+    response = await api.post("/v1/cluster/members", member)
+    assert (response.status, response.reason) == (422, "invalid")
+    assert response.body["errors"][0]["path"] == path
 
 
-async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: Caller):
-    place = {"node": "n1", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
-    answer = await api.post("/v1/cluster/members", place)
-    assert (answer.status, answer.reason) == (409, "conflict")
-    assert "stop it first" in answer.body["detail"]
-    shown = (await api.get("/v1/cluster")).body
-    assert shown["format"] >= 0
-    assert shown["nodes"][0]["formats"] == [1, 3]
+async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: ApiClient):
+    member = {"node": "n1", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
+    response = await api.post("/v1/cluster/members", member)
+    assert (response.status, response.reason) == (409, "conflict")
+    assert "stop it first" in response.body["detail"]
+    body = (await api.get("/v1/cluster")).body
+    assert body["format"] >= 0
+    assert body["nodes"][0]["formats"] == [1, 3]
 
 
-async def test_single_node_cannot_transfer_leadership(api: Caller):
+async def test_single_node_cannot_transfer_leadership(api: ApiClient):
     alone = await api.post("/v1/cluster/transfer-leadership")
     assert (alone.status, alone.reason) == (409, "conflict")
     same = await api.post("/v1/cluster/transfer-leadership", {"to": "n1"})

@@ -15,7 +15,7 @@ from yarl import URL
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
 from coordinator.api.http.problems import ApiError
 from coordinator.node import Node
-from tests.api.nodes import Answer, Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -26,28 +26,28 @@ class Cluster:
     """Three nodes, and a caller of each, the leader's first."""
 
     nodes: list[Node]
-    leader: Caller
-    followers: list[Caller]
+    leader: ApiClient
+    followers: list[ApiClient]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster() -> AsyncIterator[Cluster]:
-    async with trio() as (nodes, callers):
+    async with three_nodes() as (nodes, callers):
         leader = await until(lambda: leader_of(*callers))
         yield Cluster(nodes, leader, [caller for caller in callers if caller is not leader])
 
 
 @contextlib.asynccontextmanager
-async def trio() -> AsyncIterator[tuple[list[Node], list[Caller]]]:
+async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running(*settings_of(3)))
-        callers = [await stack.enter_async_context(calling(node)) for node in nodes]
+        callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
         for caller in callers:
             await ready(caller)
         yield nodes, callers
 
 
-async def leader_of(*callers: Caller) -> Caller | None:
+async def leader_of(*callers: ApiClient) -> ApiClient | None:
     leading = [caller for caller in callers if (await caller.get("/leader")).status == 200]
     return leading[0] if leading else None
 
@@ -55,41 +55,41 @@ async def leader_of(*callers: Caller) -> Caller | None:
 async def test_every_node_names_the_leader(cluster: Cluster):
     for caller in (cluster.leader, *cluster.followers):
         assert (await caller.get("/livez")).headers["X-Leader"] == cluster.leader.base
-        shown = (await caller.get("/v1/cluster")).body
-        assert shown["leader_api"] == cluster.leader.base
-        assert {node["node"] for node in shown["nodes"]} == {"n1", "n2", "n3"}
-        assert [node["role"] for node in shown["nodes"]].count("leader") == 1
+        body = (await caller.get("/v1/cluster")).body
+        assert body["leader_api"] == cluster.leader.base
+        assert {node["node"] for node in body["nodes"]} == {"n1", "n2", "n3"}
+        assert [node["role"] for node in body["nodes"]].count("leader") == 1
     assert [(await caller.get("/leader")).status for caller in cluster.followers] == [503, 503]
 
 
 async def test_any_node_accepts_leader_requests(cluster: Cluster):
     follower, other = cluster.followers
     ns = await follower.namespace()
-    assert (await follower.beat(ns, "e1")).status == 200
-    assert (await other.beat(ns, "e1", 2)).status == 200
+    assert (await follower.heartbeat(ns, "e1")).status == 200
+    assert (await other.heartbeat(ns, "e1", 2)).status == 200
     assert (await other.get(f"{ns}/balance")).status == 200
-    (shown,) = (await other.get(f"{ns}/executors")).body["executors"]
-    assert shown["heartbeat_age_s"] is not None
+    (executor,) = (await other.get(f"{ns}/executors")).body["executors"]
+    assert executor["heartbeat_age_s"] is not None
     drain = await follower.post(f"{ns}/executors/e1/drain", {"reason": "x"})
     assert (drain.status, drain.body["by"]) == (200, "127.0.0.1")
-    closed = await follower.beat(ns, "e1", 3, incarnation="other", joining=False)
+    closed = await follower.heartbeat(ns, "e1", 3, incarnation="other", joining=False)
     assert (closed.reason, closed.body["cause"]) == ("incarnation_closed", "expired")
 
 
 async def test_a_forwarded_request_keeps_its_id_key_and_precondition(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await follower.namespace()
-    told = await follower.post(f"{ns}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
-    assert told.headers["X-Request-Id"] == "kept-1"
+    response = await follower.post(f"{ns}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
+    assert response.headers["X-Request-Id"] == "kept-1"
     key = {"Idempotency-Key": f"forwarded {ns}"}
     first = await follower.post(f"{ns}/hosts/h2/drain", **key)
     again = await cluster.leader.post(f"{ns}/hosts/h2/drain", **key)
     assert first.body["id"] == again.body["id"]
-    late = await follower.ask(
+    late = await follower.request(
         "PATCH", ns, {"policy": {"drain_in_flight": 9}}, headers={"If-Match": '"7"'}
     )
     assert late.reason == "precondition_failed"
-    tagged = await follower.ask("PATCH", ns, {"policy": {"drain_in_flight": 9}})
+    tagged = await follower.request("PATCH", ns, {"policy": {"drain_in_flight": 9}})
     assert tagged.headers["ETag"] == '"2"'
 
 
@@ -101,8 +101,8 @@ async def test_a_follower_answers_owners_from_its_own_copy(cluster: Cluster):
     assert (born["key"], born["executor"]) == ("a/b", "e1")
 
     async def is_copied() -> bool:
-        answer = await follower.get(f"{ns}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
-        return answer.status == 200 and float(answer.headers["X-Leader-Contact-Seconds"]) < 5
+        response = await follower.get(f"{ns}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
+        return response.status == 200 and float(response.headers["X-Leader-Contact-Seconds"]) < 5
 
     await until(is_copied)
 
@@ -117,9 +117,9 @@ async def test_absolute_url_request_is_forwarded(cluster: Cluster):
         "Connection: close\r\n\r\n".encode()
     )
     async with asyncio.timeout(10):
-        answer = await reader.read()
+        response = await reader.read()
     writer.close()
-    assert answer.startswith(b"HTTP/1.1 200 "), answer[:300]
+    assert response.startswith(b"HTTP/1.1 200 "), response[:300]
 
 
 async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluster):
@@ -130,10 +130,10 @@ async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluste
         key = f"k{number}"
         cursor = (await cluster.leader.owner(ns, key))["cursor"]
         path = f"{ns}/executors/e1/assignments?incarnation=e1-a&after={cursor}"
-        answer = await follower.get(path)
-        assert answer.status in {200, 304}
-        if answer.status == 200:
-            revision = int(answer.body["cursor"].rpartition(":")[2])
+        response = await follower.get(path)
+        assert response.status in {200, 304}
+        if response.status == 200:
+            revision = int(response.body["cursor"].rpartition(":")[2])
             assert revision >= int(cursor.rpartition(":")[2])
 
 
@@ -141,8 +141,8 @@ async def test_a_follower_hands_a_poll_far_ahead_of_it_to_the_leader(cluster: Cl
     follower = cluster.followers[0]
     ns = await cluster.leader.namespace()
     cluster_id = (await cluster.leader.get(ns)).headers["X-Cluster-Id"]
-    answer = await follower.get(f"{ns}/routing?after={cluster_id}:{2**50}")
-    assert (answer.status, answer.reason) == (503, "recovering")
+    response = await follower.get(f"{ns}/routing?after={cluster_id}:{2**50}")
+    assert (response.status, response.reason) == (503, "recovering")
 
 
 async def test_a_poll_on_a_follower_sees_what_the_leader_decides(cluster: Cluster):
@@ -176,17 +176,17 @@ async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_watche
     cursor = pages[0]["cursor"]
     poll = asyncio.ensure_future(follower.get(f"{ns}/events?after={cursor}&wait=20s"))
     await asyncio.sleep(0.1)
-    order = await follower.post(f"{ns}/executors/e1/cordon", {"reason": "noisy"})
-    assert order.status == 200
+    response = await follower.post(f"{ns}/executors/e1/cordon", {"reason": "noisy"})
+    assert response.status == 200
     (event,) = (await asyncio.wait_for(poll, 5)).body["events"]
     assert (event["kind"], event["executor"], event["by"]) == ("cordon_started", "e1", "127.0.0.1")
 
 
 async def test_a_request_is_forwarded_once_only(cluster: Cluster):
     ns = await cluster.leader.namespace()
-    answer = await cluster.followers[0].post(f"{ns}/hosts/h/drain", **{HOP_HEADER: "n9"})
-    assert (answer.status, answer.reason) == (503, "no_leader")
-    assert answer.body["leader"] == cluster.leader.base
+    response = await cluster.followers[0].post(f"{ns}/hosts/h/drain", **{HOP_HEADER: "n9"})
+    assert (response.status, response.reason) == (503, "no_leader")
+    assert response.body["leader"] == cluster.leader.base
 
 
 async def test_a_large_answer_passes_through_whole(cluster: Cluster):
@@ -235,7 +235,7 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     assert moved.body["leader"] == target
     await until(lambda: leader_of(follower))
     assert (await follower.owner(ns, "a"))["epoch"] == owner["epoch"]
-    assert (await cluster.leader.beat(ns, "e1", 2)).status == 200
+    assert (await cluster.leader.heartbeat(ns, "e1", 2)).status == 200
     await follower.post("/v1/cluster/transfer-leadership", {"to": old})
     await until(lambda: leader_of(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
@@ -244,56 +244,66 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
 
 async def test_a_move_to_another_members_address_is_refused_and_a_new_api_is_remembered():
     settings = settings_of(3)
-    async with running(*settings) as (node, _, gone), calling(node) as caller:
+    async with running(*settings) as (node, _, gone), api_client(node) as caller:
         await ready(caller)
         await gone.stop()
         await asyncio.sleep(0.1)
         await ready(caller)
-        taken = {"node": "n3", "raft": settings[0].node.peers["n2"], "api": "http://127.0.0.1:9"}
-        refused = await caller.post("/v1/cluster/members", taken)
-        assert (refused.status, refused.reason) == (409, "conflict")
-        assert "is the address of n2" in refused.body["detail"]
-        place = {"node": "n3", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9/"}
-        dry = await caller.post("/v1/cluster/members?dry_run=true", place)
+        duplicate = {
+            "node": "n3",
+            "raft": settings[0].node.peers["n2"],
+            "api": "http://127.0.0.1:9",
+        }
+        response = await caller.post("/v1/cluster/members", duplicate)
+        assert (response.status, response.reason) == (409, "conflict")
+        assert "is the address of n2" in response.body["detail"]
+        member = {"node": "n3", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9/"}
+        dry = await caller.post("/v1/cluster/members?dry_run=true", member)
         assert (dry.body["dry_run"], dry.body["creates"]) == (True, True)
         for _ in range(2):
-            moved = await caller.post("/v1/cluster/members", place)
-            (seen,) = [seen for seen in moved.body["nodes"] if seen["node"] == "n3"]
-            assert (seen["address"], seen["api"]) == ("127.0.0.1:9", "http://127.0.0.1:9")
+            moved = await caller.post("/v1/cluster/members", member)
+            (moved_member,) = [item for item in moved.body["nodes"] if item["node"] == "n3"]
+            assert (moved_member["address"], moved_member["api"]) == (
+                "127.0.0.1:9",
+                "http://127.0.0.1:9",
+            )
         same = {"node": "n3", "api": "http://127.0.0.1:10"}
-        kept = await caller.post("/v1/cluster/members", same)
-        (seen,) = [seen for seen in kept.body["nodes"] if seen["node"] == "n3"]
-        assert (seen["address"], seen["api"]) == ("127.0.0.1:9", "http://127.0.0.1:10")
+        reply = await caller.post("/v1/cluster/members", same)
+        (moved_member,) = [item for item in reply.body["nodes"] if item["node"] == "n3"]
+        assert (moved_member["address"], moved_member["api"]) == (
+            "127.0.0.1:9",
+            "http://127.0.0.1:10",
+        )
 
 
 async def test_leader_requests_fail_without_a_quorum():
     (first, *_) = settings_of(3)
-    async with running(first) as (node,), calling(node) as caller:
+    async with running(first) as (node,), api_client(node) as caller:
         assert (await caller.get("/livez")).status == 200
         ready_ = await caller.get("/readyz?verbose")
         assert ready_.status == 503
         assert b"[-] leader known" in ready_.raw
         for ask in (
-            caller.ask("PUT", "/v1/namespaces/n", {"kind": "open"}),
-            caller.beat("/v1/namespaces/n", "e1"),
+            caller.request("PUT", "/v1/namespaces/n", {"kind": "open"}),
+            caller.heartbeat("/v1/namespaces/n", "e1"),
             caller.get("/v1/namespaces/n/balance"),
             caller.get("/v1/namespaces?consistency=linearizable"),
         ):
-            answer = await ask
-            assert (answer.status, answer.reason) == (503, "no_leader")
-            assert answer.headers["Retry-After"] == "1"
+            response = await ask
+            assert (response.status, response.reason) == (503, "no_leader")
+            assert response.headers["Retry-After"] == "1"
         for path in (
             "/v1/namespaces",
             "/v1/namespaces/n/routing",
             "/v1/namespaces/n/shards/a/owner",
         ):
             assert (await caller.get(path)).reason == "recovering"
-        shown = (await caller.get("/v1/cluster")).body
-        assert (shown["cluster_id"], shown["has_quorum"]) == (None, False)
+        body = (await caller.get("/v1/cluster")).body
+        assert (body["cluster_id"], body["has_quorum"]) == (None, False)
 
 
 async def test_remaining_nodes_serve_after_the_leader_is_lost():
-    async with trio() as (nodes, callers):
+    async with three_nodes() as (nodes, callers):
         leader = await until(lambda: leader_of(*callers))
         ns = await leader.namespace()
         await leader.join(ns, "e1")
@@ -302,23 +312,23 @@ async def test_remaining_nodes_serve_after_the_leader_is_lost():
         stopping = asyncio.ensure_future(nodes[callers.index(leader)].stop())
         while (new := await leader_of(*left)) is None:
             for caller in left:  # only leader-only fields may be missing
-                (shown,) = (await caller.get(f"{ns}/executors")).body["executors"]
-                assert shown["shards"] == 1
+                (executor,) = (await caller.get(f"{ns}/executors")).body["executors"]
+                assert executor["shards"] == 1
                 assert (await caller.get(f"{ns}/shards/a")).body["executor"] == "e1"
                 assert (await caller.get(f"{ns}/shards/b")).reason == "shard_not_found"
         await stopping
         for caller in left:
             assert (await caller.owner(ns, "a"))["epoch"] == owner["epoch"]
-            answer = await until(partial(beaten, caller, ns))
-            assert answer.headers["X-Leader"] == new.base
+            response = await until(partial(heartbeat_if_accepted, caller, ns))
+            assert response.headers["X-Leader"] == new.base
 
 
-async def beaten(caller: Caller, ns: str) -> Answer | None:
-    answer = await caller.beat(ns, "e1", 2, incarnation="e1-a")
-    return answer if answer.status == 200 else None
+async def heartbeat_if_accepted(caller: ApiClient, ns: str) -> ApiResponse | None:
+    response = await caller.heartbeat(ns, "e1", 2, incarnation="e1-a")
+    return response if response.status == 200 else None
 
 
-class Scripted:
+class FakeLeader:
     """A fake leader that is unreachable or disconnects mid-request."""
 
     def __init__(self, behaviour: str) -> None:
@@ -328,7 +338,7 @@ class Scripted:
 
     async def __aenter__(self) -> Self:
         app = web.Application()
-        app.router.add_route("*", "/{tail:.*}", self._answer)
+        app.router.add_route("*", "/{tail:.*}", self._respond)
         self._runner = web.AppRunner(app)
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0)
@@ -340,7 +350,7 @@ class Scripted:
         assert self._runner is not None
         await self._runner.cleanup()
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
         transport = request.transport
         assert transport is not None
         if self._behaviour == "cut":
@@ -366,16 +376,16 @@ class Scripted:
 async def test_forwarding_error_shows_whether_a_write_may_have_happened(
     method: str, behaviour: str, reason: str
 ):
-    answer = await through(Scripted("cut"), method, is_absent=behaviour == "absent")
-    assert answer == reason
+    response = await forward_to(FakeLeader("cut"), method, is_absent=behaviour == "absent")
+    assert response == reason
 
 
 async def test_truncated_response_is_not_relayed_as_complete():
     with pytest.raises(aiohttp.ClientError):
-        await through(Scripted("half"), "GET")
+        await forward_to(FakeLeader("half"), "GET")
 
 
-async def through(leader: Scripted, method: str, *, is_absent: bool = False) -> str:
+async def forward_to(leader: FakeLeader, method: str, *, is_absent: bool = False) -> str:
     """Forward a request to a fake leader, and return the error reason or the body."""
     forwarder = Forwarder("n1")
 

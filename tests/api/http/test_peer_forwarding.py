@@ -10,21 +10,21 @@ from msgspec.structs import replace
 from coordinator.api import APP_CONTEXT
 from coordinator.api.auth.tokens import TokenStore
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
-from tests.api.auth.test_tls import secured, settled, tls_client
+from tests.api.auth.test_tls import tls_client, tls_nodes, wait_for_namespace
 from tests.api.keys import Keys
-from tests.api.nodes import calling, ready, running, settings_of
+from tests.api.nodes import api_client, ready, running, settings_of
 from tests.consensus.certs import make_certs
 from tests.waiting import until
 
 
 @pytest.fixture
-async def cut(tmp_path):
+async def api_partition(tmp_path):
     keys = Keys(tmp_path, boss={"role": "operator"}, worker={"role": "executor"})
     async with running(*settings_of(3, keys.settings)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
         leader._listener._acceptor.close()
         follower = next(node for node in nodes if node is not leader)
-        async with calling(follower) as caller, calling(follower) as worker:
+        async with api_client(follower) as caller, api_client(follower) as worker:
             caller.session.headers.update(keys.bearer("boss"))
             worker.session.headers.update(keys.bearer("worker"))
             await ready(caller)
@@ -35,61 +35,69 @@ async def cut(tmp_path):
             )
 
 
-def forbid_ordinary_forwarding(cut):
-    if cut.follower._listener._fast_path is None:
+def forbid_ordinary_forwarding(api_partition):
+    if api_partition.follower._listener._fast_path is None:
         pytest.skip("needs the fast path")
-    cut.follower.app[APP_CONTEXT].forwarder.forward = None
+    api_partition.follower.app[APP_CONTEXT].forwarder.forward = None
 
 
 @pytest.mark.long
-async def test_no_lease_ends(cut):
-    ns = await cut.caller.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
-    await cut.worker.join(ns, "e1")
-    epoch = (await cut.caller.owner(ns, "a"))["epoch"]
+async def test_no_lease_ends(api_partition):
+    ns = await api_partition.caller.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
+    await api_partition.worker.join(ns, "e1")
+    epoch = (await api_partition.caller.owner(ns, "a"))["epoch"]
     for sequence in range(2, 18):
-        assert (await cut.worker.beat(ns, "e1", sequence)).status == 200
+        assert (await api_partition.worker.heartbeat(ns, "e1", sequence)).status == 200
         await asyncio.sleep(0.25)
-    assert (await cut.caller.owner(ns, "a"))["epoch"] == epoch
+    assert (await api_partition.caller.owner(ns, "a"))["epoch"] == epoch
 
 
-async def test_an_action_is_authorized_and_audited_as_its_caller(cut):
-    path = f"{cut.ns}/hosts/h/drain"
-    assert (await cut.worker.post(path)).reason == "forbidden"
-    assert (await cut.caller.post(path)).body["by"] == "boss"
+async def test_an_action_is_authorized_and_audited_as_its_caller(api_partition):
+    path = f"{api_partition.ns}/hosts/h/drain"
+    assert (await api_partition.worker.post(path)).reason == "forbidden"
+    assert (await api_partition.caller.post(path)).body["by"] == "boss"
 
 
-async def test_the_leader_checks_the_token_of_a_heartbeat_itself(cut, monkeypatch):
-    tokens, find = cut.leader.app[APP_CONTEXT].access.tokens, TokenStore.find_token
+async def test_the_leader_checks_the_token_of_a_heartbeat_itself(api_partition, monkeypatch):
+    tokens, find = api_partition.leader.app[APP_CONTEXT].access.tokens, TokenStore.find_token
     monkeypatch.setattr(
         TokenStore, "find_token", lambda self, *args: None if self is tokens else find(self, *args)
     )
-    assert (await cut.worker.beat(cut.ns, "e1", 2)).reason == "unauthenticated"
+    assert (
+        await api_partition.worker.heartbeat(api_partition.ns, "e1", 2)
+    ).reason == "unauthenticated"
 
 
-async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(cut):
+async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_partition):
     names = [f"w{number}" for number in range(40)]
-    await cut.worker.join(cut.ns, *names)
-    owner = await cut.caller.owner(cut.ns, "a")
-    forbid_ordinary_forwarding(cut)
+    await api_partition.worker.join(api_partition.ns, *names)
+    owner = await api_partition.caller.owner(api_partition.ns, "a")
+    forbid_ordinary_forwarding(api_partition)
 
     async def beat(name):
         body = {"incarnation": f"{name}-a", "sequence": 2, "host": "h1", "address": f"{name}:1"}
-        path = f"{cut.ns}/executors/{name}/heartbeat"
-        response = await cut.worker.post(path, body, **{"X-Request-Id": name})
+        path = f"{api_partition.ns}/executors/{name}/heartbeat"
+        response = await api_partition.worker.post(path, body, **{"X-Request-Id": name})
         return response.status, response.headers["X-Request-Id"]
 
     assert await asyncio.gather(*map(beat, names)) == [(200, name) for name in names]
     for key in ("a", "%61"):  # the second takes the ordinary path, and is local too
-        found = await cut.caller.get(f"{cut.ns}/shards/{key}/owner?consistency=linearizable")
-        assert found.body["epoch"] == owner["epoch"]
+        reply = await api_partition.caller.get(
+            f"{api_partition.ns}/shards/{key}/owner?consistency=linearizable"
+        )
+        assert reply.body["epoch"] == owner["epoch"]
 
 
-async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(cut):
-    path = f"{cut.ns}/executors/e1/heartbeat"
-    assert (await cut.worker.ask("POST", path, data=b"{")).reason == "invalid"
-    assert (await cut.worker.post(path, **{HOP_HEADER: "n9"})).reason == "no_leader"
-    assert (await cut.worker.beat(cut.ns, "e1", 2, zone="new")).status == 200
-    assert (await cut.caller.get(f"{cut.ns}/executors/e1")).body["zone"] == "new"
+async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(api_partition):
+    path = f"{api_partition.ns}/executors/e1/heartbeat"
+    assert (await api_partition.worker.request("POST", path, data=b"{")).reason == "invalid"
+    assert (await api_partition.worker.post(path, **{HOP_HEADER: "n9"})).reason == "no_leader"
+    assert (
+        await api_partition.worker.heartbeat(api_partition.ns, "e1", 2, zone="new")
+    ).status == 200
+    assert (await api_partition.caller.get(f"{api_partition.ns}/executors/e1")).body[
+        "zone"
+    ] == "new"
 
 
 @pytest.mark.parametrize(
@@ -100,8 +108,8 @@ async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(cut):
         ("GET", "balance", "no_leader"),
     ],
 )
-async def test_the_link_breaks_after_a_request_was_sent(cut, method, path, reason):
-    links = cut.leader.consensus._links
+async def test_the_link_breaks_after_a_request_was_sent(api_partition, method, path, reason):
+    links = api_partition.leader.consensus._links
     receive = links.handlers["streams"]
 
     def break_link(peer, message):
@@ -111,49 +119,55 @@ async def test_the_link_breaks_after_a_request_was_sent(cut, method, path, reaso
             receive(peer, message)
 
     links.handlers["streams"] = break_link
-    response = await cut.caller.ask(method, f"{cut.ns}/{path}", {} if method == "POST" else None)
+    response = await api_partition.caller.request(
+        method, f"{api_partition.ns}/{path}", {} if method == "POST" else None
+    )
     assert response.reason == reason
     links.handlers["streams"] = receive
 
     async def is_renewed():
-        return (await cut.worker.beat(cut.ns, "e1", 2)).status == 200
+        return (await api_partition.worker.heartbeat(api_partition.ns, "e1", 2)).status == 200
 
     await until(is_renewed)
 
 
-async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(cut):
-    cut.leader.consensus.services.clear()
-    assert (await cut.caller.post(f"{cut.ns}/hosts/h/drain")).reason == "no_leader"
+async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(api_partition):
+    api_partition.leader.consensus.services.clear()
+    assert (
+        await api_partition.caller.post(f"{api_partition.ns}/hosts/h/drain")
+    ).reason == "no_leader"
 
 
-async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(cut):
+async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(api_partition):
     keys = [f"{number:0200d}" for number in range(3000)]
-    assert (await cut.caller.post(f"{cut.ns}/shards", {"keys": keys})).status == 201
-    await cut.caller.owner(cut.ns, keys[-1])
-    cut.follower.consensus._links.handlers["read_index_ack"] = lambda *_: None
-    url = f"{cut.caller.base}{cut.ns}/routing?consistency=linearizable"
+    assert (
+        await api_partition.caller.post(f"{api_partition.ns}/shards", {"keys": keys})
+    ).status == 201
+    await api_partition.caller.owner(api_partition.ns, keys[-1])
+    api_partition.follower.consensus._links.handlers["read_index_ack"] = lambda *_: None
+    url = f"{api_partition.caller.base}{api_partition.ns}/routing?consistency=linearizable"
 
     async def is_complete():
-        async with cut.caller.session.get(url) as response:
+        async with api_partition.caller.session.get(url) as response:
             return sorted(json.loads(await response.read())["owners"]) == keys
 
     await until(is_complete)
-    assert cut.leader.store.stats.responses["/v1/namespaces/{namespace}/routing", 200]
+    assert api_partition.leader.store.stats.responses["/v1/namespaces/{namespace}/routing", 200]
 
 
-async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(cut):
-    path = f"{cut.ns}/events?consistency=linearizable"
-    cursor = (await cut.caller.get(path)).body["cursor"]
-    poll = asyncio.ensure_future(cut.caller.get(f"{path}&after={cursor}&wait=50s"))
-    polls = cut.leader.app[APP_CONTEXT].polls
+async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(api_partition):
+    path = f"{api_partition.ns}/events?consistency=linearizable"
+    cursor = (await api_partition.caller.get(path)).body["cursor"]
+    poll = asyncio.ensure_future(api_partition.caller.get(f"{path}&after={cursor}&wait=50s"))
+    polls = api_partition.leader.app[APP_CONTEXT].polls
     await until(lambda: polls.count == 1)
     poll.cancel()
     await until(lambda: polls.count == 0)
 
 
-async def test_a_tls_request_is_not_sent_over_a_plaintext_link(cut):
-    assert Forwarder("n", cut.follower.consensus).streams is not None
-    assert Forwarder("n", cut.follower.consensus, is_secured=True).streams is None
+async def test_a_tls_request_is_not_sent_over_a_plaintext_link(api_partition):
+    assert Forwarder("n", api_partition.follower.consensus).streams is not None
+    assert Forwarder("n", api_partition.follower.consensus, is_secured=True).streams is None
 
 
 @pytest.mark.long
@@ -167,9 +181,9 @@ async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
         security = replace(settings.security, peer_ca=f"{tmp_path}/ca.pem", **files)
         return replace(settings, security=security)
 
-    settings = map(with_peer_tls, secured(tmp_path, 3))
+    settings = map(with_peer_tls, tls_nodes(tmp_path, 3))
     async with running(*settings) as nodes, tls_client(tmp_path) as session:
-        await settled(*nodes)
+        await wait_for_namespace(*nodes)
         follower, _, leader = sorted(nodes, key=lambda node: node.leader.is_leading)
         leader._listener._acceptor.close()
         url = f"{follower.settings.api_url}/v1/namespaces/jobs/hosts/h/drain"

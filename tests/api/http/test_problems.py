@@ -66,8 +66,8 @@ def test_retryable_errors_have_a_delay(reason: str):
     error = ApiError(reason)
     is_passing = PROBLEMS[reason].status in {429, 503, 504}
     assert ("Retry-After" in error.headers) == is_passing
-    told = msgspec.json.decode(error.encode(request_id="r", leader=None))
-    assert ("retry_after_s" in told) == is_passing
+    body = msgspec.json.decode(error.encode(request_id="r", leader=None))
+    assert ("retry_after_s" in body) == is_passing
 
 
 def test_retry_after_is_whole_seconds_rounded_up():

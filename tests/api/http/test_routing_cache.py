@@ -13,10 +13,10 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
-from tests.core.builders import NS, applied, fleet, space, start
+from tests.core.builders import NS, applied, fleet, namespace_of, start
 
 
-def a_state(*names: str, shards: int = 0) -> ClusterState:
+def build_state(*names: str, shards: int = 0) -> ClusterState:
     state = ClusterState()
     for name in names:
         state.apply(
@@ -39,7 +39,7 @@ async def table(
 
 
 async def test_identical_requests_share_the_same_bytes():
-    namespace = a_state("n").namespaces["n"]
+    namespace = build_state("n").namespaces["n"]
     cache = RoutingCache()
     first = await table(cache, namespace)
     assert await table(cache, namespace) is first
@@ -48,7 +48,7 @@ async def test_identical_requests_share_the_same_bytes():
 
 
 async def test_change_invalidates_the_cache():
-    state = a_state("n")
+    state = build_state("n")
     cache = RoutingCache()
     before = await table(cache, state.namespaces["n"])
     state.apply(DeclareShards(namespace="n", keys=("a",)))
@@ -57,26 +57,26 @@ async def test_change_invalidates_the_cache():
 
 
 async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
-    made: list[int | None] = []
+    encoded_for: list[int | None] = []
     response = routing_cache._build_response
 
     def counted(namespace: NamespaceState, cursor: str, after: int | None) -> Any:
-        made.append(after)
+        encoded_for.append(after)
         return response(namespace, cursor, after)
 
     monkeypatch.setattr(routing_cache, "_build_response", counted)
-    namespace = a_state("n").namespaces["n"]
+    namespace = build_state("n").namespaces["n"]
     cache = RoutingCache()
     for after in range(routing_cache.VARIANTS_MAX + 1):
         await table(cache, namespace, after)
     await table(cache, namespace, routing_cache.VARIANTS_MAX)
-    assert len(made) == routing_cache.VARIANTS_MAX + 1
+    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 1
     await table(cache, namespace, 0)  # the oldest was evicted
-    assert len(made) == routing_cache.VARIANTS_MAX + 2
+    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 2
 
 
 async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
-    namespace = a_state("n", shards=2).namespaces["n"]
+    namespace = build_state("n", shards=2).namespaces["n"]
     cache = RoutingCache()
     behind = [await table(cache, namespace, after) for after in range(namespace.ring.floor)]
     assert len(behind) > 1
@@ -87,7 +87,7 @@ async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
 async def test_deleted_namespaces_are_evicted():
     cache = RoutingCache()
     for number in range(NAMESPACES_MAX + 1):
-        namespace = a_state(f"n{number}").namespaces[f"n{number}"]
+        namespace = build_state(f"n{number}").namespaces[f"n{number}"]
         await table(cache, namespace)
     assert len(cache._entries) <= NAMESPACES_MAX
 
@@ -105,7 +105,7 @@ async def test_compression_happens_once_for_all(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(routing_cache, "COMPRESS_FROM_BYTES", 10)
     if is_large:
         monkeypatch.setattr(routing_cache, "OFF_LOOP_FROM_BYTES", 20)
-    namespace = a_state("n", shards=10).namespaces["n"]
+    namespace = build_state("n", shards=10).namespaces["n"]
     cache = RoutingCache()
     leaving = asyncio.ensure_future(table(cache, namespace, as_gzip=True))
     await asyncio.sleep(0)
@@ -118,16 +118,17 @@ async def test_compression_happens_once_for_all(monkeypatch: pytest.MonkeyPatch,
 
 async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
     names = [f"n{number}" for number in range(20)]
-    state = a_state(*names, shards=100)
+    state = build_state(*names, shards=100)
     size = len((await table(RoutingCache(), state.namespaces["n0"])).body)
     monkeypatch.setattr(routing_cache, "CACHE_BYTES_MAX", 5 * size)
     cache = RoutingCache()
     for name in names:
-        made = await table(cache, state.namespaces[name])
-        assert await table(cache, state.namespaces[name]) is made
-        held = [each for _, by_cursor in cache._entries.values() for each in by_cursor.values()]
+        created = await table(cache, state.namespaces[name])
+        assert await table(cache, state.namespaces[name]) is created
+        held = [entry for _, by_cursor in cache._entries.values() for entry in by_cursor.values()]
         assert (
-            sum(len(each.body) for each in held if isinstance(each, EncodedTable)) <= 5 * size + 99
+            sum(len(entry.body) for entry in held if isinstance(entry, EncodedTable))
+            <= 5 * size + 99
         )
 
 
@@ -135,8 +136,8 @@ def park(state: ClusterState, key: str) -> None:
     applied(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
 
 
-def read(made: EncodedTable, *, as_msgpack: bool = False) -> Any:
-    plain = gzip.decompress(made.body) if made.is_gzip else made.body
+def read(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
+    plain = gzip.decompress(encoded.body) if encoded.is_gzip else encoded.body
     return msgspec.msgpack.decode(plain) if as_msgpack else json.loads(plain)
 
 
@@ -149,7 +150,7 @@ async def test_sliced_table_ignores_concurrent_changes(
     state = fleet(2, 200)
     start(state, "0", "e2")
     park(state, "1")
-    at_once = read(await table(RoutingCache(), space(state)))
+    at_once = read(await table(RoutingCache(), namespace_of(state)))
     assert (len(at_once["owners"]), at_once["moving"], at_once["parked"]) == (
         199,
         {"0": "e2"},
@@ -158,16 +159,16 @@ async def test_sliced_table_ignores_concurrent_changes(
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", size)
     making = RoutingCache().get_nowait(
-        space(state), "c", RoutingCacheKey(None, as_msgpack, as_gzip)
+        namespace_of(state), "c", RoutingCacheKey(None, as_msgpack, as_gzip)
     )
     assert isinstance(making, asyncio.Task)
     for turn in range(200 // size - 2):
         await asyncio.sleep(0)
         assert not making.done()
         park(state, str(199 - turn))
-    made = await making
-    assert made.is_gzip is as_gzip
-    assert read(made, as_msgpack=as_msgpack) == at_once
+    encoded = await making
+    assert encoded.is_gzip is as_gzip
+    assert read(encoded, as_msgpack=as_msgpack) == at_once
 
 
 async def test_requests_after_a_change_share_the_next_build(
@@ -176,14 +177,14 @@ async def test_requests_after_a_change_share_the_next_build(
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", 1)
     state, cache = fleet(2, 50), RoutingCache()
-    asking = []
+    tasks = []
     for key in "01234":
         park(state, key)
-        asking.append(asyncio.ensure_future(table(cache, space(state))))
+        tasks.append(asyncio.ensure_future(table(cache, namespace_of(state))))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    first, *later = await asyncio.gather(*asking)
+    first, *later = await asyncio.gather(*tasks)
     assert read(first)["parked"] == ["0"]
     assert sorted(read(later[0])["parked"]) == [*"01234"]
-    assert {id(item) for item in later} == {id(await table(cache, space(state)))}
+    assert {id(item) for item in later} == {id(await table(cache, namespace_of(state)))}
     assert not cache._building

@@ -15,13 +15,13 @@ from packaging.specifiers import SpecifierSet
 import coordinator.api
 from coordinator.api.server.aiohttp_internals import HANDLER_NAMES, TESTED_RELEASES, FastConnection
 from coordinator.logs.fields import parse_record
-from tests.api.nodes import calling, ready, running, settings_of
+from tests.api.nodes import api_client, ready, running, settings_of
 from tests.api.raw_http import count_fast_path
 from tests.supply.lock import asked_for
 
 MODULES = [
-    importlib.import_module(found.name)
-    for found in pkgutil.walk_packages(coordinator.api.__path__, "coordinator.api.")
+    importlib.import_module(module_info.name)
+    for module_info in pkgutil.walk_packages(coordinator.api.__path__, "coordinator.api.")
 ]
 
 
@@ -36,18 +36,20 @@ def inherited_private_names(cls: type) -> set[str]:
 
 def private_names(cls: type) -> set[str]:
     nodes = list(ast.walk(ast.parse(inspect.getsource(cls))))
-    found = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    found |= {one.name for one in nodes if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
-    return {name for name in found if name.startswith("_") and not name.startswith("__")}
+    names = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    names |= {
+        node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+    return {name for name in names if name.startswith("_") and not name.startswith("__")}
 
 
 def test_one_class_uses_private_names_and_the_check_lists_them_all():
     # Ruff's SLF001 covers access from outside a subclass.
     used = {
-        cls: found
+        cls: names
         for module in MODULES
         for _, cls in inspect.getmembers(module, inspect.isclass)
-        if cls.__module__ == module.__name__ and (found := inherited_private_names(cls))
+        if cls.__module__ == module.__name__ and (names := inherited_private_names(cls))
     }
     assert used == {FastConnection: set(HANDLER_NAMES)}
 
@@ -62,7 +64,7 @@ def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release(
 
 async def serve_an_executor(monkeypatch) -> Counter[bool]:
     """Run a node through a join and a lookup; count the requests offered to the fast path."""
-    async with running(*settings_of()) as (node,), calling(node) as api:
+    async with running(*settings_of()) as (node,), api_client(node) as api:
         offered = count_fast_path(node, monkeypatch)
         await ready(api)
         ns = await api.namespace()

@@ -13,7 +13,7 @@ from coordinator.api.server import connection
 from coordinator.api.server.fast_path import PendingRequest
 from coordinator.node import Node
 from tests.api.keys import Keys
-from tests.api.nodes import Caller, calling, polling, ready, running, settings_of
+from tests.api.nodes import ApiClient, api_client, ready, running, settings_of, wait_for_polls
 from tests.api.raw_http import (
     comparable,
     count_fast_path,
@@ -27,12 +27,12 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.fixture
-def taken(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
+def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
     """Counts requests by whether the fast path took them."""
     return count_fast_path(node, monkeypatch)
 
 
-async def prepare_polls(api: Caller) -> tuple[str, str, str]:
+async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
     """Create a namespace and an executor. Return its path and both poll URLs with cursors."""
     ns = await api.namespace()
     await api.join(ns, "e1")
@@ -49,7 +49,7 @@ def via_ordinary_path(path: str) -> str:
 
 @pytest.mark.parametrize("which", ["assignments", "routing"])
 async def test_both_paths_send_the_same_304(
-    api: Caller, node: Node, taken: Counter[bool], which: str
+    api: ApiClient, node: Node, fast_path_counts: Counter[bool], which: str
 ):
     _, assigned, table = await prepare_polls(api)
     path = f"{assigned if which == 'assignments' else table}&wait=50ms"
@@ -57,12 +57,12 @@ async def test_both_paths_send_the_same_304(
     route += "routing" if which == "routing" else "executors/{executor}/assignments"
     answered = node.store.stats.responses
     before = answered[route, 304]
-    taken.clear()
+    fast_path_counts.clear()
     fast = await api.get(path, **{"X-Request-Id": "mine"})
-    assert taken == {True: 1}
+    assert fast_path_counts == {True: 1}
     assert answered[route, 304] == before + 1
     ordinary = await api.get(via_ordinary_path(path), **{"X-Request-Id": "mine"})
-    assert taken == {True: 1, False: 1}
+    assert fast_path_counts == {True: 1, False: 1}
     assert fast.status == 304
     assert comparable(fast) == comparable(ordinary)
     assert set(fast.headers) == set(ordinary.headers)
@@ -71,13 +71,13 @@ async def test_both_paths_send_the_same_304(
 
 
 async def test_change_ends_the_poll_with_a_full_response(
-    api: Caller, node: Node, taken: Counter[bool]
+    api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
     ns, assigned, table = await prepare_polls(api)
-    taken.clear()
+    fast_path_counts.clear()
     polls = [asyncio.ensure_future(api.get(f"{path}&wait=60s")) for path in (assigned, table)]
-    await polling(api, 2)
-    assert taken == {True: 2}
+    await wait_for_polls(api, 2)
+    assert fast_path_counts == {True: 2}
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     own, all_of_them = await asyncio.gather(*polls)
     assert [line["key"] for line in own.body["assignments"]] == ["a"]
@@ -99,33 +99,33 @@ async def test_change_ends_the_poll_with_a_full_response(
     ],
 )
 async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
-    api: Caller, taken: Counter[bool], query: str
+    api: ApiClient, fast_path_counts: Counter[bool], query: str
 ):
     _, _, table = await prepare_polls(api)
-    taken.clear()
+    fast_path_counts.clear()
     response = await api.get(table + query)
-    assert taken == {False: 1}
+    assert fast_path_counts == {False: 1}
     assert (response.status, response.reason) in {(304, None), (422, "invalid")}
     ordinary = await api.get(via_ordinary_path(table + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
 
 
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
-    api: Caller, taken: Counter[bool]
+    api: ApiClient, fast_path_counts: Counter[bool]
 ):
     ns, assigned, _ = await prepare_polls(api)
-    await api.beat(ns, "e1", incarnation="e1-b", joining=True)
-    taken.clear()
+    await api.heartbeat(ns, "e1", incarnation="e1-b", joining=True)
+    fast_path_counts.clear()
     assert (await api.get(f"{assigned}&wait=50ms")).reason == "incarnation_closed"
     unknown = assigned.replace("e1-a", "e1-c")
     assert (await api.get(f"{unknown}&wait=50ms")).reason == "executor_not_found"
     nameless = assigned.replace("incarnation=e1-a&", "")
     assert (await api.get(f"{nameless}&wait=50ms")).reason == "invalid"
-    assert taken == {False: 3}
+    assert fast_path_counts == {False: 3}
 
 
 async def test_fast_path_bug_is_logged_and_falls_back(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     ns, _, _ = await prepare_polls(api)
     await api.owner(ns, "7")
@@ -138,99 +138,99 @@ async def test_fast_path_bug_is_logged_and_falls_back(
         monkeypatch.setattr(node.app[FAST_PATH], name, broken)
     assert (await api.get(f"{ns}/routing?after={cursor}&wait=50ms")).status == 304
     assert (await api.get(f"{ns}/shards/7/owner", **{"X-Request-Id": "mine"})).status == 200
-    told = [item for item in caplog.records if "express_failed" in item.getMessage()]
-    assert ["request_id=mine" in item.getMessage() for item in told] == [False, True]
-    assert all(item.exc_info for item in told)
+    records = [item for item in caplog.records if "express_failed" in item.getMessage()]
+    assert ["request_id=mine" in item.getMessage() for item in records] == [False, True]
+    assert all(item.exc_info for item in records)
     assert node.app[APP_CONTEXT].polls.count == 0
 
 
-async def test_disconnect_frees_the_slot(api: Caller, node: Node):
+async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
     _, assigned, table = await prepare_polls(api)
     async with raw_connection(node) as (_, writer):
         writer.write(raw_get(f"{assigned}&wait=60s", "a"))
-        await polling(api, 1)
-    await polling(api, 0)
+        await wait_for_polls(api, 1)
+    await wait_for_polls(api, 0)
     poll = asyncio.ensure_future(api.get(f"{table}&wait=60s"))
-    await polling(api, 1)
+    await wait_for_polls(api, 1)
     poll.cancel()
-    await polling(api, 0)
+    await wait_for_polls(api, 0)
 
 
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
-    api: Caller, node: Node, taken: Counter[bool]
+    api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
     ns, _, table = await prepare_polls(api)
     await api.get(f"{ns}/routing", Host="127.0.0.1")  # the fast path needs a known Host
-    taken.clear()
+    fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
         writer.write(raw_get(f"{table}&wait=60s", "a"))
-        await polling(api, 1)
-        assert taken == {True: 1}
+        await wait_for_polls(api, 1)
+        assert fast_path_counts == {True: 1}
         writer.write(raw_get(f"{ns}/routing", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
-        await polling(api, 1)  # now on the ordinary path
+        await wait_for_polls(api, 1)  # now on the ordinary path
         await api.post(f"{ns}/shards", {"keys": ["a"]})
         assert await read_request_ids(reader, 2) == ["a", "b"]
         await api.owner(ns, "a")  # or its assignment would end the next poll
         cursor = (await api.get(f"{ns}/routing")).body["cursor"]
         writer.write(raw_get(f"{ns}/routing?after={cursor}&wait=60s", "c"))
-        await polling(api, 1)
+        await wait_for_polls(api, 1)
         writer.write(raw_get(f"{ns}/routing", "d"))
         await writer.drain()
-    await polling(api, 0)
+    await wait_for_polls(api, 0)
 
 
 async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.15)
-    async with running(*settings_of()) as (node,), calling(node) as api:
+    async with running(*settings_of()) as (node,), api_client(node) as api:
         await ready(api)
         _, _, table = await prepare_polls(api)
-        taken = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{table}&wait=1s", "a").replace(b"127.0.0.1", host_of(node)))
             assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 304 ")
-            assert taken == {True: 1}
+            assert fast_path_counts == {True: 1}
             async with asyncio.timeout(20):
                 assert await reader.read() == b"", "and then it is idle"
 
 
 def host_of(node: Node) -> bytes:
-    """Return the Host header that a `Caller` sends, which the node has already accepted."""
+    """Return the Host header that a `ApiClient` sends, which the node has already accepted."""
     host, port = node.settings.api_address
     return f"{host}:{port}".encode()
 
 
 async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
     few = "[limits]\nwatch_waiters = 1"
-    async with running(*settings_of(extra=few)) as (node,), calling(node) as api:
+    async with running(*settings_of(extra=few)) as (node,), api_client(node) as api:
         await ready(api)
         _, assigned, table = await prepare_polls(api)
-        taken = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path(node, monkeypatch)
         poll = asyncio.ensure_future(api.get(f"{assigned}&wait=60s"))
-        await polling(api, 1)
-        assert taken == {True: 1}
+        await wait_for_polls(api, 1)
+        assert fast_path_counts == {True: 1}
         assert (await api.get(f"{table}&wait=60s")).reason == "too_many_waiters"
         poll.cancel()
-        await polling(api, 0)
+        await wait_for_polls(api, 0)
 
 
 async def test_revoked_token_gets_401_when_the_poll_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     keys = Keys(tmp_path, router={"role": "router"}, boss={"role": "operator"})
-    async with running(*settings_of(extra=keys.settings)) as (node,), calling(node) as api:
+    async with running(*settings_of(extra=keys.settings)) as (node,), api_client(node) as api:
         api.session.headers.update(keys.bearer("boss"))
         await ready(api)
         ns, _, table = await prepare_polls(api)
-        taken = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path(node, monkeypatch)
         until_over = asyncio.ensure_future(api.get(f"{table}&wait=2s", **keys.bearer("router")))
         until_news = asyncio.ensure_future(api.get(f"{table}&wait=60s", **keys.bearer("router")))
-        await polling(api, 2)
-        assert taken == {True: 2}
-        keys.withdraw("router")
+        await wait_for_polls(api, 2)
+        assert fast_path_counts == {True: 2}
+        keys.revoke("router")
         node.reload()
         assert (await until_over).status == 401
         await api.post(f"{ns}/shards", {"keys": ["a"]})
@@ -238,11 +238,11 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
 
 
 async def test_shutdown_ends_polls_with_503():
-    async with running(*settings_of()) as (node,), calling(node) as api:
+    async with running(*settings_of()) as (node,), api_client(node) as api:
         await ready(api)
         _, assigned, table = await prepare_polls(api)
         polls = [asyncio.ensure_future(api.get(f"{path}&wait=60s")) for path in (assigned, table)]
-        await polling(api, 2)
+        await wait_for_polls(api, 2)
         await node.stop()
         responses = await asyncio.gather(*polls)
         assert {(response.status, response.reason) for response in responses} == {
@@ -253,7 +253,7 @@ async def test_shutdown_ends_polls_with_503():
 @pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
 @pytest.mark.parametrize("coding", ["identity", "gzip"])
 async def test_both_paths_send_the_same_changes(
-    api: Caller, taken: Counter[bool], accept: str, coding: str
+    api: ApiClient, fast_path_counts: Counter[bool], accept: str, coding: str
 ):
     ns, assigned, table = await prepare_polls(api)
     keys = [f"shard-{number}" for number in range(100)]
@@ -261,40 +261,40 @@ async def test_both_paths_send_the_same_changes(
     await api.owner(ns, keys[-1])
     headers = {"Accept": accept, "Accept-Encoding": coding}
     for path in (assigned, table):
-        taken.clear()
+        fast_path_counts.clear()
         fast = await api.get(f"{path}&wait=5s", **headers)
         ordinary = await api.get(via_ordinary_path(f"{path}&wait=5s"), **headers)
-        assert taken == {True: 1, False: 1}
+        assert fast_path_counts == {True: 1, False: 1}
         assert "shard-99" in str(fast.body)
         assert comparable(fast) == comparable(ordinary)
 
 
 async def test_pending_requests_are_freed_without_garbage_collection(
-    api: Caller, taken: Counter[bool]
+    api: ApiClient, fast_path_counts: Counter[bool]
 ):
     ns, _, table = await prepare_polls(api)
-    taken.clear()
+    fast_path_counts.clear()
     gc.collect()
     gc.disable()
     try:
-        await api.beat(ns, "e1")
+        await api.heartbeat(ns, "e1")
         await api.get(f"{table}&wait=10ms")
-        assert taken == {True: 2}
+        assert fast_path_counts == {True: 2}
         assert not [item for item in gc.get_objects(0) if type(item) is PendingRequest]
     finally:
         gc.enable()
 
 
-async def test_idle_connection_does_not_keep_its_last_response(api: Caller):
+async def test_idle_connection_does_not_keep_its_last_response(api: ApiClient):
     ns = await api.namespace()
-    told = (await api.get(ns)).raw
+    raw = (await api.get(ns)).raw
     assert not [
-        item for item in gc.get_objects() if type(item) is web.Response and item.body == told
+        item for item in gc.get_objects() if type(item) is web.Response and item.body == raw
     ]
 
 
 async def test_all_routers_are_answered_before_any_polls_again(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("coordinator.store.watches.WOKEN_MAX", 1)
     ns, _, table = await prepare_polls(api)
@@ -309,7 +309,7 @@ async def test_all_routers_are_answered_before_any_polls_again(
                 order.extend(await read_request_ids(reader, 1))
 
     routers = asyncio.gather(*[router(stays=number > 0) for number in range(6)])
-    await polling(api, 6)
+    await wait_for_polls(api, 6)
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await routers
     assert order == ["first"] * 6 + ["again"] * 5

@@ -15,7 +15,7 @@ from coordinator.api.handlers import executors
 from coordinator.consensus import Confirmation
 from coordinator.node import Node
 from tests.api.keys import Keys
-from tests.api.nodes import Answer, Caller, calling, ready, running, settings_of
+from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
 from tests.api.raw_http import (
     comparable,
     count_fast_path,
@@ -30,12 +30,12 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.fixture
-def taken(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
+def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
     """Counts requests by whether the fast path took them."""
     return count_fast_path(node, monkeypatch)
 
 
-async def owned(api: Caller) -> str:
+async def create_owned_shard(api: ApiClient) -> str:
     ns = await api.namespace()
     await api.join(ns, "e1")
     await until(lambda: _is_owned(api, ns))
@@ -43,46 +43,48 @@ async def owned(api: Caller) -> str:
     return ns
 
 
-async def _is_owned(api: Caller, ns: str) -> bool:
+async def _is_owned(api: ApiClient, ns: str) -> bool:
     return (await api.get(f"{ns}/shards/7/owner")).status == 200
 
 
 @pytest.mark.parametrize("query", ["", "?consistency=local", "?consistency=linearizable"])
-async def test_both_paths_return_the_same_owner(api: Caller, taken: Counter[bool], query: str):
-    ns = await owned(api)
-    taken.clear()
+async def test_both_paths_return_the_same_owner(
+    api: ApiClient, fast_path_counts: Counter[bool], query: str
+):
+    ns = await create_owned_shard(api)
+    fast_path_counts.clear()
     fast = await api.get(f"{ns}/shards/7/owner{query}")
-    assert taken == {True: 1}
+    assert fast_path_counts == {True: 1}
     ordinary = await api.get(f"{escaped(f'{ns}/shards/7/owner')}{query}")
-    assert taken == {True: 1, False: 1}
+    assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert set(fast.headers) == set(ordinary.headers)
 
 
 @pytest.mark.parametrize("media", ["application/json", "application/msgpack"])
 async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
-    api: Caller, node: Node, taken: Counter[bool], media: str
+    api: ApiClient, node: Node, fast_path_counts: Counter[bool], media: str
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     encode = msgspec.json.encode if media == "application/json" else msgspec.msgpack.encode
     path = f"{ns}/executors/e1/heartbeat"
     headers = {"Content-Type": media, "Accept": media, "X-Request-Id": "mine"}
     epoch = (await api.owner(ns, "7"))["epoch"]
 
-    async def beat(sequence: int, path: str) -> Answer:
+    async def raw_heartbeat(sequence: int, path: str) -> ApiResponse:
         body = {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
         body["shards"] = {"7": {"epoch": epoch, "load": 0.5}}
-        return await api.ask("POST", path, data=encode(body), headers=headers)
+        return await api.request("POST", path, data=encode(body), headers=headers)
 
     route = "/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
-    meters, heard = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
-    before = meters.responses[route, 200], heard["ok"]
-    taken.clear()
-    fast = await beat(2, path)
-    assert taken == {True: 1}
-    assert (meters.responses[route, 200], heard["ok"]) == (before[0] + 1, before[1] + 1)
-    ordinary = await beat(3, escaped(path))
-    assert taken == {True: 1, False: 1}
+    meters, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
+    before = meters.responses[route, 200], heartbeat_counts["ok"]
+    fast_path_counts.clear()
+    fast = await raw_heartbeat(2, path)
+    assert fast_path_counts == {True: 1}
+    assert (meters.responses[route, 200], heartbeat_counts["ok"]) == (before[0] + 1, before[1] + 1)
+    ordinary = await raw_heartbeat(3, escaped(path))
+    assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
     view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
@@ -90,17 +92,21 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     assert view[1].loads.smoothed("7") == 0.5
 
 
-async def test_commits_and_errors_fall_back_with_their_body(api: Caller, taken: Counter[bool]):
+async def test_commits_and_errors_fall_back_with_their_body(
+    api: ApiClient, fast_path_counts: Counter[bool]
+):
     ns = await api.namespace()
-    joined = await api.beat(ns, "e1")
-    assert (joined.status, taken[True]) == (200, 0), "who joins waits for one round, not for two"
-    moved = await api.beat(ns, "e1", 2, joining=False, address="elsewhere:1")
-    assert (moved.status, taken[True]) == (200, 1), "it was taken, and then handed on"
-    told = await api.get(f"{ns}/executors/e1")
-    assert told.body["address"] == "elsewhere:1"
-    assert (await api.beat(ns, "e1", 1)).reason == "stale_sequence"
-    assert (await api.beat(ns, "e1", 3, capacity=-1)).reason == "invalid"
-    assert (await api.beat(ns, "e1", 3, incarnation="other", joining=False)).status == 409
+    joined = await api.heartbeat(ns, "e1")
+    assert (joined.status, fast_path_counts[True]) == (200, 0), (
+        "who joins waits for one round, not for two"
+    )
+    moved = await api.heartbeat(ns, "e1", 2, joining=False, address="elsewhere:1")
+    assert (moved.status, fast_path_counts[True]) == (200, 1), "it was taken, and then handed on"
+    response = await api.get(f"{ns}/executors/e1")
+    assert response.body["address"] == "elsewhere:1"
+    assert (await api.heartbeat(ns, "e1", 1)).reason == "stale_sequence"
+    assert (await api.heartbeat(ns, "e1", 3, capacity=-1)).reason == "invalid"
+    assert (await api.heartbeat(ns, "e1", 3, incarnation="other", joining=False)).status == 409
     assert (await api.get(f"{ns}/shards/%00/owner")).reason == "invalid"
     assert (await api.get(f"{ns}/shards/7/owner?creat=true")).reason == "invalid"
     assert (await api.get("/v1/namespaces/nowhere/shards/7/owner")).status == 404
@@ -116,18 +122,18 @@ async def test_commits_and_errors_fall_back_with_their_body(api: Caller, taken: 
     ],
 )
 async def test_unsupported_headers_use_the_ordinary_path(
-    api: Caller, taken: Counter[bool], header: dict[str, str]
+    api: ApiClient, fast_path_counts: Counter[bool], header: dict[str, str]
 ):
-    ns = await owned(api)
-    taken.clear()
+    ns = await create_owned_shard(api)
+    fast_path_counts.clear()
     await api.get(f"{ns}/shards/7/owner", **header)
-    assert taken == {False: 1}
+    assert fast_path_counts == {False: 1}
 
 
 # Ordering on one connection
 
 
-def beat(ns: str, sequence: int, name: str) -> bytes:
+def raw_heartbeat(ns: str, sequence: int, name: str) -> bytes:
     body = json.dumps(
         {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
     )
@@ -142,14 +148,16 @@ class DelayedConfirmations:
     """Delays the fast path's leadership confirmations until the test releases them."""
 
     def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked: list[Callable[[], None]] = []
+        self.pending: list[Callable[[], None]] = []
         self.forgotten = 0
         when_confirmed = node.consensus.when_confirmed
 
-        def held(told: Any, **named: float) -> Confirmation:
+        def held(callback: Any, **named: float) -> Confirmation:
             if "timeout_s" in named:  # the ordinary path
-                return when_confirmed(told, **named)
-            confirmation = when_confirmed(lambda found: self.asked.append(lambda: told(found)))
+                return when_confirmed(callback, **named)
+            confirmation = when_confirmed(
+                lambda result: self.pending.append(lambda: callback(result))
+            )
             forget = confirmation.forget
 
             class Forgotten:
@@ -163,39 +171,46 @@ class DelayedConfirmations:
 
     async def release(self) -> None:
         await until(self._first)
-        self.asked.pop(0)()
+        self.pending.pop(0)()
 
     async def _first(self) -> bool:
-        return bool(self.asked)
+        return bool(self.pending)
 
 
-async def test_pipelined_responses_keep_their_order(api: Caller, node: Node):
-    ns = await owned(api)
+async def test_pipelined_responses_keep_their_order(api: ApiClient, node: Node):
+    ns = await create_owned_shard(api)
     owner, other = f"{ns}/shards/7/owner", escaped(f"{ns}/shards/7/owner")
     async with raw_connection(node) as (reader, writer):
         writer.write(
-            beat(ns, 2, "a") + raw_get(owner, "b") + raw_get(other, "c") + beat(ns, 3, "d")
+            raw_heartbeat(ns, 2, "a")
+            + raw_get(owner, "b")
+            + raw_get(other, "c")
+            + raw_heartbeat(ns, 3, "d")
         )
         assert await read_request_ids(reader, 4) == ["a", "b", "c", "d"]
-        for number, sent in enumerate((beat(ns, 4, "e"), raw_get(other, "f"), raw_get(owner, "g"))):
+        for number, sent in enumerate(
+            (raw_heartbeat(ns, 4, "e"), raw_get(other, "f"), raw_get(owner, "g"))
+        ):
             writer.write(sent)
             await writer.drain()
             if number == 1:
                 await asyncio.sleep(0)
         assert await read_request_ids(reader, 3) == ["e", "f", "g"]
-        whole = beat(ns, 5, "h") + raw_get(owner, "i")
-        for at in range(0, len(whole), 50):  # headers and bodies in pieces
-            writer.write(whole[at : at + 50])
+        content = raw_heartbeat(ns, 5, "h") + raw_get(owner, "i")
+        for at in range(0, len(content), 50):  # headers and bodies in pieces
+            writer.write(content[at : at + 50])
             await asyncio.sleep(0)
         assert await read_request_ids(reader, 2) == ["h", "i"]
 
 
-async def test_request_with_a_cached_header_falls_back_with_its_own_body(api: Caller, node: Node):
-    ns = await owned(api)
+async def test_request_with_a_cached_header_falls_back_with_its_own_body(
+    api: ApiClient, node: Node
+):
+    ns = await create_owned_shard(api)
     async with raw_connection(node) as (reader, writer):
         for number in range(40):  # more than aiohttp's limit of queued requests
             for sequence in (2, 3):  # the first needs a commit, the second fills the cache
-                sent = beat(ns, 1_000 * number + sequence, "same")
+                sent = raw_heartbeat(ns, 1_000 * number + sequence, "same")
                 writer.write(sent.replace(b"e1:1", b"e:%02d" % number))
                 assert await read_request_ids(reader, 1) == ["same"]
             assert (await api.get(f"{ns}/executors/e1")).body["address"] == f"e:{number:02}"
@@ -206,7 +221,7 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(api: Ca
     [(2, 2.0, 0.02), (1, 0.32, 0.01), (1, 2.0, 0.0625), (1, 10.0, 0.064)],
 )
 async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
-    api: Caller,
+    api: ApiClient,
     node: Node,
     monkeypatch: pytest.MonkeyPatch,
     *,
@@ -214,21 +229,21 @@ async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     interval_s: float,
     patience_s: float,
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
-    assert (await api.ask("PATCH", ns, {"policy": policy})).status == 200
+    assert (await api.request("PATCH", ns, {"policy": policy})).status == 200
     monkeypatch.setattr(executors, "LARGE_FLEET", large)
     path = {"namespace": ns.rpartition("/")[2], "executor": "e1"}
     assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(patience_s)
 
 
 async def test_request_behind_a_pending_one_waits_its_turn(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     held = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (reader, writer):
-        writer.write(beat(ns, 2, "a"))
+        writer.write(raw_heartbeat(ns, 2, "a"))
         await until(held._first)
         writer.write(raw_get(f"{ns}/shards/7/owner", "b"))
         await writer.drain()
@@ -238,29 +253,29 @@ async def test_request_behind_a_pending_one_waits_its_turn(
 
 
 async def test_lease_is_not_renewed_before_leadership_is_confirmed(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
     assert view is not None
     held = DelayedConfirmations(node, monkeypatch)
-    heard = dict(view[1].reports.sequences)
+    sequences = dict(view[1].reports.sequences)
     async with raw_connection(node) as (reader, writer):
-        writer.write(beat(ns, 2, "a"))
+        writer.write(raw_heartbeat(ns, 2, "a"))
         await until(held._first)
-        assert dict(view[1].reports.sequences) == heard
+        assert dict(view[1].reports.sequences) == sequences
         await held.release()
         assert await read_request_ids(reader, 1) == ["a"]
     assert view[1].reports.sequences["e1", "e1-a"] == 2
 
 
 async def test_disconnect_cancels_the_pending_confirmation(
-    api: Caller, node: Node, monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     held = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (_, writer):
-        writer.write(beat(ns, 2, "a"))
+        writer.write(raw_heartbeat(ns, 2, "a"))
         await until(held._first)
 
     async def is_forgotten() -> bool:
@@ -273,14 +288,14 @@ async def test_disconnect_cancels_the_pending_confirmation(
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["usual", "has to be committed"])
 async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyPatch, address: str):
     limits = "[limits]\nshutdown_timeout_s = 60"  # longer than the read timeout
-    async with running(*settings_of(extra=limits)) as (node,), calling(node) as caller:
+    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
-        ns = await owned(caller)
+        ns = await create_owned_shard(caller)
         held = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))  # its Host is known from then on
             assert await read_request_ids(reader, 1) == ["first"]
-            writer.write(beat(ns, 2, "a").replace(b"e1:1", address.encode()))
+            writer.write(raw_heartbeat(ns, 2, "a").replace(b"e1:1", address.encode()))
             await until(held._first)
             stopping = asyncio.create_task(node._listener.stop())
             await asyncio.sleep(0.05)
@@ -294,21 +309,21 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
     monkeypatch: pytest.MonkeyPatch,
 ):
     limits = "[limits]\nshutdown_timeout_s = 60"
-    async with running(*settings_of(extra=limits)) as (node,), calling(node) as caller:
+    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
-        ns = await owned(caller)
+        ns = await create_owned_shard(caller)
         held = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))
             assert await read_request_ids(reader, 1) == ["first"]
-            writer.write(beat(ns, 2, "a") + beat(ns, 3, "b")[:20])
+            writer.write(raw_heartbeat(ns, 2, "a") + raw_heartbeat(ns, 3, "b")[:20])
             await until(held._first)
             stopping = asyncio.create_task(node.stop())
             await asyncio.sleep(0.05)
             await held.release()
-            told = await asyncio.wait_for(reader.read(), 20)
-            assert told.startswith(b"HTTP/1.1 503 ")
-            assert told.count(b"HTTP/1.1") == 1
+            response = await asyncio.wait_for(reader.read(), 20)
+            assert response.startswith(b"HTTP/1.1 503 ")
+            assert response.count(b"HTTP/1.1") == 1
             await asyncio.wait_for(stopping, 20)
 
 
@@ -325,18 +340,18 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
         narrow={"role": "router", "namespaces": ["other"]},
         boss={"role": "operator"},
     )
-    async with running(*settings_of(extra=keys.settings)) as (node,), calling(node) as caller:
+    async with running(*settings_of(extra=keys.settings)) as (node,), api_client(node) as caller:
         caller.session.headers.update(keys.bearer("boss"))
         await ready(caller)
-        ns = await owned(caller)
+        ns = await create_owned_shard(caller)
         path = f"{ns}/shards/7/owner"
-        taken = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path(node, monkeypatch)
         turned_away = node.store.stats.rejected
 
         async def asked(**headers: str) -> tuple[int, bool]:
-            taken.clear()
+            fast_path_counts.clear()
             response = await caller.get(path, **headers)
-            return response.status, taken[True] == 1
+            return response.status, fast_path_counts[True] == 1
 
         assert await asked(**keys.bearer("router")) == (200, True)
         assert await asked(**keys.bearer("slow")) == (200, False)
@@ -347,7 +362,7 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
         assert turned_away["unknown_credential"] == 2
         response = await caller.get(path, **keys.bearer("router"))
         assert response.headers["X-Cluster-Id"]
-        keys.withdraw("router")
+        keys.revoke("router")
         node.reload()
 
         async def is_unknown() -> bool:
@@ -357,15 +372,15 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
 
 
 async def test_many_assignments_fall_back_with_the_same_response(
-    api: Caller, taken: Counter[bool], monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, fast_path_counts: Counter[bool], monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await owned(api)
+    ns = await create_owned_shard(api)
     await api.owner(ns, "8")
     path = f"{ns}/executors/e1/assignments?incarnation=e1-a"
-    taken.clear()
+    fast_path_counts.clear()
     fast = await api.get(path)
     monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 1)
     deferred = await api.get(path)
-    assert taken == {True: 1, False: 1}
+    assert fast_path_counts == {True: 1, False: 1}
     assert [entry["key"] for entry in deferred.body["assignments"]] == ["7", "8"]
     assert comparable(fast) == comparable(deferred)

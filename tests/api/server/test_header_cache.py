@@ -26,7 +26,7 @@ def post(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes:
     return header % (length, token) + body
 
 
-def found(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], int]:
+def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], int]:
     """Return the requests before the first error, and how many of them skipped the parser."""
     seen: list[tuple[Any, Payload]] = []
 
@@ -37,16 +37,16 @@ def found(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], in
 
     handler = web.RequestHandler(web.Server(asyncio.sleep), loop=asyncio.get_running_loop())
     parser = InterceptingParser(handler._parser, takes) if is_intercepted else handler._parser
-    told: list[object] = []
+    parsed: list[object] = []
     for number, data in enumerate(reads):
         try:
             seen.extend(parser.feed_data(data)[0])
         except HttpProcessingError:
-            told.append(number)
+            parsed.append(number)
             break
     handler.force_close()
-    told += [(m.path, m.headers.getall("Authorization", []), p.read_nowait()) for m, p in seen]
-    return told, sum(isinstance(payload, RepeatedRequest) for _, payload in seen)
+    parsed += [(m.path, m.headers.getall("Authorization", []), p.read_nowait()) for m, p in seen]
+    return parsed, sum(isinstance(payload, RepeatedRequest) for _, payload in seen)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,10 @@ def found(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], in
     ],
 )
 async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], unparsed: int):
-    assert found(reads, is_intercepted=True) == (found(reads, is_intercepted=False)[0], unparsed)
+    assert parse_reads(reads, is_intercepted=True) == (
+        parse_reads(reads, is_intercepted=False)[0],
+        unparsed,
+    )
 
 
 async def test_split_and_nested_requests_match_the_parser():
@@ -89,7 +92,7 @@ async def test_split_and_nested_requests_match_the_parser():
         starts = [at for at in range(len(stream)) if stream.startswith(b"POST", at)]
         cuts = {0, len(stream), *rng.sample(starts, 7), *rng.sample(range(len(stream)), 2)}
         reads = [stream[first:last] for first, last in pairwise(sorted(cuts))]
-        told, count = found(reads, is_intercepted=True)
-        assert told == found(reads, is_intercepted=False)[0], reads
+        parsed, count = parse_reads(reads, is_intercepted=True)
+        assert parsed == parse_reads(reads, is_intercepted=False)[0], reads
         unparsed += count
     assert unparsed > 500

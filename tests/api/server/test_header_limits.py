@@ -9,14 +9,14 @@ import pytest
 import uvloop
 
 from coordinator.api.server.connection import HEADER_BYTES_MAX
-from tests.api.nodes import calling, ready, running, settings_of
+from tests.api.nodes import api_client, ready, running, settings_of
 from tests.api.raw_http import escaped, raw_connection, raw_get, read_request_ids
 
 
 @contextlib.asynccontextmanager
 async def connected(header_timeout_s: float):
     settings = settings_of(extra=f"[limits]\nheader_timeout_s = {header_timeout_s}")
-    async with running(*settings) as (node,), calling(node) as api:
+    async with running(*settings) as (node,), api_client(node) as api:
         await ready(api)
         ns = await api.namespace()
         await api.join(ns, "e1")

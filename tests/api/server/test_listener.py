@@ -161,9 +161,9 @@ def test_connection_can_be_aborted_at_every_stage(new_loop, turns, has_tls):
         await until(lambda: listener.count == 1)
         for _ in range(turns):
             await asyncio.sleep(0)
-        (place,) = listener._slots
-        place.abort()
-        listener.on_closed(place)
+        (slot,) = listener._slots
+        slot.abort()
+        listener.on_closed(slot)
         assert listener.count == 0
         assert await asyncio.wait_for(received(caller), 20) == b""
         caller.close()

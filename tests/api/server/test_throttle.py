@@ -28,8 +28,8 @@ def test_connections_are_paced_newest_first():
     add_strikes(throttle, "a", STRIKES_MAX + 1)
     assert throttle.next_at is None
     assert throttle.admit("a", 0.0, "first")
-    for one in ("oldest", "older", "newest"):
-        assert not throttle.admit("a", 0.05, one)
+    for name in ("oldest", "older", "newest"):
+        assert not throttle.admit("a", 0.05, name)
     assert throttle.next_at == pytest.approx(0.1)
     assert throttle.due(0.09) is None
     assert throttle.due(0.1) == "newest"

@@ -132,8 +132,8 @@ def test_the_snapshot_store_implements_the_serializer_interface():
 
 
 def test_the_callback_transport_implements_the_transport_interface():
-    asked = set(re.findall(r"self\.__transport\.(\w+)", inspect.getsource(SyncObj)))
-    assert asked <= set(dir(CallbackTransport))
+    called = set(re.findall(r"self\.__transport\.(\w+)", inspect.getsource(SyncObj)))
+    assert called <= set(dir(CallbackTransport))
     assert issubclass(CallbackTransport, Transport)
 
 

@@ -44,10 +44,10 @@ def test_random_bytes_are_malformed_or_a_message(data):
 
 @given(st.data())
 def test_a_cut_message_is_malformed(data):
-    whole = pack(APPEND)
-    cut = data.draw(st.integers(0, len(whole) - 1))
+    content = pack(APPEND)
+    cut = data.draw(st.integers(0, len(content) - 1))
     with pytest.raises(Malformed):
-        decode_message(whole[:cut])
+        decode_message(content[:cut])
 
 
 class Exploit:

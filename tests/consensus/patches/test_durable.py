@@ -11,8 +11,8 @@ from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, PowerCut, SimDisk
 
 
-def asked_for_a_vote(harness, peer="n2", term=5):
-    harness.hear(peer, "request_vote", term=term, last_log_index=9, last_log_term=4, stamp=term)
+def request_vote(harness, peer="n2", term=5):
+    harness.receive(peer, "request_vote", term=term, last_log_index=9, last_log_term=4, stamp=term)
 
 
 def votes(harness):
@@ -20,7 +20,7 @@ def votes(harness):
     return [message["term"] for message in harness.sent(kind="response_vote")]
 
 
-def kept(disk):
+def stored_entries(disk):
     return [(index, term) for _, index, term in disk.load().entries]
 
 
@@ -31,7 +31,7 @@ def test_a_vote_is_synced_before_it_is_sent():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.step()
-    asked_for_a_vote(harness)
+    request_vote(harness)
     assert disk.term_and_vote == (0, None)
     assert votes(harness) == [5]
     assert disk.term_and_vote == (5, "n2")
@@ -40,20 +40,20 @@ def test_a_vote_is_synced_before_it_is_sent():
 def test_a_restarted_node_gives_no_second_vote_in_a_term():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
-    asked_for_a_vote(harness)
+    request_vote(harness)
     assert votes(harness) == [5]
     again = Harness(disk=disk)
-    asked_for_a_vote(again, "n3")
+    request_vote(again, "n3")
     assert votes(again) == []
 
 
 def test_without_durable_a_restarted_node_votes_twice():
     disk = SimDisk("n1")
     harness = Harness("durable", disk=disk)
-    asked_for_a_vote(harness)
+    request_vote(harness)
     assert votes(harness) == [5]
     again = Harness("durable", disk=disk)
-    asked_for_a_vote(again, "n3")
+    request_vote(again, "n3")
     assert votes(again) == [5]
 
 
@@ -90,7 +90,7 @@ def test_a_conflict_cuts_the_end_on_disk_as_well():
     harness.step()
     harness.follow(term=4, leader="n3", entries=[entry(3, 4)], prev=(2, 3))
     harness.step()
-    assert kept(disk) == harness.log() == [(1, 0), (2, 3), (3, 4)]
+    assert stored_entries(disk) == harness.log() == [(1, 0), (2, 3), (3, 4)]
 
 
 def test_only_a_leaders_appends_are_sent_before_the_sync():
@@ -126,9 +126,9 @@ def test_a_leader_counts_itself_only_for_synced_entries():
     harness.propose(b"x")
     harness.step()
     harness.acknowledge("n2")  # it arrived there, early
-    harness.pass_s(0.3)
+    harness.advance(0.3)
     assert harness.engine.commit_index == committed
-    assert harness.answers == []
+    assert harness.results == []
 
 
 def test_votes_and_new_terms_are_never_sent_before_the_sync():
@@ -137,7 +137,7 @@ def test_votes_and_new_terms_are_never_sent_before_the_sync():
     early = []
     harness.raft.send_early = early.append
     harness.step()
-    asked_for_a_vote(harness)
+    request_vote(harness)
     assert votes(harness) == [5]
     harness.follow(term=6, entries=[entry(2, 6)])
     harness.step()
@@ -155,7 +155,7 @@ def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
     harness.raft.send_early = lambda outbox: stored_terms.extend(
         disk.term_and_vote[0] for _ in outbox
     )
-    harness.pass_s(1.5)
+    harness.advance(1.5)
     harness.propose()
     harness.step()
     assert set(stored_terms) == {harness.engine.term}
@@ -164,7 +164,7 @@ def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
 # Restart.
 
 
-def led(disk, count=30, **settings):
+def run_leader(disk, count=30, **settings):
     """Run a member that leads, writes and compacts."""
     harness = Harness(disk=disk, **settings)
     harness.lead()
@@ -178,7 +178,7 @@ def led(disk, count=30, **settings):
 
 def test_state_comes_from_the_snapshot_and_the_rest_from_the_log():
     disk = SimDisk("n1")
-    harness = led(disk, compaction_min_entries=10)
+    harness = run_leader(disk, compaction_min_entries=10)
     covered = harness.raft.snapshots.index
     assert covered > 10
     assert harness.log()[0][0] < covered
@@ -193,23 +193,23 @@ def test_state_comes_from_the_snapshot_and_the_rest_from_the_log():
 
 def test_a_restarted_node_keeps_compacting():
     disk = SimDisk("n1")
-    for life in range(4):
-        harness = led(disk, compaction_min_entries=10)
-        assert len(harness.machine.values) == 30 * (life + 1)
+    for number in range(4):
+        harness = run_leader(disk, compaction_min_entries=10)
+        assert len(harness.machine.values) == 30 * (number + 1)
         assert len(disk.entries) < 40
         assert len({of for of, _ in disk.chunks}) <= 2
 
 
 def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     disk = SimDisk("n1")
-    giver = led(SimDisk("n2"), compaction_min_entries=10)
+    giver = run_leader(SimDisk("n2"), compaction_min_entries=10)
     encoded = bytes(giver.raft.snapshots._encoded)
     harness = Harness(disk=disk)
     harness.follow(term=1)
     harness.step()
     harness.sent()
     for data, is_first, is_last in ((encoded, True, False), (b"", False, True)):
-        harness.hear(
+        harness.receive(
             "n2",
             "append_entries",
             term=1,
@@ -276,8 +276,8 @@ def test_a_journal_that_was_admitted_needs_no_quarantine_and_an_empty_one_does()
     harness = Harness(disk=disk, admitted=False)
     assert harness.raft.is_quarantined
     harness.step()
-    (asked, *_) = harness.sent("n2", "rejoin")
-    found(harness, asked["nonce"])
+    (request, *_) = harness.sent("n2", "rejoin")
+    receive_proceed(harness, request["nonce"])
     assert not harness.raft.is_quarantined
     harness.step()
     again = Harness(disk=disk, admitted=False, seed=2)
@@ -286,22 +286,22 @@ def test_a_journal_that_was_admitted_needs_no_quarantine_and_an_empty_one_does()
     assert Harness(disk=disk, admitted=False, seed=3).raft.is_quarantined
 
 
-def found(harness, nonce):
+def receive_proceed(harness, nonce):
     nonces = {"n1": nonce, "n2": "a" * 16, "n3": "b" * 16}
-    harness.hear("n2", "proceed", nonces=nonces, stamp=0)
+    harness.receive("n2", "proceed", nonces=nonces, stamp=0)
 
 
 def test_an_interrupted_bootstrap_resumes_after_a_full_restart():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
     harness.step()
-    (asked, *_) = harness.sent("n2", "rejoin")
+    (request, *_) = harness.sent("n2", "rejoin")
     # n2 listed this node as a founder, but all were killed before it was informed.
     again = Harness(disk=disk, admitted=False, seed=2)
     again.step()
     (asked_again, *_) = again.sent("n2", "rejoin")
-    assert asked_again["nonce"] == asked["nonce"]
-    found(again, asked["nonce"])
+    assert asked_again["nonce"] == request["nonce"]
+    receive_proceed(again, request["nonce"])
     assert not again.raft.is_quarantined
 
 
@@ -309,21 +309,21 @@ def test_a_restarted_founder_resends_the_founder_list():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
     harness.step()
-    (asked, *_) = harness.sent("n2", "rejoin")
-    found(harness, asked["nonce"])
+    (request, *_) = harness.sent("n2", "rejoin")
+    receive_proceed(harness, request["nonce"])
     harness.step()
     again = Harness(disk=disk, admitted=False, seed=2)
-    again.hear("n3", "rejoin", nonce="b" * 16, views={}, stamp=0)
+    again.receive("n3", "rejoin", nonce="b" * 16, views={}, stamp=0)
     again.step()
     (passed,) = again.sent("n3", "proceed")
-    assert passed["nonces"]["n1"] == asked["nonce"]
+    assert passed["nonces"]["n1"] == request["nonce"]
 
 
 def test_a_journal_that_was_still_waiting_waits_again():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
     for peer in ("n2", "n3"):
-        harness.hear(
+        harness.receive(
             peer,
             "rejoin_ack",
             nonce=harness.raft.engine.log.notes["nonce"],
@@ -340,7 +340,7 @@ def test_a_journal_that_was_still_waiting_waits_again():
     again = Harness(disk=disk, admitted=False, seed=2)
     assert again.raft.is_quarantined
     assert (again.engine.term, again.log()) == (7, [(1, 0), (2, 7)])
-    asked_for_a_vote(again, "n3", term=7)
+    request_vote(again, "n3", term=7)
     assert votes(again) == []
 
 
@@ -349,8 +349,8 @@ def admitted(disk, seed=1):
     harness = Harness(disk=disk, admitted=False, seed=seed)
     if harness.raft.is_quarantined:
         harness.step()
-        (asked, *_) = harness.sent("n2", "rejoin")
-        found(harness, asked["nonce"])
+        (request, *_) = harness.sent("n2", "rejoin")
+        receive_proceed(harness, request["nonce"])
     harness.step()
     harness.sent()
     return harness
@@ -360,32 +360,32 @@ def test_a_peer_with_an_outdated_journal_is_ignored_and_notified():
     disk = SimDisk("n1")
     admitted(disk)
     harness = admitted(disk)  # also known after a restart
-    harness.hear("n2", "admitted", nonce="a" * 16, stamp=0)
-    harness.hear("n3", "admitted", nonce="f" * 16, stamp=0)
-    asked_for_a_vote(harness, "n3")
+    harness.receive("n2", "admitted", nonce="a" * 16, stamp=0)
+    harness.receive("n3", "admitted", nonce="f" * 16, stamp=0)
+    request_vote(harness, "n3")
     assert votes(harness) == []
-    asked_for_a_vote(harness, "n2", term=6)
+    request_vote(harness, "n2", term=6)
     assert votes(harness) == [6]
     harness.raft.link_closed("n3")
     harness.raft.link_opened("n3")
-    harness.hear("n3", "rejoin", nonce="e" * 16, views={}, stamp=0)  # it came back empty
+    harness.receive("n3", "rejoin", nonce="e" * 16, views={}, stamp=0)  # it came back empty
     harness.step()
     assert harness.sent("n3", "rejoin_ack")
 
 
 def test_a_node_is_notified_of_its_outdated_journal():
     harness = admitted(SimDisk("n1"))
-    harness.hear("n3", "admitted", nonce="f" * 16, stamp=0)
+    harness.receive("n3", "admitted", nonce="f" * 16, stamp=0)
     harness.step()
     assert harness.sent("n3", "outdated")
 
 
 def test_a_node_that_a_majority_calls_outdated_ends_with_advice():
     harness = admitted(SimDisk("n1"))
-    harness.hear("n2", "outdated", stamp=0)
+    harness.receive("n2", "outdated", stamp=0)
     harness.step()
     assert harness.raft.fatal is None  # n2 may be the outdated one
-    harness.hear("n3", "outdated", stamp=0)
+    harness.receive("n3", "outdated", stamp=0)
     assert "sim:n1 is outdated: this node has since run with other state" in harness.raft.fatal
     assert "move the directory aside" in harness.raft.fatal
 
@@ -410,7 +410,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     before = harness.log()
     disk.is_full = True
     harness.propose(b"late")
-    harness.pass_s(0.3)
+    harness.advance(0.3)
     assert harness.sent() == []
     assert not harness.engine.is_leader
     assert "no space" in harness.raft.disk_fault
@@ -418,16 +418,16 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
         harness.propose(b"refused")
     confirmed = []
     harness.raft.confirm(confirmed.append)
-    harness.pass_s(0.7)
+    harness.advance(0.7)
     assert harness.sent() == []
-    assert harness.answers == []  # the outcome is still unknown
+    assert harness.results == []  # the outcome is still unknown
     disk.is_full = False
-    harness.pass_s(0.6)
+    harness.advance(0.6)
     assert confirmed == [None]
     assert harness.raft.disk_fault is None
     assert harness.raft.fatal is None
     assert harness.engine.term >= term
-    assert kept(disk)[: len(before)] == before
+    assert stored_entries(disk)[: len(before)] == before
     harness.lead()
     assert harness.machine.values == ["late"]
 
@@ -442,8 +442,8 @@ def test_a_follower_whose_disk_is_full_hears_nothing_until_there_is_room():
     harness.follow(term=3, entries=[entry(3, 3)], prev=(2, 3))
     harness.step()
     harness.follow(term=9, leader="n3", entries=[entry(4, 9)], prev=(3, 3))
-    asked_for_a_vote(harness, "n3", term=11)
-    harness.pass_s(1.0)
+    request_vote(harness, "n3", term=11)
+    harness.advance(1.0)
     assert harness.sent() == []
     assert harness.engine.term == 3
     disk.is_full = False
@@ -454,7 +454,7 @@ def test_a_follower_whose_disk_is_full_hears_nothing_until_there_is_room():
     harness.step()
     (ack,) = harness.sent("n2", "next_node_idx")
     assert ack["next_node_idx"] == 4
-    assert kept(disk) == harness.log() == [(1, 0), (2, 3), (3, 3)]
+    assert stored_entries(disk) == harness.log() == [(1, 0), (2, 3), (3, 3)]
 
 
 @pytest.mark.parametrize("keeps", [True, False])
@@ -464,10 +464,10 @@ def test_an_io_error_is_fatal_before_anything_is_sent(keeps):
     harness.step()
     harness.sent()
     disk.arm(Fault.BROKEN, keeps=keeps)
-    asked_for_a_vote(harness)
+    request_vote(harness)
     assert votes(harness) == []
     assert "a journal write failed" in harness.raft.fatal
-    harness.pass_s(2.0)
+    harness.advance(2.0)
     assert harness.sent() == []
 
 
@@ -502,7 +502,7 @@ def test_a_slow_sync_does_not_cost_the_leadership(took_s, leads):
 
 def test_a_snapshot_that_is_no_more_readable_is_refused_by_name():
     disk = SimDisk("n1")
-    led(disk, compaction_min_entries=10)
+    run_leader(disk, compaction_min_entries=10)
     name = next(iter(disk.chunks))
     disk.chunks[name] = disk.chunks[name][:-1] + b"?"
     with pytest.raises(
@@ -512,18 +512,18 @@ def test_a_snapshot_that_is_no_more_readable_is_refused_by_name():
 
 
 @pytest.mark.parametrize(
-    ("damage", "what"),
+    ("damage", "expected"),
     [
         (lambda disk: disk.entries.clear(), "its log is missing"),
         (lambda disk: setattr(disk, "term_and_vote", (0, None)), "above the stored term"),
         (lambda disk: setattr(disk, "snapshot", None), "does not continue its snapshot"),
     ],
 )
-def test_a_log_that_does_not_fit_is_refused(damage, what):
+def test_a_log_that_does_not_fit_is_refused(damage, expected):
     disk = SimDisk("n1")
-    led(disk, compaction_min_entries=10)
+    run_leader(disk, compaction_min_entries=10)
     damage(disk)
-    with pytest.raises(JournalRefused, match=what):
+    with pytest.raises(JournalRefused, match=expected):
         Harness(disk=disk)
     assert issubclass(JournalRefused, ConsensusError)
 
@@ -536,22 +536,22 @@ def test_nothing_is_persisted_without_a_storage_directory():
 
 
 async def test_one_node_alone_finds_its_state_again(tmp_path):
-    async with cluster(1, storage_dir=str(tmp_path)) as made:
-        node = await made.elected()
+    async with cluster(1, storage_dir=str(tmp_path)) as nodes:
+        node = await nodes.elected()
         node.set_cluster_id("c1")  # synced in the next step
         for number in range(3):
             await node.propose(f"v{number}".encode())
-        await made.kill("n1")
-        await made.boot("n1")
-        again = await made.elected()
+        await nodes.kill("n1")
+        await nodes.boot("n1")
+        again = await nodes.elected()
         assert await again.propose(b"v3") == 4
-        assert made.machines["n1"].values == ["v0", "v1", "v2", "v3"]
+        assert nodes.machines["n1"].values == ["v0", "v1", "v2", "v3"]
         assert (again.status().storage, again.status().cluster_id) == ("journal", "c1")
 
 
 async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_path):
-    async with cluster(1, storage_dir=str(tmp_path)) as made:
-        node = await made.elected()
+    async with cluster(1, storage_dir=str(tmp_path)) as nodes:
+        node = await nodes.elected()
         database = node._raft.engine.log._disk._db
         database.execute("pragma query_only = on")
         with pytest.raises(OutcomeUnknown):
@@ -562,9 +562,9 @@ async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_pat
         with pytest.raises(NotLeader):
             await node.confirm_leadership()
         database.execute("pragma query_only = off")
-        await made.elected()
+        await nodes.elected()
         assert node.status().disk_fault is None
-        assert made.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
+        assert nodes.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
 
 
 async def test_an_unusable_directory_fails_at_construction(tmp_path):

@@ -13,31 +13,31 @@ from tests.consensus.harness import Harness, entry
 def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, leads):
     harness = Harness(*without)
     harness.lead()
-    harness.pass_s(0.5)
+    harness.advance(0.5)
     assert harness.engine.is_leader is leads
 
 
-@pytest.mark.parametrize(("without", "told"), [((), [3]), (("step-down",), [])])
-def test_a_stale_leader_is_told_the_higher_term_only_with_the_patch(without, told):
+@pytest.mark.parametrize(("without", "expected"), [((), [3]), (("step-down",), [])])
+def test_a_stale_leader_is_told_the_higher_term_only_with_the_patch(without, expected):
     harness = Harness(*without)
     harness.follow(term=3, leader="n3")
     harness.sent()
     harness.follow(term=2, leader="n2")
-    assert [m["term"] for m in harness.sent("n2", "higher_term")] == told
+    assert [m["term"] for m in harness.sent("n2", "higher_term")] == expected
 
 
 @pytest.mark.parametrize(("without", "leads"), [((), False), (("step-down",), True)])
 def test_a_leader_that_is_told_a_higher_term_ends_only_with_the_patch(without, leads):
     harness = Harness(*without)
     term = harness.lead()
-    harness.hear("n2", "higher_term", term=term + 1)
+    harness.receive("n2", "higher_term", term=term + 1)
     assert harness.engine.is_leader is leads
 
 
 def test_a_lower_term_that_is_told_changes_nothing():
     harness = Harness()
     term = harness.lead()
-    harness.hear("n2", "higher_term", term=term)
+    harness.receive("n2", "higher_term", term=term)
     assert harness.engine.is_leader
 
 
@@ -48,7 +48,7 @@ def test_a_lower_term_that_is_told_changes_nothing():
 def test_a_node_nobody_would_vote_for_leaves_the_term_alone_only_with_the_patch(without, climbs):
     harness = Harness(*without)
     harness.follow(term=1)
-    harness.pass_s(10)
+    harness.advance(10)
     assert (harness.engine.term > 5) is climbs
     assert (harness.engine.term == 1) is not climbs
 
@@ -56,26 +56,26 @@ def test_a_node_nobody_would_vote_for_leaves_the_term_alone_only_with_the_patch(
 def test_a_majority_of_pre_votes_makes_a_candidate_and_one_of_another_round_does_not():
     harness = Harness()
     harness.follow(term=1)
-    harness.pass_s(1.2)
-    asked = harness.sent("n2", "pre_vote")[-1]
-    harness.hear("n2", "pre_vote_ok", term=asked["term"], round=asked["round"] - 1)
-    harness.pass_s(0.03)
+    harness.advance(1.2)
+    request = harness.sent("n2", "pre_vote")[-1]
+    harness.receive("n2", "pre_vote_ok", term=request["term"], round=request["round"] - 1)
+    harness.advance(0.03)
     assert harness.engine.term == 1
-    asked = harness.sent("n2", "pre_vote")[-1:] or [asked]
-    harness.hear("n2", "pre_vote_ok", term=2, round=asked[0]["round"])
-    harness.pass_s(0.03)
+    request = harness.sent("n2", "pre_vote")[-1:] or [request]
+    harness.receive("n2", "pre_vote_ok", term=2, round=request[0]["round"])
+    harness.advance(0.03)
     assert harness.engine.term == 2
     assert len(harness.sent("n3", "request_vote")) == 1
 
 
-def ask(harness, *, term=2, index=9, last_term=1, kind="pre_vote", **more):
+def request_vote(harness, *, term=2, index=9, last_term=1, kind="pre_vote", **more):
     fields = {"term": term, "last_log_index": index, "last_log_term": last_term, **more}
     if kind == "pre_vote":
         fields["round"] = 4
-    harness.hear("n3", kind, **fields)
+    harness.receive("n3", kind, **fields)
 
 
-def granted(harness):
+def granted_votes(harness):
     return [(m["type"], m["term"]) for m in harness.sent("n3") if m["type"] != "pre_vote"]
 
 
@@ -83,18 +83,18 @@ def test_a_pre_vote_is_granted_only_when_no_live_leader_is_heard():
     harness = Harness()
     harness.follow(term=1)
     harness.sent()
-    ask(harness)
-    assert granted(harness) == []
+    request_vote(harness)
+    assert granted_votes(harness) == []
     harness.now += 0.6
-    ask(harness)
-    assert granted(harness) == [("pre_vote_ok", 2)]
+    request_vote(harness)
+    assert granted_votes(harness) == [("pre_vote_ok", 2)]
 
 
 def test_a_leader_grants_no_pre_vote():
     harness = Harness()
     term = harness.lead()
-    ask(harness, term=term + 1, last_term=term)
-    assert granted(harness) == []
+    request_vote(harness, term=term + 1, last_term=term)
+    assert granted_votes(harness) == []
 
 
 def test_a_pre_vote_is_not_granted_to_a_shorter_log():
@@ -102,8 +102,8 @@ def test_a_pre_vote_is_not_granted_to_a_shorter_log():
     harness.follow(term=1, entries=[entry(2, 1), entry(3, 1)])
     harness.sent()
     harness.now += 0.6
-    ask(harness, index=2)
-    assert granted(harness) == []
+    request_vote(harness, index=2)
+    assert granted_votes(harness) == []
 
 
 def test_a_stale_pre_vote_is_answered_with_the_current_term():
@@ -111,15 +111,15 @@ def test_a_stale_pre_vote_is_answered_with_the_current_term():
     harness.follow(term=5)
     harness.sent()
     harness.now += 0.6
-    ask(harness, term=4)
-    assert granted(harness) == [("higher_term", 5)]
+    request_vote(harness, term=4)
+    assert granted_votes(harness) == [("higher_term", 5)]
 
 
 @pytest.mark.parametrize(("without", "term"), [((), 1), (("pre-vote",), 2)])
 def test_a_vote_request_does_not_disturb_a_live_leadership_only_with_the_patch(without, term):
     harness = Harness(*without)
     harness.follow(term=1)
-    ask(harness, kind="request_vote")
+    request_vote(harness, kind="request_vote")
     assert harness.engine.term == term
 
 
@@ -127,18 +127,18 @@ def test_a_transfer_target_gets_votes_despite_a_live_leader():
     harness = Harness()
     harness.follow(term=1)
     harness.sent()
-    ask(harness, kind="request_vote", transfer=True)
-    assert granted(harness) == [("response_vote", 2)]
+    request_vote(harness, kind="request_vote", transfer=True)
+    assert granted_votes(harness) == [("response_vote", 2)]
 
 
 def test_a_transfer_target_skips_the_pre_vote():
     harness = Harness()
     harness.follow(term=1, leader="n2")
     harness.sent()
-    harness.hear("n3", "timeout_now", term=1)  # not the leader
+    harness.receive("n3", "timeout_now", term=1)  # not the leader
     harness.step()
     assert harness.engine.term == 1
-    harness.hear("n2", "timeout_now", term=1)
+    harness.receive("n2", "timeout_now", term=1)
     harness.step()
     (request,) = harness.sent("n3", "request_vote")
     assert (request["term"], request["transfer"]) == (2, True)
@@ -149,7 +149,7 @@ def test_a_broken_link_to_the_leader_starts_the_pre_vote_at_once():
     harness.follow(term=1, leader="n2")
     harness.sent()
     harness.raft.link_closed("n2")
-    harness.pass_s(0.1, step_s=0.01)
+    harness.advance(0.1, step_s=0.01)
     assert len(harness.sent("n3", "pre_vote")) >= 1
     assert harness.raft.leader is None
 
@@ -159,59 +159,59 @@ def test_a_broken_link_to_another_follower_starts_nothing():
     harness.follow(term=1, leader="n2")
     harness.sent()
     harness.raft.link_closed("n3")
-    harness.pass_s(0.2, step_s=0.01)
+    harness.advance(0.2, step_s=0.01)
     assert harness.sent("n2", "pre_vote") == []
 
 
 # The probe.
 
 
-def probing(harness):
-    answers = []
-    harness.raft.confirm(answers.append)
-    return answers
+def request_confirmation(harness):
+    results = []
+    harness.raft.confirm(results.append)
+    return results
 
 
 def test_a_leadership_is_confirmed_by_one_follower_of_two():
     harness = Harness()
     term = harness.lead()
-    answers = probing(harness)
+    results = request_confirmation(harness)
     harness.step()
     (probe,) = harness.sent("n2", "probe")
-    assert answers == []
-    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
-    assert answers == [term]
+    assert results == []
+    harness.receive("n2", "probe_ack", id=probe["id"], term=term)
+    assert results == [term]
 
 
 def test_an_acknowledgement_confirms_only_one_round():
     harness = Harness()
     term = harness.lead()
-    probing(harness)
+    request_confirmation(harness)
     harness.step()
     (probe,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
-    answers = probing(harness)
+    harness.receive("n2", "probe_ack", id=probe["id"], term=term)
+    results = request_confirmation(harness)
     harness.step()
-    assert answers == []
+    assert results == []
 
 
 def test_requests_during_a_round_share_the_next():
     harness = Harness()
     term = harness.lead()
-    first = [probing(harness) for _ in range(10)]
+    first = [request_confirmation(harness) for _ in range(10)]
     harness.step()
     (probe,) = harness.sent("n2", "probe")
-    late = [probing(harness) for _ in range(10)]
+    late = [request_confirmation(harness) for _ in range(10)]
     harness.step()
     assert harness.sent("n2", "probe") == []
-    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
+    harness.receive("n2", "probe_ack", id=probe["id"], term=term)
     assert first == [[term]] * 10
     assert late == [[]] * 10
-    harness.pass_s(PACE_S)
+    harness.advance(PACE_S)
     (probe,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=probe["id"] - 1, term=term)  # a reply to an earlier round
+    harness.receive("n2", "probe_ack", id=probe["id"] - 1, term=term)  # a reply to an earlier round
     assert late == [[]] * 10
-    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
+    harness.receive("n2", "probe_ack", id=probe["id"], term=term)
     assert late == [[term]] * 10
 
 
@@ -219,14 +219,14 @@ def test_rounds_are_paced_only_under_load():
     harness = Harness()
     term = harness.lead()
     for callers in (1, BUSY_CALLERS - 1, BUSY_CALLERS):  # each round starts without pacing
-        answers = [probing(harness) for _ in range(callers)]
+        results = [request_confirmation(harness) for _ in range(callers)]
         assert harness.raft.probe.due_s(harness.now) == 0.0
         harness.step()
         (probe,) = harness.sent("n2", "probe")
         assert harness.raft.probe.due_s(harness.now) is None, "the answer brings the next step"
-        harness.hear("n2", "probe_ack", id=probe["id"], term=term)
-        assert answers == [[term]] * callers
-    alone = probing(harness)
+        harness.receive("n2", "probe_ack", id=probe["id"], term=term)
+        assert results == [[term]] * callers
+    alone = request_confirmation(harness)
     due_s = harness.raft.probe.due_s(harness.now)
     assert due_s == pytest.approx(PACE_S, rel=0.1)
     harness.step()
@@ -234,9 +234,9 @@ def test_rounds_are_paced_only_under_load():
     harness.now += due_s
     harness.step()
     (probe,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=probe["id"], term=term)
+    harness.receive("n2", "probe_ack", id=probe["id"], term=term)
     assert alone == [term]
-    probing(harness)
+    request_confirmation(harness)
     assert harness.raft.probe.due_s(harness.now) == 0.0, "the stream has ended"
 
 
@@ -249,18 +249,18 @@ def test_an_urgent_request_or_a_full_round_ends_the_batching_delay():
     harness.step()
     assert harness.sent("n2", "probe") == []
     assert probe.due_s(harness.now) == pytest.approx(0.01, rel=0.1)
-    at_once = probing(harness)
+    at_once = request_confirmation(harness)
     harness.step()
-    (asked,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=asked["id"], term=term)
+    (request,) = harness.sent("n2", "probe")
+    harness.receive("n2", "probe_ack", id=request["id"], term=term)
     assert at_once == patient == [term]
     for others in range(FULL_ROUND_CALLERS):
         assert (probe.due_s(harness.now) or 0.0) > 0.0 or not others
         harness.raft.confirm(patient.append, harness.now + 0.01)
     assert probe.due_s(harness.now) == 0.0
     harness.step()
-    (asked,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=asked["id"], term=term)
+    (request,) = harness.sent("n2", "probe")
+    harness.receive("n2", "probe_ack", id=request["id"], term=term)
     assert patient == [term] * (FULL_ROUND_CALLERS + 1)
     harness.raft.confirm(patient.append, harness.now + 0.01)
     harness.now += 0.01
@@ -274,28 +274,28 @@ def test_a_single_member_never_delays_a_round():
     alone = harness.raft.quorum.latest.without("n2").without("n3")
     harness.raft.set_members(alone, alone)
     for _ in range(3):
-        answers = [probing(harness) for _ in range(BUSY_CALLERS)]
+        results = [request_confirmation(harness) for _ in range(BUSY_CALLERS)]
         harness.step()
-        assert all(answers)
+        assert all(results)
 
 
 def test_a_lost_probe_is_repeated():
     harness = Harness()
     harness.lead()
-    probing(harness)
+    request_confirmation(harness)
     harness.step()
     harness.sent()
-    harness.pass_s(0.12)
+    harness.advance(0.12)
     assert len(harness.sent("n2", "probe")) == 1
 
 
 def test_a_lost_leadership_is_not_confirmed():
     harness = Harness()
     term = harness.lead()
-    in_flight = probing(harness)
+    in_flight = request_confirmation(harness)
     harness.step()
-    waiting = probing(harness)
-    harness.hear("n2", "higher_term", term=term + 1)
+    waiting = request_confirmation(harness)
+    harness.receive("n2", "higher_term", term=term + 1)
     harness.step()
     assert in_flight == [None]
     assert waiting == [None]
@@ -304,30 +304,30 @@ def test_a_lost_leadership_is_not_confirmed():
 def test_a_leader_without_an_applied_entry_of_its_term_is_not_confirmed():
     harness = Harness()
     harness.follow(term=1)
-    harness.pass_s(1.2)
-    asked = harness.sent("n2", "pre_vote")[-1]
-    harness.hear("n2", "pre_vote_ok", term=2, round=asked["round"])
+    harness.advance(1.2)
+    request = harness.sent("n2", "pre_vote")[-1]
+    harness.receive("n2", "pre_vote_ok", term=2, round=request["round"])
     harness.step()
-    harness.hear("n2", "response_vote", term=2)
+    harness.receive("n2", "response_vote", term=2)
     assert harness.engine.is_leader
-    answers = probing(harness)
+    results = request_confirmation(harness)
     harness.step()
     assert harness.sent("n2", "probe") == []
     harness.acknowledge("n2")
     harness.step()
     (probe,) = harness.sent("n2", "probe")
-    harness.hear("n2", "probe_ack", id=probe["id"], term=2)
-    assert answers == [2]
+    harness.receive("n2", "probe_ack", id=probe["id"], term=2)
+    assert results == [2]
 
 
 def test_a_follower_answers_the_probe_of_its_leader_of_this_term_only():
     harness = Harness()
     harness.follow(term=2, leader="n2")
     harness.sent()
-    harness.hear("n3", "probe", id=1, term=2)
-    harness.hear("n2", "probe", id=2, term=1)
+    harness.receive("n3", "probe", id=1, term=2)
+    harness.receive("n2", "probe", id=2, term=1)
     assert harness.sent(kind="probe_ack") == []
-    harness.hear("n2", "probe", id=3, term=2)
+    harness.receive("n2", "probe", id=3, term=2)
     assert [m["id"] for m in harness.sent("n2", "probe_ack")] == [3]
 
 

@@ -46,7 +46,7 @@ def test_waiting_proposals_fail_when_the_leader_steps_down():
     harness = with_waiting_proposals()
     harness.engine.step_down()
     harness.step()
-    assert harness.answers == [(None, NOT_LEADER)] * 2
+    assert harness.results == [(None, NOT_LEADER)] * 2
     assert harness.engine.last_index == 3
 
 

@@ -28,7 +28,7 @@ def test_a_cut_past_the_end_leaves_a_working_node_only_with_the_patch(without, e
     getattr(harness.engine.log, cut)(0 if cut == "deleteEntriesFrom" else 99)
     if ends:
         assert len(harness.engine.log) == 0
-        harness.pass_s(2.0)
+        harness.advance(2.0)
         assert "tick fails" in harness.raft.fatal
     else:
         assert len(harness.engine.log) >= 1
@@ -53,7 +53,7 @@ def test_a_log_knows_its_size_whatever_is_cut():
 # total-apply
 
 
-class Poisoned(Register):
+class FailingMachine(Register):
     def apply(self, index, payload):
         if payload == b"poison":
             raise ZeroDivisionError("poison")
@@ -61,7 +61,7 @@ class Poisoned(Register):
 
 
 def with_poison(*without):
-    harness = Harness(*without, machine=Poisoned())
+    harness = Harness(*without, machine=FailingMachine())
     harness.lead()
     for payload in (b"before", b"poison", b"after"):
         harness.propose(payload)
@@ -76,7 +76,7 @@ def test_an_entry_the_machine_raises_on_is_answered_with_a_value_and_the_next_is
     harness = with_poison()
     assert harness.machine.values == ["before", "after"]
     failed = ApplyFailed(4, "ZeroDivisionError: poison")
-    assert harness.answers == [(1, SUCCESS), (failed, SUCCESS), (2, SUCCESS)]
+    assert harness.results == [(1, SUCCESS), (failed, SUCCESS), (2, SUCCESS)]
     assert harness.raft.fatal is None
 
 
@@ -149,12 +149,12 @@ def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(with
     harness.step()
     assert bool(harness.sent("n3", "append_entries")) is sent
     harness.raft.is_congested = lambda _peer: False
-    harness.pass_s(0.15)
+    harness.advance(0.15)
     assert harness.sent("n3", "append_entries")
     assert Member("n3") in harness.engine.connected
 
 
-def far_behind(*without, entries):
+def leader_with_lagging_follower(*without, entries):
     """A leader, a follower that has all, and n3 that lacks so many entries."""
     harness = Harness(*without)
     harness.lead()
@@ -174,7 +174,7 @@ def far_behind(*without, entries):
 @pytest.mark.parametrize("without", [(), ("bounded",)])
 def test_a_backlog_is_sent_in_batches_only_with_the_patch(without):
     total = 2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX + 1
-    harness = far_behind(*without, entries=total)
+    harness = leader_with_lagging_follower(*without, entries=total)
     shares = []
     while not shares or harness.raft.has_unsent_entries:
         harness.step()
@@ -191,7 +191,7 @@ def test_a_backlog_is_sent_in_batches_only_with_the_patch(without):
 
 
 def test_a_paused_peer_that_disconnects_stays_disconnected():
-    harness = far_behind(entries=2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX)
+    harness = leader_with_lagging_follower(entries=2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX)
     harness.step()
     assert harness.raft.has_unsent_entries
     harness.raft.link_closed("n3")
@@ -209,7 +209,7 @@ def test_a_proposal_that_was_queued_when_the_leadership_went_is_refused_not_forw
     harness.propose()
     harness.follow(term=term + 1, leader="n3", prev=(2, term), entries=[entry(3, term + 1)])
     harness.step()
-    assert harness.answers == [(None, NOT_LEADER)]
+    assert harness.results == [(None, NOT_LEADER)]
     assert harness.sent("n3", "apply_command") == []
 
 
@@ -226,7 +226,7 @@ def test_proposals_of_two_terms_at_one_index_each_get_their_own_result():
     harness.acknowledge("n2")
     harness.step()
     assert harness.machine.values == ["x", "d"]
-    assert harness.answers == [*[(None, DISCARDED)] * 3, (2, SUCCESS)]
+    assert harness.results == [*[(None, DISCARDED)] * 3, (2, SUCCESS)]
 
 
 def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
@@ -238,23 +238,25 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     harness.win_election()
     harness.acknowledge("n2", 3)
     harness.step()
-    assert (harness.engine.commit_index, harness.answers) == (2, [])
+    assert (harness.engine.commit_index, harness.results) == (2, [])
     harness.acknowledge("n2", 4)
     harness.step()
-    assert (harness.engine.commit_index, harness.answers) == (4, [(1, SUCCESS)])
+    assert (harness.engine.commit_index, harness.results) == (4, [(1, SUCCESS)])
 
 
 @pytest.mark.parametrize(("without", "appended"), [((), False), (("once",), True)])
 def test_forwarded_commands_are_dropped_only_with_the_patch(without, appended):
     harness = Harness(*without)
     harness.lead()
-    harness.hear("n2", "apply_command", command=b"\0x")
+    harness.receive("n2", "apply_command", command=b"\0x")
     harness.step()
     assert (harness.engine.last_index == 3) is appended
 
 
-@pytest.mark.parametrize(("without", "answers"), [((), [(None, UNKNOWN_OUTCOME)]), (("once",), [])])
-def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(without, answers):
+@pytest.mark.parametrize(
+    ("without", "expected"), [((), [(None, UNKNOWN_OUTCOME)]), (("once",), [])]
+)
+def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(without, expected):
     harness = Harness(*without)
     term = harness.lead()
     harness.propose()
@@ -262,7 +264,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
     send_snapshot(harness, snapshot(8, term + 1), term=term + 1)
     harness.step()
     assert harness.engine.applied_index == 8
-    assert harness.answers == answers
+    assert harness.results == expected
 
 
 # membership-gate
@@ -285,13 +287,13 @@ def test_no_entry_changes_the_members_only_with_the_patch(without, members):
 def test_no_peer_asks_a_leader_to_change_the_members():
     harness = Harness()
     harness.lead()
-    harness.hear("n2", "apply_command", command=b"\2" + b"\x93\xa3add\xa2n4\xa2n4")
+    harness.receive("n2", "apply_command", command=b"\2" + b"\x93\xa3add\xa2n4\xa2n4")
     harness.step()
     assert harness.raft.peers == ("n2", "n3")
     assert harness.engine.last_index == harness.engine.no_op_index
 
 
-class Older:
+class OlderMachine:
     """A state machine that does not read every entry."""
 
     def __init__(self):
@@ -309,7 +311,7 @@ class Older:
         raise AssertionError
 
 
-class Sliced:
+class OlderSlicedMachine:
     """The same for snapshots."""
 
     def apply(self, _index, _payload):
@@ -324,7 +326,7 @@ class Sliced:
 
 
 def test_a_node_ends_at_an_entry_that_it_does_not_read_and_never_steps_over_it():
-    harness = Harness(machine=Older())
+    harness = Harness(machine=OlderMachine())
     harness.follow(entries=[entry(2, 1, b"a"), entry(3, 1, b"new"), entry(4, 1, b"b")], commit=4)
     harness.step()
     assert harness.raft.fatal == "entry 3 cannot be read: format 2"
@@ -334,7 +336,7 @@ def test_a_node_ends_at_an_entry_that_it_does_not_read_and_never_steps_over_it()
 
 
 def test_a_node_ends_at_a_snapshot_that_it_does_not_read():
-    harness = Harness(machine=Sliced())
+    harness = Harness(machine=OlderSlicedMachine())
     store = harness.raft.snapshots
     encoded = encode_snapshot((entry(4, 1), entry(5, 1)), b"x")
     store.setTransmissionData((encoded, True, False))

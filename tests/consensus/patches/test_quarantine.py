@@ -10,13 +10,15 @@ from tests.consensus.harness import Harness, entry
 
 
 def nonce_of(harness):
-    (asked,) = {m["nonce"] for m in harness.sent(kind="rejoin")}
-    return asked
+    (nonce,) = {m["nonce"] for m in harness.sent(kind="rejoin")}
+    return nonce
 
 
-def answer(harness, peer, nonce, *, term=5, fresh=False, admitted=True, views=None, own=None):
+def receive_rejoin_ack(
+    harness, peer, nonce, *, term=5, fresh=False, admitted=True, views=None, own=None
+):
     own = own or f"{peer}-start"
-    harness.hear(
+    harness.receive(
         peer,
         "rejoin_ack",
         nonce=nonce,
@@ -30,42 +32,42 @@ def answer(harness, peer, nonce, *, term=5, fresh=False, admitted=True, views=No
 
 def empty_node(*without, **settings):
     harness = Harness(*without, admitted=False, **settings)
-    harness.pass_s(0.2)
+    harness.advance(0.2)
     return harness, nonce_of(harness)
 
 
-def ask_vote(harness, term=6):
-    harness.hear("n2", "request_vote", term=term, last_log_index=9, last_log_term=5)
+def request_vote(harness, term=6):
+    harness.receive("n2", "request_vote", term=term, last_log_index=9, last_log_term=5)
     return harness.sent("n2", "response_vote")
 
 
 def test_an_empty_node_gives_no_vote():
     harness, _ = empty_node()
-    assert ask_vote(harness) == []
+    assert request_vote(harness) == []
     assert harness.engine.term == 0
 
 
 def test_without_quarantine_an_empty_node_gives_a_vote_it_may_have_given_before():
     harness = Harness("quarantine")
-    assert len(ask_vote(harness)) == 1
+    assert len(request_vote(harness)) == 1
 
 
 def test_an_empty_node_never_campaigns():
     harness, _ = empty_node()
-    harness.pass_s(20)
+    harness.advance(20)
     assert harness.engine.term == 0
     assert harness.sent(kind="pre_vote") == []
 
 
 def test_nothing_is_acknowledged_before_every_member_has_answered_this_start():
     harness, nonce = empty_node()
-    answer(harness, "n2", nonce)
+    receive_rejoin_ack(harness, "n2", nonce)
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
-    answer(harness, "n3", "another start")
+    receive_rejoin_ack(harness, "n3", "another start")
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
-    answer(harness, "n3", nonce)
+    receive_rejoin_ack(harness, "n3", nonce)
     harness.follow(term=5, entries=[entry(2, 5)])
     assert len(harness.sent("n2", "next_node_idx")) == 1
 
@@ -73,17 +75,17 @@ def test_nothing_is_acknowledged_before_every_member_has_answered_this_start():
 def test_a_replaced_members_reply_is_requested_again():
     """The old n3 replied, but its replacement may since have received this node's vote."""
     harness, nonce = empty_node()
-    answer(harness, "n3", nonce, term=4)
+    receive_rejoin_ack(harness, "n3", nonce, term=4)
     harness.raft.members_moved("", ["n3"])
-    answer(harness, "n2", nonce)
+    receive_rejoin_ack(harness, "n2", nonce)
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
-    answer(harness, "n3", nonce, term=6)
+    receive_rejoin_ack(harness, "n3", nonce, term=6)
     assert harness.engine.term == 6
 
 
 def test_a_move_does_not_affect_an_admitted_node():
-    harness = caught_up()
+    harness = caught_up_node()
     harness.follow(term=5, prev=(3, 5), commit=3)
     harness.step()
     harness.raft.members_moved("kept", ["n3"])
@@ -93,33 +95,35 @@ def test_a_move_does_not_affect_an_admitted_node():
 
 def test_the_answer_of_a_member_in_quarantine_does_not_count():
     harness, nonce = empty_node()
-    answer(harness, "n2", nonce)
-    answer(harness, "n3", nonce, admitted=False)
+    receive_rejoin_ack(harness, "n2", nonce)
+    receive_rejoin_ack(harness, "n3", nonce, admitted=False)
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
 
 
 def test_the_highest_term_answered_is_adopted_and_a_leader_of_a_lower_one_is_refused():
     harness, nonce = empty_node()
-    answer(harness, "n2", nonce, term=5)
-    answer(harness, "n3", nonce, term=6)  # it stood in term 6, and may have this node's vote
+    receive_rejoin_ack(harness, "n2", nonce, term=5)
+    receive_rejoin_ack(
+        harness, "n3", nonce, term=6
+    )  # it stood in term 6, and may have this node's vote
     assert harness.engine.term == 6
     harness.follow(term=5, leader="n2", entries=[entry(2, 5)])
     assert harness.engine.last_index == 1
     assert harness.sent("n2", "next_node_idx") == []
 
 
-def caught_up():
+def caught_up_node():
     harness, nonce = empty_node()
     for peer in ("n2", "n3"):
-        answer(harness, peer, nonce)
+        receive_rejoin_ack(harness, peer, nonce)
     harness.follow(term=5, entries=[entry(2, 4), entry(3, 5)], commit=2)
     harness.step()
     return harness
 
 
 def test_a_node_stays_in_quarantine_until_an_entry_of_the_leaders_own_term_is_applied():
-    harness = caught_up()
+    harness = caught_up_node()
     assert harness.raft.is_quarantined  # entry 2 is of an older term
     harness.follow(term=5, prev=(3, 5), commit=3)
     assert harness.raft.is_quarantined  # not applied yet
@@ -129,22 +133,22 @@ def test_a_node_stays_in_quarantine_until_an_entry_of_the_leaders_own_term_is_ap
 
 
 def test_a_rejoined_node_does_not_vote_in_the_current_term():
-    harness = caught_up()
+    harness = caught_up_node()
     harness.follow(term=5, prev=(3, 5), commit=3)
     harness.step()
     harness.sent()
-    harness.pass_s(2)
-    assert ask_vote(harness, term=5) == []
-    assert len(ask_vote(harness, term=6)) == 1
+    harness.advance(2)
+    assert request_vote(harness, term=5) == []
+    assert len(request_vote(harness, term=6)) == 1
 
 
 def test_probes_are_not_answered_in_quarantine():
-    harness = caught_up()
-    harness.hear("n2", "probe", id=1, term=5)
+    harness = caught_up_node()
+    harness.receive("n2", "probe", id=1, term=5)
     assert harness.sent("n2", "probe_ack") == []
     harness.follow(term=5, prev=(3, 5), commit=3)
     harness.step()
-    harness.hear("n2", "probe", id=2, term=5)
+    harness.receive("n2", "probe", id=2, term=5)
     assert [m["id"] for m in harness.sent("n2", "probe_ack")] == [2]
 
 
@@ -153,25 +157,25 @@ def test_a_new_nonce_resets_the_peers_match_index():
     harness.raft.is_quarantined = False
     harness.lead()
     assert harness.match("n2") == 2
-    harness.hear("n2", "rejoin", nonce="new life", views={})
+    harness.receive("n2", "rejoin", nonce="new life", views={})
     assert harness.match("n2") == 0
-    (told,) = harness.sent("n2", "rejoin_ack")
-    assert (told["nonce"], told["term"], told["admitted"]) == (
+    (reply,) = harness.sent("n2", "rejoin_ack")
+    assert (reply["nonce"], reply["term"], reply["admitted"]) == (
         "new life",
         harness.engine.term,
         True,
     )
 
 
-def see_fresh(harness, nonce, peers=("n2", "n3"), known=("n2", "n3")):
+def receive_fresh_acks(harness, nonce, peers=("n2", "n3"), known=("n2", "n3")):
     views = {"n1": nonce, **{peer: f"{peer}-start" for peer in known}}
     for peer in peers:
-        answer(harness, peer, nonce, term=0, fresh=True, admitted=False, views=views)
+        receive_rejoin_ack(harness, peer, nonce, term=0, fresh=True, admitted=False, views=views)
 
 
 def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_other():
     harness, nonce = empty_node()
-    see_fresh(harness, nonce)
+    receive_fresh_acks(harness, nonce)
     assert not harness.raft.is_quarantined
     (proceed,) = harness.sent("n3", "proceed")
     assert proceed["nonces"] == {"n1": nonce, "n2": "n2-start", "n3": "n3-start"}
@@ -184,46 +188,48 @@ def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_othe
 )
 def test_a_cluster_is_not_bootstrapped_when(peers, known):
     harness, nonce = empty_node()
-    see_fresh(harness, nonce, peers, known)
+    receive_fresh_acks(harness, nonce, peers, known)
     assert harness.raft.is_quarantined
 
 
 def test_a_cluster_is_not_bootstrapped_when_a_member_remembers():
     harness, nonce = empty_node()
-    see_fresh(harness, nonce, peers=("n2",))
-    answer(harness, "n3", nonce, term=4, views={"n1": nonce, "n2": "n2-start", "n3": "n3-start"})
-    see_fresh(harness, nonce, peers=("n2",))
+    receive_fresh_acks(harness, nonce, peers=("n2",))
+    receive_rejoin_ack(
+        harness, "n3", nonce, term=4, views={"n1": nonce, "n2": "n2-start", "n3": "n3-start"}
+    )
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
 
 def test_only_a_listed_nonce_is_admitted_as_founder():
     harness, nonce = empty_node()
-    harness.hear("n2", "proceed", nonces={"n1": "a former start", "n2": "x", "n3": "y"})
+    harness.receive("n2", "proceed", nonces={"n1": "a former start", "n2": "x", "n3": "y"})
     assert harness.raft.is_quarantined
-    harness.hear("n2", "proceed", nonces={"n1": nonce, "n2": "x", "n3": "y"})
+    harness.receive("n2", "proceed", nonces={"n1": nonce, "n2": "x", "n3": "y"})
     assert not harness.raft.is_quarantined
 
 
 def test_a_founder_resends_the_founder_list():
     harness, nonce = empty_node()
-    see_fresh(harness, nonce)
+    receive_fresh_acks(harness, nonce)
     harness.sent()
-    harness.hear("n3", "rejoin", nonce="n3-start", views={})
+    harness.receive("n3", "rejoin", nonce="n3-start", views={})
     assert len(harness.sent("n3", "proceed")) == 1
-    harness.hear("n3", "rejoin", nonce="a later start", views={})
+    harness.receive("n3", "rejoin", nonce="a later start", views={})
     assert harness.sent("n3", "proceed") == []
 
 
 def test_the_operators_override_bootstraps_with_a_majority():
     harness, nonce = empty_node(bootstrap=True)
-    harness.pass_s(UNREACHABLE_AFTER_S)
-    see_fresh(harness, nonce, peers=("n2",))
+    harness.advance(UNREACHABLE_AFTER_S)
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined, "n3 is connected and has not replied"
     harness.raft.link_closed("n3")
-    see_fresh(harness, nonce, peers=("n2",))
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined, "n3 may reconnect"
-    harness.pass_s(UNREACHABLE_AFTER_S)
-    see_fresh(harness, nonce, peers=("n2",))
+    harness.advance(UNREACHABLE_AFTER_S)
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert not harness.raft.is_quarantined
     (proceed,) = harness.sent("n2", "proceed")
     assert proceed["nonces"] == {"n1": nonce, "n2": "n2-start"}
@@ -231,8 +237,8 @@ def test_the_operators_override_bootstraps_with_a_majority():
 
 def test_the_override_bootstraps_nothing_against_a_member_with_state():
     harness, nonce = empty_node(bootstrap=True)
-    answer(harness, "n3", nonce, term=4)
-    see_fresh(harness, nonce, peers=("n2",))
+    receive_rejoin_ack(harness, "n3", nonce, term=4)
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
 
@@ -240,35 +246,35 @@ def test_a_waiting_node_says_what_it_waits_for_once_in_five_seconds(caplog):
     harness = Harness(admitted=False)
     harness.raft.link_closed("n3")
     with caplog.at_level(logging.WARNING, "coordinator.consensus"):
-        harness.pass_s(16)
-    told = [record.getMessage() for record in caplog.records]
-    assert len(told) == 3
-    assert all(text.startswith("bootstrap_waiting node=n1 unreachable=n3") for text in told)
+        harness.advance(16)
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == 3
+    assert all(text.startswith("bootstrap_waiting node=n1 unreachable=n3") for text in messages)
 
 
 def test_a_peer_counts_as_quarantined_until_it_says_otherwise():
     harness = Harness(admitted=False)
     (quarantine,) = [patch for patch in harness.raft.patches if isinstance(patch, Quarantine)]
     assert not quarantine.peer_is_quarantined("n2")
-    harness.hear("n2", "rejoin", nonce="n2-start", views={})
+    harness.receive("n2", "rejoin", nonce="n2-start", views={})
     assert quarantine.peer_is_quarantined("n2")
-    harness.hear("n2", "admitted")
+    harness.receive("n2", "admitted")
     assert not quarantine.peer_is_quarantined("n2")
 
 
 def test_the_override_waits_while_a_running_member_refuses_the_link():
     harness, nonce = empty_node(bootstrap=True)
     harness.raft.link_closed("n3")
-    harness.pass_s(UNREACHABLE_AFTER_S)
+    harness.advance(UNREACHABLE_AFTER_S)
     harness.raft.link_refused()
-    see_fresh(harness, nonce, peers=("n2",))
+    receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
 
 def test_a_node_that_reaches_a_member_with_state_helps_no_bootstrap():
     harness, nonce = empty_node()
-    answer(harness, "n3", nonce, term=4)
-    harness.hear("n2", "rejoin", nonce="n2-start", views={})
+    receive_rejoin_ack(harness, "n3", nonce, term=4)
+    harness.receive("n2", "rejoin", nonce="n2-start", views={})
     assert [reply["fresh"] for reply in harness.sent("n2", "rejoin_ack")] == [False]
 
 
@@ -277,19 +283,19 @@ def test_replies_count_only_if_they_know_the_other_empty_member():
     harness, nonce = empty_node()
     five = Membership(0, {f"n{number}": "h:1" for number in range(1, 6)})
     harness.raft.set_members(five, five)
-    answer(harness, "n5", nonce, term=0, admitted=False)
+    receive_rejoin_ack(harness, "n5", nonce, term=0, admitted=False)
     for known, term in (("n5-lost", 0), ("n5-start", 5)):
         for peer in ("n2", "n3", "n4"):
-            answer(harness, peer, nonce, views={"n5": known})
+            receive_rejoin_ack(harness, peer, nonce, views={"n5": known})
         assert harness.engine.term == term
 
 
 def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
     harness, nonce = empty_node()
-    harness.hear("n3", "rejoin", nonce="new", views={})
+    harness.receive("n3", "rejoin", nonce="new", views={})
     request = {"term": 6, "last_log_index": 9, "last_log_term": 5}
     for lost in ({"n3": "new"}, {"n1": nonce, "n3": "old"}):
-        harness.hear("n2", "request_vote", **request, recovery=lost)
+        harness.receive("n2", "request_vote", **request, recovery=lost)
         assert harness.sent("n2", "response_vote") == []
-    harness.hear("n2", "request_vote", **request, recovery={"n1": nonce, "n3": "new"})
+    harness.receive("n2", "request_vote", **request, recovery={"n1": nonce, "n3": "new"})
     assert len(harness.sent("n2", "response_vote")) == 1

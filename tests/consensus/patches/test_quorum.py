@@ -20,7 +20,7 @@ def campaign(harness):
     """Let a node without pre-vote start an election, and return its term."""
     term = harness.engine.term + 1
     while harness.engine.term < term:
-        harness.pass_s(0.03)
+        harness.advance(0.03)
     assert harness.engine.role == CANDIDATE
     return term
 
@@ -28,28 +28,28 @@ def campaign(harness):
 def test_two_of_four_votes_elect_no_leader():
     harness = with_members(Harness("pre-vote"), 4)
     term = campaign(harness)
-    harness.hear("n2", "response_vote", term=term)
+    harness.receive("n2", "response_vote", term=term)
     assert not harness.engine.is_leader
-    harness.hear("n3", "response_vote", term=term)
+    harness.receive("n3", "response_vote", term=term)
     assert harness.engine.is_leader
 
 
 def test_a_learners_vote_elects_no_leader():
     harness = with_members(Harness("pre-vote"), 4, learner="n4")
     term = campaign(harness)
-    harness.hear("n4", "response_vote", term=term)
+    harness.receive("n4", "response_vote", term=term)
     assert not harness.engine.is_leader
-    harness.hear("n2", "response_vote", term=term)
+    harness.receive("n2", "response_vote", term=term)
     assert harness.engine.is_leader
 
 
 def test_votes_of_two_elections_do_not_add_up():
     harness = with_members(Harness("pre-vote"), 5)
-    harness.hear("n2", "response_vote", term=campaign(harness))
+    harness.receive("n2", "response_vote", term=campaign(harness))
     term = campaign(harness)
-    harness.hear("n3", "response_vote", term=term)
+    harness.receive("n3", "response_vote", term=term)
     assert not harness.engine.is_leader
-    harness.hear("n4", "response_vote", term=term)
+    harness.receive("n4", "response_vote", term=term)
     assert harness.engine.is_leader
 
 

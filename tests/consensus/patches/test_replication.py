@@ -159,7 +159,7 @@ def send_snapshot(harness, encoded, parts=3, term=2, commit=9):
     chunks = [encoded[at : at + size] for at in range(0, len(encoded), size)]
     for number, chunk in enumerate([*chunks, b""]):
         is_last = number == len(chunks)
-        harness.hear(
+        harness.receive(
             "n3",
             "append_entries",
             term=term,
@@ -181,10 +181,10 @@ def snapshot(index, term, values='["snapshot"]'):
 @pytest.mark.parametrize(("without", "commit"), [((), 1), (("snapshot-cap",), 5)])
 def test_a_snapshot_that_is_not_installed_yet_commits_nothing_only_with_the_patch(without, commit):
     harness = uncommitted_tail(*without)
-    harness.hear("n3", "append_entries", term=2, commit_index=9, serialized=None, stamp=2)
+    harness.receive("n3", "append_entries", term=2, commit_index=9, serialized=None, stamp=2)
     assert harness.engine.commit_index == commit
     first = (b"x", True, False)
-    harness.hear("n3", "append_entries", term=2, commit_index=9, serialized=first, stamp=2)
+    harness.receive("n3", "append_entries", term=2, commit_index=9, serialized=first, stamp=2)
     assert harness.engine.commit_index == commit
 
 
@@ -265,7 +265,7 @@ def test_a_leader_sends_a_bounded_share_of_a_snapshot_in_one_step():
     harness.step()
     harness.acknowledge("n2")
     harness.step()
-    assert [error for _, error in harness.answers] == [SUCCESS] * 12
+    assert [error for _, error in harness.results] == [SUCCESS] * 12
     compact(harness)
     harness.acknowledge("n3", 1, reset=True, success=False)  # n3 has nothing
     shares = []
@@ -273,10 +273,10 @@ def test_a_leader_sends_a_bounded_share_of_a_snapshot_in_one_step():
         harness.now += 0.03
         harness.step()
         shares.append([m for m in harness.sent("n3", "append_entries") if "serialized" in m])
-    whole = b"".join(m["serialized"][0] for share in shares for m in share)
+    content = b"".join(m["serialized"][0] for share in shares for m in share)
     assert max(map(len, shares)) <= 9
     assert sum(map(len, shares)) > 20
-    assert whole[: len(harness.raft.snapshots._encoded)] == harness.raft.snapshots._encoded
+    assert content[: len(harness.raft.snapshots._encoded)] == harness.raft.snapshots._encoded
 
 
 @pytest.mark.parametrize(("without", "limit"), [((), 1), (("snapshot-cap",), 100)])

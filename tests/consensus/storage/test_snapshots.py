@@ -16,7 +16,7 @@ from tests.consensus.patches.test_replication import acknowledgements, send_snap
 COVERED = (entry(7, 2), entry(8, 2))
 
 
-class Slow:
+class SlicedMachine:
     """A machine that writes and reads one value a slice."""
 
     def __init__(self):
@@ -54,14 +54,14 @@ def encoded(*values):
     return bytes(writer.encoded)
 
 
-def a_slice_later(harness):
+def run_one_slice(harness):
     harness.now += SLICE_EVERY_S * 1.5
     harness.step()
 
 
 def leader(count):
     """Leads, and has applied so many entries that a snapshot is due."""
-    harness = Harness(machine=Slow(), compaction_min_entries=count + 2)
+    harness = Harness(machine=SlicedMachine(), compaction_min_entries=count + 2)
     harness.lead()
     commit(harness, *[f"value {number}" for number in range(count)])
     commit(harness, "one too many")
@@ -69,13 +69,13 @@ def leader(count):
 
 
 def commit(harness, *values):
-    harness.answers.clear()
+    harness.results.clear()
     for value in values:
         harness.propose(value.encode())
     harness.step()
     harness.acknowledge("n2")
     harness.step()
-    assert [error for _, error in harness.answers] == [SUCCESS] * len(values)
+    assert [error for _, error in harness.results] == [SUCCESS] * len(values)
 
 
 # Creating
@@ -89,7 +89,7 @@ def test_the_log_is_cut_only_when_the_last_slice_is_made():
         assert harness.engine.first_index == 1
         assert store.size_bytes == 0
         before = harness.machine.made
-        a_slice_later(harness)
+        run_one_slice(harness)
         assert harness.machine.made <= before + 1
     assert harness.engine.first_index == store.index - 1
     assert store.size_bytes > 0
@@ -97,10 +97,10 @@ def test_the_log_is_cut_only_when_the_last_slice_is_made():
 
 def test_slices_wait_for_their_turn():
     harness = leader(12)
-    made = harness.machine.made
+    parts_before = harness.machine.made
     for _ in range(20):
         harness.step()  # no time goes by
-    assert harness.machine.made <= made + 1
+    assert harness.machine.made <= parts_before + 1
 
 
 def test_a_snapshot_holds_what_was_there_when_it_was_begun():
@@ -119,29 +119,29 @@ def test_a_snapshot_holds_what_was_there_when_it_was_begun():
 
 
 def test_a_log_that_is_too_large_is_compacted_once_not_again_and_again():
-    harness = Harness(machine=Slow(), compaction_min_bytes=100)
+    harness = Harness(machine=SlicedMachine(), compaction_min_bytes=100)
     harness.lead()
     commit(harness, *["x" * 50] * 4)
     while harness.raft.snapshots.is_creating:
-        a_slice_later(harness)
-    made = harness.machine.made
+        run_one_slice(harness)
+    parts_before = harness.machine.made
     for _ in range(10):
-        a_slice_later(harness)
-    assert harness.machine.made == made == 4
+        run_one_slice(harness)
+    assert harness.machine.made == parts_before == 4
 
 
 def test_the_log_stays_until_a_receiver_has_read_what_it_was_sent():
     harness = leader(12)
     store, peer = harness.raft.snapshots, Member("n3")
     while store.is_creating:
-        a_slice_later(harness)
+        run_one_slice(harness)
     covered = store.index
     while not store.getTransmissionData(peer)[2]:
         pass
     assert not store.is_sending
     commit(harness, *["more"] * 14)
     while store.is_creating:
-        a_slice_later(harness)
+        run_one_slice(harness)
     assert store.index > covered
     assert harness.engine.first_index == covered - 1
     harness.acknowledge("n3", covered)
@@ -152,7 +152,7 @@ def test_a_deposed_leader_keeps_no_log_for_receivers():
     harness = leader(12)
     store = harness.raft.snapshots
     while store.is_creating:
-        a_slice_later(harness)
+        run_one_slice(harness)
     store.getTransmissionData(Member("n3"))
     assert store.oldest_needed_index() is not None
     harness.follow(term=9, leader="n2", prev=(harness.engine.last_index, harness.engine.last_term))
@@ -165,7 +165,7 @@ def test_a_deposed_leader_keeps_no_log_for_receivers():
 
 def receiver(*values):
     """A follower of n3 that has just received the last chunk of a snapshot up to index 8."""
-    harness = Harness(machine=Slow())
+    harness = Harness(machine=SlicedMachine())
     harness.follow(term=2, leader="n3")
     harness.sent()
     send_snapshot(harness, encoded(*values))
@@ -183,7 +183,7 @@ def test_a_snapshot_is_read_one_slice_at_a_time_and_installed_by_the_next_append
     harness = receiver(*VALUES)
     while not harness.raft.snapshots.is_read:
         before = harness.machine.read
-        a_slice_later(harness)
+        run_one_slice(harness)
         assert harness.machine.read <= before + 1
         assert harness.machine.values == []
     assert acknowledgements(harness) == []
@@ -200,27 +200,27 @@ def test_a_node_sends_only_keepalives_while_reading_a_snapshot():
     for _ in range(3):
         harness.now += 0.4
         heartbeat(harness)
-    told = harness.sent("n3", "next_node_idx")
-    assert [(m["success"], m["reset"]) for m in told] == [(False, False)] * 3
+    messages = harness.sent("n3", "next_node_idx")
+    assert [(m["success"], m["reset"]) for m in messages] == [(False, False)] * 3
     assert harness.engine.election_deadline_s > harness.now + 0.4
     assert harness.engine.commit_index == 1
     assert harness.raft.leader == "n3"
 
 
 def test_every_chunk_is_answered_with_a_keepalive():
-    harness = Harness(machine=Slow())
+    harness = Harness(machine=SlicedMachine())
     harness.follow(term=2, leader="n3")
     harness.sent()
     send_snapshot(harness, encoded(*VALUES), parts=4)
-    told = harness.sent("n3", "next_node_idx")
-    assert [(m["success"], m["reset"]) for m in told] == [(False, False)] * 5
+    messages = harness.sent("n3", "next_node_idx")
+    assert [(m["success"], m["reset"]) for m in messages] == [(False, False)] * 5
 
 
 def test_a_new_leaders_append_installs_the_previous_leaders_snapshot():
     harness = receiver(*VALUES)
     heartbeat(harness, leader="n2", term=5)
     while not harness.raft.snapshots.is_read:
-        a_slice_later(harness)
+        run_one_slice(harness)
     heartbeat(harness, leader="n2", term=5)
     assert harness.machine.values == VALUES
     (ack,) = [m for m in harness.sent("n2", "next_node_idx") if m["success"]]
@@ -231,7 +231,7 @@ def test_a_stale_leaders_append_installs_nothing():
     harness = receiver(*VALUES)
     heartbeat(harness, leader="n2", term=5)
     while not harness.raft.snapshots.is_read:
-        a_slice_later(harness)
+        run_one_slice(harness)
     heartbeat(harness, leader="n3", term=2)
     assert harness.machine.values == []
 
@@ -239,18 +239,18 @@ def test_a_stale_leaders_append_installs_nothing():
 def test_a_snapshot_that_cannot_be_read_to_its_end_is_gone_and_asked_for_again(caplog):
     harness = receiver(*VALUES[:3], "poison", *VALUES)
     while harness.raft.snapshots.is_reading:
-        a_slice_later(harness)
+        run_one_slice(harness)
     assert not harness.raft.snapshots.is_received
     assert [r.getMessage() for r in caplog.records] == ["snapshot_refused why='not restored'"]
     harness.sent()
     heartbeat(harness)
-    (answer,) = harness.sent("n3", "next_node_idx")
-    assert (answer["success"], answer["reset"]) == (False, True)
+    (response,) = harness.sent("n3", "next_node_idx")
+    assert (response["success"], response["reset"]) == (False, True)
     assert harness.machine.values == []
 
 
 def test_a_large_snapshot_of_what_is_held_already_is_not_even_read():
-    harness = Harness(machine=Slow())
+    harness = Harness(machine=SlicedMachine())
     entries = [entry(index, 2) for index in range(2, 9)]
     harness.follow(term=2, leader="n3", entries=entries)
     send_snapshot(harness, encoded(*VALUES))  # covers 8, which is here by now
@@ -261,14 +261,14 @@ def test_a_large_snapshot_of_what_is_held_already_is_not_even_read():
 
 
 def test_installing_a_snapshot_cancels_the_one_being_created():
-    harness = Harness(machine=Slow(), compaction_min_entries=4)
+    harness = Harness(machine=SlicedMachine(), compaction_min_entries=4)
     entries = [entry(index, 2) for index in range(2, 7)]
     harness.follow(term=2, leader="n3", entries=entries, commit=6)
     harness.step()
     assert harness.raft.snapshots.is_creating
     send_snapshot(harness, encoded("one"))
     while not harness.raft.snapshots.is_read:
-        a_slice_later(harness)
+        run_one_slice(harness)
     heartbeat(harness)
     assert not harness.raft.snapshots.is_creating
     assert harness.log() == [(7, 2), (8, 2)]
@@ -312,7 +312,7 @@ def test_what_follows_the_end_of_a_snapshot_is_refused():
 # Applying
 
 
-class Busy(Slow):
+class SlowMachine(SlicedMachine):
     """A machine whose entries take a millisecond each."""
 
     harness = None
@@ -323,7 +323,7 @@ class Busy(Slow):
 
 
 def test_a_backlog_is_applied_over_many_steps_and_in_order():
-    machine = Busy()
+    machine = SlowMachine()
     harness = machine.harness = Harness(machine=machine)
     harness.follow(term=2, leader="n3", entries=[entry(i, 2, b"%d" % i) for i in range(2, 1002)])
     harness.follow(term=2, leader="n3", prev=(1001, 2), commit=1001)
@@ -339,7 +339,7 @@ def test_a_backlog_is_applied_over_many_steps_and_in_order():
 
 
 def test_the_clock_is_checked_after_each_large_entry():
-    machine = Busy()
+    machine = SlowMachine()
     harness = machine.harness = Harness(machine=machine)
     entries = [entry(index, 2, b"x" * 100_000) for index in range(2, 22)]
     harness.follow(term=2, leader="n3", entries=entries)
@@ -349,7 +349,7 @@ def test_the_clock_is_checked_after_each_large_entry():
 
 
 def test_steps_in_one_loop_iteration_share_the_apply_budget():
-    machine = Busy()
+    machine = SlowMachine()
     harness = machine.harness = Harness(machine=machine)
     turns = []
     harness.engine.call_soon = turns.append
@@ -373,7 +373,7 @@ def test_steps_in_one_loop_iteration_share_one_slice():
     while not harness.raft.snapshots.is_read:
         before = harness.machine.read
         for _ in range(3):
-            a_slice_later(harness)
+            run_one_slice(harness)
         assert harness.machine.read <= before + 1
         for go_on in turns:
             go_on()

@@ -26,7 +26,7 @@ from tests.sim.disk import SimDisk
 
 
 @pytest.fixture
-def quick(tmp_path):
+def fast_dir(tmp_path):
     """A folder whose syncs cost nothing, for tests of many commits."""
     memory = Path("/dev/shm")  # noqa: S108 - a private folder is made in it
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else tmp_path) as folder:
@@ -45,9 +45,9 @@ def opened(folder, node="n1"):
 
 @contextlib.contextmanager
 def journal(folder, node="n1"):
-    file, kept = opened(folder, node)
+    file, recovered = opened(folder, node)
     try:
-        yield file, kept
+        yield file, recovered
     finally:
         file.close()
 
@@ -58,14 +58,14 @@ def entries(first, count, term=1, size=20):
     ]
 
 
-def crashed(folder, to):
+def copy_as_if_killed(folder, to):
     """What a process that was killed at this moment leaves on disk."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(folder, to)
     return to
 
 
-def filled(folder, commits=6):
+def journal_after_crash(folder, commits=6):
     """A file whose process was killed after this many steps, of three entries each."""
     with journal(folder) as (file, _):
         for number in range(commits):
@@ -73,16 +73,16 @@ def filled(folder, commits=6):
                 entries=entries(1 + 3 * number, 3), term_and_vote=(number + 1, f"v{number}")
             )
             file.commit(batch)
-        return crashed(folder, folder.with_name("crashed"))
+        return copy_as_if_killed(folder, folder.with_name("crashed"))
 
 
-def refusal(folder, node="n1"):
-    with pytest.raises(JournalRefused) as refused:
+def open_error(folder, node="n1"):
+    with pytest.raises(JournalRefused) as raised:
         opened(folder, node)
-    told = str(refused.value)
-    assert str(folder) in told
-    assert "\n" not in told
-    return told
+    message = str(raised.value)
+    assert str(folder) in message
+    assert "\n" not in message
+    return message
 
 
 # Recovery.
@@ -90,8 +90,8 @@ def refusal(folder, node="n1"):
 
 def test_a_new_folder_gives_nothing_and_then_what_was_committed(tmp_path):
     folder = tmp_path / "not" / "there"
-    with journal(folder) as (file, kept):
-        assert kept == RecoveredState()
+    with journal(folder) as (file, recovered):
+        assert recovered == RecoveredState()
         file.commit(Batch(entries=entries(1, 5), term_and_vote=(3, "n2"), notes={"nonce": "a"}))
         file.commit(
             Batch(
@@ -101,16 +101,16 @@ def test_a_new_folder_gives_nothing_and_then_what_was_committed(tmp_path):
                 term_and_vote=(4, None),
             )
         )
-    with journal(folder) as (_, kept):
-        assert (kept.term, kept.vote, kept.notes) == (4, None, {"nonce": "a"})
-        assert list(kept.entries) == [*entries(2, 2), *entries(4, 1, term=3)]
+    with journal(folder) as (_, recovered):
+        assert (recovered.term, recovered.vote, recovered.notes) == (4, None, {"nonce": "a"})
+        assert list(recovered.entries) == [*entries(2, 2), *entries(4, 1, term=3)]
 
 
 def test_what_was_committed_outlives_a_kill(tmp_path):
-    left = filled(tmp_path / "a")
-    with journal(left) as (_, kept):
-        assert (kept.term, kept.vote) == (6, "v5")
-        assert list(kept.entries) == entries(1, 18)
+    left = journal_after_crash(tmp_path / "a")
+    with journal(left) as (_, recovered):
+        assert (recovered.term, recovered.vote) == (6, "v5")
+        assert list(recovered.entries) == entries(1, 18)
 
 
 def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
@@ -118,13 +118,13 @@ def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
         file.commit(Batch(entries=entries(1, 1), chunks={(9, 0): b"one", (9, 1): b"two"}))
         file.commit(Batch(chunks={(9, 2): b"three"}, snapshot=(9, 3)))
         file.commit(Batch(chunks={(20, 0): b"half"}))
-    with journal(tmp_path) as (file, kept):
-        assert kept.snapshot == b"onetwothree"
-        assert kept.snapshot_id == (9, 3)
-        assert kept.stale == ((20, 0),)
-        file.commit(Batch(drops=list(kept.stale)))
-    with journal(tmp_path) as (_, kept):
-        assert kept.stale == ()
+    with journal(tmp_path) as (file, recovered):
+        assert recovered.snapshot == b"onetwothree"
+        assert recovered.snapshot_id == (9, 3)
+        assert recovered.stale == ((20, 0),)
+        file.commit(Batch(drops=list(recovered.stale)))
+    with journal(tmp_path) as (_, recovered):
+        assert recovered.stale == ()
 
 
 operations = st.lists(
@@ -141,66 +141,71 @@ operations = st.lists(
 )
 
 
-def carried_out(made, script):
+def apply_script(journal_file, script):
     """Apply changes as PySyncObj would, then sync."""
     term = 0
-    made.keep_head, made.keep_tail = 1, 2
-    if not len(made):
-        made.add(b"\1", 1, 0)
-    for what, number in script:
-        last = made[-1][1]
-        if what == "add":
-            for one in range(number):
-                made.add(b"\0" + bytes(one), last + 1 + one, term)
-        elif what == "cut_end":
-            made.deleteEntriesFrom(max(1, len(made) - number))
-        elif what == "cut_front":
-            made.deleteEntriesTo(number)
-        elif what == "install":
-            made.clear()
-            made.add(b"\0f", last + number, term)
-            made.add(b"\0l", last + number + 1, term)
-            made.snapshot_storage.put(b"i" * number, last + number + 1, at_once=True)
-            made.sync()
-        elif what == "promise":
+    journal_file.keep_head, journal_file.keep_tail = 1, 2
+    if not len(journal_file):
+        journal_file.add(b"\1", 1, 0)
+    for action, number in script:
+        last = journal_file[-1][1]
+        if action == "add":
+            for offset in range(number):
+                journal_file.add(b"\0" + bytes(offset), last + 1 + offset, term)
+        elif action == "cut_end":
+            journal_file.deleteEntriesFrom(max(1, len(journal_file) - number))
+        elif action == "cut_front":
+            journal_file.deleteEntriesTo(number)
+        elif action == "install":
+            journal_file.clear()
+            journal_file.add(b"\0f", last + number, term)
+            journal_file.add(b"\0l", last + number + 1, term)
+            journal_file.snapshot_storage.put(b"i" * number, last + number + 1, at_once=True)
+            journal_file.sync()
+        elif action == "promise":
             term += number
-            made.setCurrentTerm(term, f"n{number}" if number else None)
-        elif what == "keep" and not made.snapshot_storage.is_busy:
-            made.snapshot_storage.put(b"s" * (number + 1), last, at_once=False)
-        elif what == "sync":
-            made.sync()
-    while made.is_behind:
-        made.sync()
-    made.sync()
+            journal_file.setCurrentTerm(term, f"n{number}" if number else None)
+        elif action == "keep" and not journal_file.snapshot_storage.is_busy:
+            journal_file.snapshot_storage.put(b"s" * (number + 1), last, at_once=False)
+        elif action == "sync":
+            journal_file.sync()
+    while journal_file.is_behind:
+        journal_file.sync()
+    journal_file.sync()
 
 
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(script=operations)
-def test_any_order_of_changes_comes_back_from_the_file_as_from_the_simulators_disk(quick, script):
-    folder = quick / "journal"
+def test_any_order_of_changes_comes_back_from_the_file_as_from_the_simulators_disk(
+    fast_dir, script
+):
+    folder = fast_dir / "journal"
     shutil.rmtree(folder, ignore_errors=True)
     sim = SimDisk("n1")
     of_sim = Journal(sim, sim.load())
-    carried_out(of_sim, script)
-    with journal(folder) as (file, kept):
-        of_file = Journal(file, kept)
-        carried_out(of_file, script)
-        left = crashed(folder, folder.with_name(folder.name + "-left"))
-    with journal(left) as (_, kept):
-        assert kept == sim.load()
-        assert kept.entries == tuple(of_file[:])
-        assert (kept.term, kept.vote) == (of_file.getCurrentTerm(), of_file.getVotedForNodeId())
+    apply_script(of_sim, script)
+    with journal(folder) as (file, recovered):
+        of_file = Journal(file, recovered)
+        apply_script(of_file, script)
+        left = copy_as_if_killed(folder, folder.with_name(folder.name + "-left"))
+    with journal(left) as (_, recovered):
+        assert recovered == sim.load()
+        assert recovered.entries == tuple(of_file[:])
+        assert (recovered.term, recovered.vote) == (
+            of_file.getCurrentTerm(),
+            of_file.getVotedForNodeId(),
+        )
 
 
 def test_every_commit_is_synced_and_the_file_is_kept_from_others(tmp_path):
     with journal(tmp_path) as (file, _):
-        told = [
+        pragmas = [
             file._db.execute(f"pragma {name}").fetchone()[0]
             for name in ("journal_mode", "synchronous", "locking_mode")
         ]
-        assert told == ["wal", 2, "exclusive"]  # 2: full, so the write-ahead file is synced
+        assert pragmas == ["wal", 2, "exclusive"]  # 2: full, so the write-ahead file is synced
         assert not (tmp_path / f"{FILE_NAME}-shm").exists()
 
 
@@ -217,43 +222,43 @@ def test_a_large_snapshot_leaves_no_large_write_ahead_file(tmp_path):
 # Crashes.
 
 
-def test_a_write_ahead_file_torn_anywhere_gives_whole_steps(quick):
-    left = filled(quick / "a")
+def test_a_write_ahead_file_torn_anywhere_gives_whole_steps(fast_dir):
+    left = journal_after_crash(fast_dir / "a")
     wal = left / f"{FILE_NAME}-wal"
-    whole = wal.read_bytes()
+    content = wal.read_bytes()
     seen = set()
-    for length in range(len(whole), 0, -997):
-        torn = crashed(left, quick / "torn")
-        (torn / wal.name).write_bytes(whole[:length])
-        with journal(torn) as (_, kept):
-            steps, rest = divmod(len(kept.entries), 3)
+    for length in range(len(content), 0, -997):
+        torn = copy_as_if_killed(left, fast_dir / "torn")
+        (torn / wal.name).write_bytes(content[:length])
+        with journal(torn) as (_, recovered):
+            steps, rest = divmod(len(recovered.entries), 3)
             assert rest == 0
-            assert kept.term == steps
-            assert list(kept.entries) == entries(1, 3 * steps)
+            assert recovered.term == steps
+            assert list(recovered.entries) == entries(1, 3 * steps)
             seen.add(steps)
     assert seen == set(range(7))
 
 
 def test_a_damaged_last_step_is_a_torn_one_and_a_damaged_middle_is_refused(tmp_path):
-    left = filled(tmp_path / "a")
+    left = journal_after_crash(tmp_path / "a")
     wal = left / f"{FILE_NAME}-wal"
-    whole = bytearray(wal.read_bytes())
+    content = bytearray(wal.read_bytes())
     frame = 24 + 4096
-    last = crashed(left, tmp_path / "last")
-    end = bytearray(whole)
+    last = copy_as_if_killed(left, tmp_path / "last")
+    end = bytearray(content)
     end[-100] ^= 1
     (last / wal.name).write_bytes(end)
-    with journal(last) as (_, kept):
-        assert kept.term == 5
-    whole[32 + frame // 2] ^= 1
-    wal.write_bytes(whole)
-    assert "write-ahead file is damaged at frame 0" in refusal(left)
+    with journal(last) as (_, recovered):
+        assert recovered.term == 5
+    content[32 + frame // 2] ^= 1
+    wal.write_bytes(content)
+    assert "write-ahead file is damaged at frame 0" in open_error(left)
 
 
 def test_a_crash_while_the_file_is_made_leaves_none(tmp_path):
     (tmp_path / "journal.new").write_bytes(b"half of it")
-    with journal(tmp_path) as (_, kept):
-        assert kept == RecoveredState()
+    with journal(tmp_path) as (_, recovered):
+        assert recovered == RecoveredState()
 
 
 # Refused files.
@@ -265,72 +270,72 @@ def test_a_truncated_file_is_refused_with_advice(tmp_path, length):
         file.commit(Batch(entries=entries(1, 200, size=200), term_and_vote=(1, None)))
     path = tmp_path / FILE_NAME
     path.write_bytes(path.read_bytes()[:length])
-    told = refusal(tmp_path)
-    assert "truncated" in told or "damaged" in told
-    assert "move the directory aside" in told
+    message = open_error(tmp_path)
+    assert "truncated" in message or "damaged" in message
+    assert "move the directory aside" in message
 
 
-def test_flipped_bytes_are_detected_or_harmless(quick):
-    with journal(quick / "a") as (file, kept):
+def test_flipped_bytes_are_detected_or_harmless(fast_dir):
+    with journal(fast_dir / "a") as (file, recovered):
         file.commit(
             Batch(entries=entries(1, 60, size=300), term_and_vote=(1, "n2"), notes={"nonce": "a"})
         )
-    with journal(quick / "a") as (_, kept):
-        right = kept
-    whole = (quick / "a" / FILE_NAME).read_bytes()
-    refused = 0
-    for at in range(0, len(whole), 401):
-        turned = crashed(quick / "a", quick / "turned")
-        data = bytearray(whole)
+    with journal(fast_dir / "a") as (_, recovered):
+        right = recovered
+    content = (fast_dir / "a" / FILE_NAME).read_bytes()
+    rejected = 0
+    for at in range(0, len(content), 401):
+        turned = copy_as_if_killed(fast_dir / "a", fast_dir / "turned")
+        data = bytearray(content)
         data[at] ^= 0x55
         (turned / FILE_NAME).write_bytes(data)
         try:
-            with journal(turned) as (_, kept):
-                assert (kept.term, kept.vote, kept.entries) == (
+            with journal(turned) as (_, recovered):
+                assert (recovered.term, recovered.vote, recovered.entries) == (
                     right.term,
                     right.vote,
                     right.entries,
                 )
         except JournalRefused:
-            refused += 1
-    assert refused > 50
+            rejected += 1
+    assert rejected > 50
 
 
 def test_a_file_that_is_not_a_journal_is_refused(tmp_path):
     path = tmp_path / FILE_NAME
     path.write_bytes(b"something else " * 100)
-    assert "is not a SQLite file" in refusal(tmp_path)
+    assert "is not a SQLite file" in open_error(tmp_path)
     path.unlink()
     with contextlib.closing(sqlite3.connect(path)) as foreign:
         foreign.execute("create table theirs (x)")
-    assert "belongs to another program" in refusal(tmp_path)
+    assert "belongs to another program" in open_error(tmp_path)
 
 
 def test_the_file_of_another_node_is_refused(tmp_path):
     with journal(tmp_path, "n1"):
         pass
-    told = refusal(tmp_path, "n2")
-    assert "belongs to node 'n1', not 'n2'" in told
-    assert "correct node.name or storage.dir" in told
+    message = open_error(tmp_path, "n2")
+    assert "belongs to node 'n1', not 'n2'" in message
+    assert "correct node.name or storage.dir" in message
 
 
 def test_a_newer_format_is_refused_and_the_newer_version_named_as_the_remedy(tmp_path):
     with journal(tmp_path):
         pass
-    change(tmp_path, f"pragma user_version = {FORMAT + 1}")
-    told = refusal(tmp_path)
-    assert f"has format {FORMAT + 1}" in told
-    assert "start the newer version" in told
+    execute_sql(tmp_path, f"pragma user_version = {FORMAT + 1}")
+    message = open_error(tmp_path)
+    assert f"has format {FORMAT + 1}" in message
+    assert "start the newer version" in message
 
 
-def change(folder, *statements):
+def execute_sql(folder, *statements):
     with contextlib.closing(sqlite3.connect(folder / FILE_NAME, isolation_level=None)) as db:
         for statement in statements:
             db.execute(statement)
 
 
 @pytest.mark.parametrize(
-    ("statement", "what"),
+    ("statement", "expected"),
     [
         ("update entry set command = x'00ff' where number = 3", "its entry 3 is damaged"),
         ("update entry set term = 9 where number = 4", "its entry 4 is damaged"),
@@ -343,32 +348,32 @@ def change(folder, *statements):
         ("delete from chunk where number = 0", "1 parts of its snapshot are missing"),
     ],
 )
-def test_a_changed_row_is_refused(tmp_path, statement, what):
+def test_a_changed_row_is_refused(tmp_path, statement, expected):
     with journal(tmp_path) as (file, _):
         file.commit(Batch(entries=entries(1, 5), term_and_vote=(7, "n2"), notes={"nonce": "a"}))
         file.commit(Batch(chunks={(3, 0): b"one", (3, 1): b"two"}, snapshot=(3, 2)))
-    change(tmp_path, statement)
-    assert what in refusal(tmp_path)
+    execute_sql(tmp_path, statement)
+    assert expected in open_error(tmp_path)
 
 
 def test_a_missing_wal_is_an_error_only_after_a_crash(tmp_path):
-    left = filled(tmp_path / "a")
+    left = journal_after_crash(tmp_path / "a")
     (left / f"{FILE_NAME}-wal").unlink()
-    assert "write-ahead file is missing" in refusal(left)
+    assert "write-ahead file is missing" in open_error(left)
     assert not (tmp_path / "a" / f"{FILE_NAME}-wal").exists()  # clean shutdown
-    with journal(tmp_path / "a") as (_, kept):
-        assert kept.term == 6
+    with journal(tmp_path / "a") as (_, recovered):
+        assert recovered.term == 6
 
 
 def test_a_lost_main_file_is_noticed(tmp_path):
-    left = filled(tmp_path / "a")
+    left = journal_after_crash(tmp_path / "a")
     (left / FILE_NAME).unlink()
-    assert "is missing, but its write-ahead file exists" in refusal(left)
+    assert "is missing, but its write-ahead file exists" in open_error(left)
 
 
 def test_a_folder_is_for_one_process(tmp_path):
     with journal(tmp_path):
-        assert "in use by another process" in refusal(tmp_path)
+        assert "in use by another process" in open_error(tmp_path)
         program = (
             "import sys; from coordinator.consensus.storage.sqlite import open_journal\n"
             f"open_journal({str(tmp_path)!r}, 'n1')"
@@ -386,12 +391,12 @@ def test_a_file_that_another_program_has_open_is_refused(tmp_path):
         pass
     with contextlib.closing(sqlite3.connect(tmp_path / FILE_NAME, isolation_level=None)) as db:
         db.execute("begin exclusive")
-        assert "another program has it open" in refusal(tmp_path)
+        assert "another program has it open" in open_error(tmp_path)
 
 
 def test_a_path_that_is_not_a_directory_is_refused(tmp_path):
     (tmp_path / "file").write_text("")
-    assert "cannot be used" in refusal(tmp_path / "file")
+    assert "cannot be used" in open_error(tmp_path / "file")
 
 
 # Unwritable disk.
@@ -406,12 +411,12 @@ def test_a_commit_on_a_full_disk_is_atomic_and_retryable(tmp_path):
         for _ in range(2):
             with pytest.raises(DiskUnwritable, match="full"):
                 file.commit(large)
-        with journal(crashed(tmp_path, tmp_path.with_name("full"))) as (_, kept):
-            assert (kept.term, len(kept.entries)) == (1, 3)
+        with journal(copy_as_if_killed(tmp_path, tmp_path.with_name("full"))) as (_, recovered):
+            assert (recovered.term, len(recovered.entries)) == (1, 3)
         file._db.execute("pragma max_page_count = 1000000")
         file.commit(large)
-    with journal(tmp_path) as (_, kept):
-        assert (kept.term, kept.vote, len(kept.entries)) == (2, "n2", 303)
+    with journal(tmp_path) as (_, recovered):
+        assert (recovered.term, recovered.vote, len(recovered.entries)) == (2, "n2", 303)
 
 
 def test_a_commit_on_a_read_only_disk_is_atomic_and_retryable(tmp_path):
@@ -421,8 +426,8 @@ def test_a_commit_on_a_read_only_disk_is_atomic_and_retryable(tmp_path):
             file.commit(Batch(entries=entries(1, 3), term_and_vote=(1, None)))
         file._db.execute("pragma query_only = off")
         file.commit(Batch(entries=entries(1, 3), term_and_vote=(1, None)))
-    with journal(tmp_path) as (_, kept):
-        assert kept.term == 1
+    with journal(tmp_path) as (_, recovered):
+        assert recovered.term == 1
 
 
 def test_a_closed_journal_rejects_commits(tmp_path):
@@ -452,16 +457,16 @@ def small_filesystem(folder, kilobytes):
 def test_a_small_filesystem_fills_up_and_nothing_that_was_taken_is_lost(tmp_path):
     with small_filesystem(tmp_path / "small", 600) as folder:
         file, _ = opened(folder)
-        taken = 0
+        written = 0
         with pytest.raises(DiskUnwritable):  # noqa: PT012 - which commit is refused is not known
             for number in range(200):
                 file.commit(Batch(entries=entries(1 + 10 * number, 10, size=400)))
-                taken += 10
-        assert taken > 100
+                written += 10
+        assert written > 100
         with pytest.raises(DiskUnwritable):
-            file.commit(Batch(entries=entries(1 + taken, 10, size=400)))
-        with journal(crashed(folder, tmp_path / "killed")) as (_, kept):
-            assert list(kept.entries) == entries(1, taken, size=400)
+            file.commit(Batch(entries=entries(1 + written, 10, size=400)))
+        with journal(copy_as_if_killed(folder, tmp_path / "killed")) as (_, recovered):
+            assert list(recovered.entries) == entries(1, written, size=400)
         file.close()
         with contextlib.suppress(OSError), (folder / "filler").open("wb") as filler:
             while filler.write(bytes(4096)):
@@ -471,23 +476,23 @@ def test_a_small_filesystem_fills_up_and_nothing_that_was_taken_is_lost(tmp_path
         subprocess.run(
             ["/bin/mount", "-o", "remount,size=4000k", str(folder)], check=True, timeout=10
         )
-        with journal(folder) as (file, kept):
-            assert len(kept.entries) == taken
-            file.commit(Batch(entries=entries(1 + taken, 10, size=400)))
-        with journal(folder) as (_, kept):
-            assert len(kept.entries) == taken + 10
+        with journal(folder) as (file, recovered):
+            assert len(recovered.entries) == written
+            file.commit(Batch(entries=entries(1 + written, 10, size=400)))
+        with journal(folder) as (_, recovered):
+            assert len(recovered.entries) == written + 10
 
 
-def test_freed_pages_are_reused(quick):
-    with journal(quick) as (file, _):
+def test_freed_pages_are_reused(fast_dir):
+    with journal(fast_dir) as (file, _):
         for lap in range(20):
             first = 1 + 2000 * lap
             for at in range(first, first + 2000, 100):
                 file.commit(Batch(entries=entries(at, 100, size=100)))
             file.commit(Batch(delete_before=first + 1990))
-        wal = (quick / f"{FILE_NAME}-wal").stat().st_size
+        wal = (fast_dir / f"{FILE_NAME}-wal").stat().st_size
     # Five megabytes went through it, a quarter of one at a time.
-    assert (quick / FILE_NAME).stat().st_size < 1_000_000
+    assert (fast_dir / FILE_NAME).stat().st_size < 1_000_000
     assert wal < 6_000_000
 
 

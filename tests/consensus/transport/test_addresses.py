@@ -25,7 +25,7 @@ from tests.consensus.transport.test_links import (
     framed,
     lone_member,
     read_frame,
-    said_until_closed,
+    read_until_closed,
 )
 from tests.ports import free_ports
 from tests.waiting import until
@@ -33,12 +33,12 @@ from tests.waiting import until
 TABLE = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 
 
-def known(noted=None):
+def address_book(noted=None):
     return Addresses("n1", TABLE, noted)
 
 
 def test_an_address_is_the_configured_one_until_a_newer_revision_says_otherwise():
-    addresses = known()
+    addresses = address_book()
     assert addresses.lookup("n2") == "b:2"
     assert addresses.learn({"n2": (7, "d:4")}) == ["n2"]
     assert addresses.lookup("n2") == "d:4"
@@ -50,23 +50,25 @@ def test_an_address_is_the_configured_one_until_a_newer_revision_says_otherwise(
 
 
 def test_a_move_to_where_a_member_is_configured_is_kept_and_moves_nothing():
-    addresses = known()
+    addresses = address_book()
     assert addresses.learn({"n2": (7, "b:2")}) == []
     assert addresses.moved == {"n2": (7, "b:2")}
 
 
 def test_a_move_of_an_unknown_member_is_ignored():
-    addresses = known()
+    addresses = address_book()
     assert addresses.learn({"n9": (7, "d:4")}) == []
     assert addresses.moved == {}
 
 
 def test_a_move_is_edited_only_by_the_process_that_it_names_and_with_the_same_settings():
-    replaced, successor = known(), Addresses("n1", TABLE | {"n1": "d:4"}, None)
+    replaced, successor = address_book(), Addresses("n1", TABLE | {"n1": "d:4"}, None)
     for addresses in (replaced, successor):
         addresses.learn({"n1": (7, "d:4")})
     edited = TABLE | {"n1": "e:5"}
-    replaced, successor = (Addresses("n1", edited, one.to_json()) for one in (replaced, successor))
+    replaced, successor = (
+        Addresses("n1", edited, addresses.to_json()) for addresses in (replaced, successor)
+    )
     replaced.claim_own_address()
     successor.claim_own_address()
     assert (replaced.moved, successor.moved) == ({}, {"n1": (7, "e:5")})
@@ -77,13 +79,13 @@ def test_a_move_is_edited_only_by_the_process_that_it_names_and_with_the_same_se
 
 
 def test_moves_round_trip_through_json():
-    addresses = known()
+    addresses = address_book()
     addresses.learn({"n2": (7, "d:4")})
-    assert known(addresses.to_json()).lookup("n2") == "d:4"
+    assert address_book(addresses.to_json()).lookup("n2") == "d:4"
 
 
 def test_only_the_latest_address_is_accepted():
-    addresses = known()
+    addresses = address_book()
     assert addresses.check("n2", "b:2") is None
     assert "node.peers must match" in addresses.check("n2", "d:4")
     addresses.learn({"n2": (7, "d:4")})
@@ -92,7 +94,7 @@ def test_only_the_latest_address_is_accepted():
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         None,
         [],
@@ -108,9 +110,9 @@ def test_only_the_latest_address_is_accepted():
         {str(number): (1, "a:1") for number in range(MOVED_MAX + 1)},
     ],
 )
-def test_received_moves_are_validated(said):
+def test_received_moves_are_validated(message):
     with pytest.raises(Malformed):
-        decode_moved(said)
+        decode_moved(message)
 
 
 def test_a_hello_that_tells_of_every_move_fits_the_handshake():
@@ -157,7 +159,7 @@ def test_a_member_reads_the_format_in_force_or_is_refused_with_advice():
 # Real nodes.
 
 
-class Movable(Cluster):
+class MovableCluster(Cluster):
     """A cluster whose nodes each have a table of their own."""
 
     def __init__(self, size=3, **settings):
@@ -179,22 +181,22 @@ class Movable(Cluster):
 
 
 @contextlib.asynccontextmanager
-async def movable(size=3, **settings):
-    made = Movable(size, **settings)
+async def movable_cluster(size=3, **settings):
+    created = MovableCluster(size, **settings)
     try:
-        for name in made.addresses:
-            await made.boot(name)
-        await made.elected()
-        yield made
+        for name in created.addresses:
+            await created.boot(name)
+        await created.elected()
+        yield created
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in created.nodes.values()))
 
 
-async def lead(made, name):
-    leader = await made.elected()
+async def make_leader(nodes, name):
+    leader = await nodes.elected()
     if leader.config.name != name:
         await leader.transfer_leadership(name)
-        await until(lambda: made.leader() is made.nodes[name])
+        await until(lambda: nodes.leader() is nodes.nodes[name])
 
 
 @contextlib.asynccontextmanager
@@ -221,161 +223,163 @@ async def load(node):
 
 @pytest.mark.parametrize("replaced", ["n1", "n3"], ids=["dialled by all", "dials all"])
 async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed_write(replaced):
-    async with movable() as made:
-        await lead(made, "n2")
-        async with load(made.nodes["n2"]) as written:
+    async with movable_cluster() as nodes:
+        await make_leader(nodes, "n2")
+        async with load(nodes.nodes["n2"]) as written:
             await until(lambda: written[0] > 50)
-            await made.kill(replaced)
-            address = made.move(replaced)
-            for node in made.nodes.values():  # as the replicated state machine tells them
+            await nodes.kill(replaced)
+            address = nodes.move(replaced)
+            for node in nodes.nodes.values():  # as the replicated state machine tells them
                 node.set_address(replaced, address, 7)
-            await made.boot(replaced)
-            await until(lambda: made.nodes[replaced].status().role == "follower")
+            await nodes.boot(replaced)
+            await until(lambda: nodes.nodes[replaced].status().role == "follower")
             at = written[0]
             await until(lambda: written[0] > at + 50)
-        total = made.machines["n2"].values
-        await until(lambda: made.machines[replaced].values == total)
-        seen = {peer.name: peer for peer in made.nodes["n2"].status().peers}
-        assert seen[replaced].address == address
-        assert seen[replaced].connected
+        total = nodes.machines["n2"].values
+        await until(lambda: nodes.machines[replaced].values == total)
+        peers = {peer.name: peer for peer in nodes.nodes["n2"].status().peers}
+        assert peers[replaced].address == address
+        assert peers[replaced].connected
 
 
 async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_address(tmp_path):
-    made = Movable(3)
+    created = MovableCluster(3)
     try:
-        for name in made.addresses:
-            await made.boot(name, storage_dir=str(tmp_path / name))
-        await lead(made, "n2")
-        await made.nodes["n2"].propose(b"before")
-        await made.kill("n1")
-        address = made.move("n1")
-        for node in made.nodes.values():
+        for name in created.addresses:
+            await created.boot(name, storage_dir=str(tmp_path / name))
+        await make_leader(created, "n2")
+        await created.nodes["n2"].propose(b"before")
+        await created.kill("n1")
+        address = created.move("n1")
+        for node in created.nodes.values():
             node.set_address("n1", address, 7)
-        await made.boot("n1", storage_dir=str(tmp_path / "n1-anew"))
-        await until(lambda: made.nodes["n1"].status().role == "follower")
-        await made.nodes["n2"].propose(b"after")
-        await until(lambda: made.machines["n1"].values == ["before", "after"])
+        await created.boot("n1", storage_dir=str(tmp_path / "n1-anew"))
+        await until(lambda: created.nodes["n1"].status().role == "follower")
+        await created.nodes["n2"].propose(b"after")
+        await until(lambda: created.machines["n1"].values == ["before", "after"])
         # The others come back from their journals, and know where it is, whatever their tables say.
         for name in ("n2", "n3"):
-            await made.kill(name)
-            await made.boot(name, storage_dir=str(tmp_path / name))
-            await until(lambda name=name: "n1" in made.nodes[name]._links.up)
-        leader = await made.elected()
+            await created.kill(name)
+            await created.boot(name, storage_dir=str(tmp_path / name))
+            await until(lambda name=name: "n1" in created.nodes[name]._links.up)
+        leader = await created.elected()
         await leader.propose(b"at last")
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in created.nodes.values()))
 
 
 async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
     """n1 moved; n3, which dials it, comes back empty with a table that does not know."""
-    async with movable() as made:
-        await lead(made, "n2")
-        await made.kill("n1")
-        address = made.move("n1")
-        for node in made.nodes.values():
+    async with movable_cluster() as nodes:
+        await make_leader(nodes, "n2")
+        await nodes.kill("n1")
+        address = nodes.move("n1")
+        for node in nodes.nodes.values():
             node.set_address("n1", address, 7)
-        await made.boot("n1")
-        await until(lambda: made.nodes["n1"].status().role == "follower")
-        await made.kill("n3")
-        assert made.tables["n3"]["n1"] != address
-        returned = await made.boot("n3")
+        await nodes.boot("n1")
+        await until(lambda: nodes.nodes["n1"].status().role == "follower")
+        await nodes.kill("n3")
+        assert nodes.tables["n3"]["n1"] != address
+        returned = await nodes.boot("n3")
         await until(lambda: returned.status().role == "follower")
         assert {peer.name for peer in returned.status().peers if peer.connected} == {"n1", "n2"}
 
 
 async def test_a_node_that_was_linked_before_the_move_is_told_of_it():
-    async with movable() as made:
-        await made.kill("n1")
-        address = made.move("n1")
-        made.nodes["n2"].set_address("n1", address, 7)
-        await until(lambda: made.nodes["n3"]._links.addresses.lookup("n1") == address)
-        await made.boot("n1")
-        await until(lambda: "n1" in made.nodes["n3"]._links.up)
+    async with movable_cluster() as nodes:
+        await nodes.kill("n1")
+        address = nodes.move("n1")
+        nodes.nodes["n2"].set_address("n1", address, 7)
+        await until(lambda: nodes.nodes["n3"]._links.addresses.lookup("n1") == address)
+        await nodes.boot("n1")
+        await until(lambda: "n1" in nodes.nodes["n3"]._links.up)
 
 
 async def test_the_former_process_of_a_moved_member_is_no_peer_any_more(caplog):
     caplog.set_level(logging.WARNING)
-    async with movable() as made:
-        await lead(made, "n2")
-        address = made.move("n3")
-        made.nodes["n2"].set_address("n3", address, 7)
-        await until(lambda: "n3" not in made.nodes["n1"]._links.up)
-        former = made.nodes["n3"]
-        await until(lambda: not former.status().has_quorum)
+    async with movable_cluster() as nodes:
+        await make_leader(nodes, "n2")
+        address = nodes.move("n3")
+        nodes.nodes["n2"].set_address("n3", address, 7)
+        await until(lambda: "n3" not in nodes.nodes["n1"]._links.up)
+        old_node = nodes.nodes["n3"]
+        await until(lambda: not old_node.status().has_quorum)
         await asyncio.sleep(0.7)  # it dials twice a second at least
-        assert not former.status().has_quorum
+        assert not old_node.status().has_quorum
         assert "is obsolete; stop it" in caplog.text
-        await made.nodes["n2"].propose(b"x")
-        del made.nodes["n3"]
+        await nodes.nodes["n2"].propose(b"x")
+        del nodes.nodes["n3"]
         try:
-            await made.boot("n3")  # while the former still runs
-            await until(lambda: made.nodes["n3"].status().role == "follower")
-            assert not former.status().has_quorum
+            await nodes.boot("n3")  # while the former still runs
+            await until(lambda: nodes.nodes["n3"].status().role == "follower")
+            assert not old_node.status().has_quorum
         finally:
-            await former.stop()
+            await old_node.stop()
 
 
 async def test_without_membership_gate_the_former_process_stays_a_peer_beside_the_new_one():
     class Ungated(ConsensusNode):
         patches = tuple(patch for patch in PATCHES if patch is not MembershipChanges)
 
-    async with movable(node_class=Ungated) as made:
-        await lead(made, "n2")
-        made.nodes["n2"].set_address("n3", made.move("n3"), 7)
+    async with movable_cluster(node_class=Ungated) as nodes:
+        await make_leader(nodes, "n2")
+        nodes.nodes["n2"].set_address("n3", nodes.move("n3"), 7)
         await asyncio.sleep(0.7)
-        assert made.nodes["n3"].status().has_quorum
+        assert nodes.nodes["n3"].status().has_quorum
 
 
 async def test_an_unregistered_address_is_rejected_with_advice():
-    async with lone_member() as made:
-        reader, writer = await connect(made)
+    async with lone_member() as nodes:
+        reader, writer = await connect(nodes)
         hello = Hello("n2", "n1", None, "", address="127.0.0.1:9")
         writer.write(framed(encode_hello(hello)))
-        refusal = decode_hello(await read_frame(reader))
-        assert isinstance(refusal, Rejection)
-        assert "register the move with `shardctl cluster move-member`" in refusal.reason
+        reply = decode_hello(await read_frame(reader))
+        assert isinstance(reply, Rejection)
+        assert "register the move with `shardctl cluster move-member`" in reply.reason
         writer.close()
 
 
 async def test_a_hello_may_bring_the_news_of_its_own_move():
-    async with lone_member() as made:
-        reader, writer = await connect(made)
+    async with lone_member() as nodes:
+        reader, writer = await connect(nodes)
         moved = {"n2": (3, "127.0.0.1:9")}
         hello = Hello("n2", "n1", None, "", address="127.0.0.1:9", moved=moved)
         writer.write(framed(encode_hello(hello)))
-        answer = decode_hello(await read_frame(reader))
-        assert isinstance(answer, Hello)
-        assert answer.moved == moved
+        reply = decode_hello(await read_frame(reader))
+        assert isinstance(reply, Hello)
+        assert reply.moved == moved
         writer.write(framed(pack({"type": "ping", "moved": {"n2": ("soon", 1)}})))
-        await said_until_closed(reader)
+        await read_until_closed(reader)
         writer.close()
 
 
 async def test_a_journal_keeps_where_members_were_moved_to(tmp_path):
-    made = Cluster(3, storage_dir=str(tmp_path / "n1"))
-    await made.boot("n1")
-    made.nodes["n1"].set_address("n3", "127.0.0.1:9", 7)
-    await until(lambda: made.nodes["n1"]._raft.engine.log.notes.get("moved"))
+    created = Cluster(3, storage_dir=str(tmp_path / "n1"))
+    await created.boot("n1")
+    created.nodes["n1"].set_address("n3", "127.0.0.1:9", 7)
+    await until(lambda: created.nodes["n1"]._raft.engine.log.notes.get("moved"))
     await asyncio.sleep(0.1)
-    await made.kill("n1")
-    again = await made.boot("n1")
+    await created.kill("n1")
+    again = await created.boot("n1")
     assert json.loads(again._raft.engine.log.notes["moved"]) == {"n3": [7, "127.0.0.1:9"]}
     assert again._links.addresses.lookup("n3") == "127.0.0.1:9"
-    await made.kill("n1")
+    await created.kill("n1")
 
 
 async def test_the_listen_address_may_differ_from_the_advertised_one():
-    made = Cluster(2)
-    port = made.addresses["n1"].rpartition(":")[2]
-    made.addresses["n1"] = f"localhost:{port}"
+    created = Cluster(2)
+    port = created.addresses["n1"].rpartition(":")[2]
+    created.addresses["n1"] = f"localhost:{port}"
     try:
-        await made.boot("n1", raft_bind=f"127.0.0.1:{port}")
-        await made.boot("n2")
-        await made.elected()
+        await created.boot("n1", raft_bind=f"127.0.0.1:{port}")
+        await created.boot("n2")
+        await created.elected()
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
-    node = made.node_class(
-        made.config("n1", raft_bind="0.0.0.0:1"), made.machines["n1"], rng=made.nodes["n1"]._rng
+        await asyncio.gather(*(node.stop() for node in created.nodes.values()))
+    node = created.node_class(
+        created.config("n1", raft_bind="0.0.0.0:1"),
+        created.machines["n1"],
+        rng=created.nodes["n1"]._rng,
     )
     with pytest.raises(ConsensusError, match=r"0\.0\.0\.0:1 is not on loopback"):
         await node.start()

@@ -33,16 +33,16 @@ MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 @contextlib.asynccontextmanager
 async def lone_member(node_class=ConsensusNode, **settings):
     """n1 of three, the others played by the test."""
-    made = Cluster(3, node_class=node_class, **settings)
+    created = Cluster(3, node_class=node_class, **settings)
     try:
-        await made.boot("n1")
-        yield made
+        await created.boot("n1")
+        yield created
     finally:
-        await made.kill("n1")
+        await created.kill("n1")
 
 
-async def connect(made, name="n1"):
-    host, port = split_address_lenient(made.addresses[name])
+async def connect(nodes, name="n1"):
+    host, port = split_address_lenient(nodes.addresses[name])
     return await asyncio.open_connection(host, port)
 
 
@@ -55,7 +55,7 @@ async def read_frame(reader):
     return await reader.readexactly(size)
 
 
-async def said_until_closed(reader, timeout_s=5.0):
+async def read_until_closed(reader, timeout_s=5.0):
     async with asyncio.timeout(timeout_s):
         try:
             return await reader.read(-1)
@@ -63,9 +63,9 @@ async def said_until_closed(reader, timeout_s=5.0):
             return b""
 
 
-async def as_member(made, name="n2", to="n1", cluster_id=None):
+async def as_member(nodes, name="n2", to="n1", cluster_id=None):
     """A connection that introduced itself as this member."""
-    reader, writer = await connect(made)
+    reader, writer = await connect(nodes)
     writer.write(framed(encode_hello(Hello(name, to, cluster_id, f"http://{name}"))))
     return reader, writer
 
@@ -90,56 +90,56 @@ class Poison:
     ids=["http", "bytes", "frame", "ping", "vote", "stock hello", "pickle", "stock admin"],
 )
 async def test_an_unknown_client_gets_no_byte_and_its_connection_ends(greeting):
-    async with lone_member() as made:
-        reader, writer = await connect(made)
+    async with lone_member() as nodes:
+        reader, writer = await connect(nodes)
         writer.write(greeting)
-        assert await said_until_closed(reader) == b""
+        assert await read_until_closed(reader) == b""
         writer.close()
-        assert made.nodes["n1"].status().term == 0
+        assert nodes.nodes["n1"].status().term == 0
 
 
 async def test_a_stock_node_of_the_library_gets_nowhere():
-    async with lone_member() as made:
+    async with lone_member() as nodes:
         own = f"127.0.0.1:{free_ports(1)[0]}"
         settings = {"autoTick": False, "connectionRetryTime": 0.0}
-        stock = SyncObj(own, [made.addresses["n1"]], SyncObjConf(**settings))
+        stock = SyncObj(own, [nodes.addresses["n1"]], SyncObjConf(**settings))
         try:
             for _ in range(100):
                 stock.doTick(0.0)
                 await asyncio.sleep(0.01)
             assert stock._getLeader() is None
-            status = made.nodes["n1"].status()
+            status = nodes.nodes["n1"].status()
             assert (status.term, status.log_entries, status.has_quorum) == (0, 1, False)
         finally:
             stock.destroy()
 
 
 async def test_an_unknown_client_that_sends_nothing_is_closed_in_time():
-    async with lone_member() as made:
-        reader, writer = await connect(made)
+    async with lone_member() as nodes:
+        reader, writer = await connect(nodes)
         started = asyncio.get_running_loop().time()
-        assert await said_until_closed(reader) == b""
+        assert await read_until_closed(reader) == b""
         assert 2.0 < asyncio.get_running_loop().time() - started < 4.5
         writer.close()
 
 
 async def test_the_oldest_of_too_many_unknown_clients_gives_way_and_members_still_get_in():
-    async with lone_member() as made:
-        strangers = [await connect(made) for _ in range(9)]
-        assert await said_until_closed(strangers[0][0], 1.0) == b""
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        outsiders = [await connect(nodes) for _ in range(9)]
+        assert await read_until_closed(outsiders[0][0], 1.0) == b""
+        reader, writer = await as_member(nodes)
         assert decode_hello(await read_frame(reader)).name == "n1"
-        for _, stranger in [*strangers, (reader, writer)]:
-            stranger.close()
+        for _, outsider in [*outsiders, (reader, writer)]:
+            outsider.close()
 
 
 async def test_a_member_is_greeted_and_counts_as_connected():
-    async with lone_member() as made:
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes)
         assert decode_hello(await read_frame(reader)) == Hello(
-            "n1", "n2", None, "http://n1.example", address=made.addresses["n1"]
+            "n1", "n2", None, "http://n1.example", address=nodes.addresses["n1"]
         )
-        node = made.nodes["n1"]
+        node = nodes.nodes["n1"]
         (peer,) = [p for p in node.status().peers if p.name == "n2"]
         assert (peer.connected, peer.api_url) == (True, "http://n2")
         assert any(peer.connected for peer in node.status().peers)
@@ -148,61 +148,61 @@ async def test_a_member_is_greeted_and_counts_as_connected():
 
 
 async def test_a_newer_connection_of_a_member_replaces_the_older():
-    async with lone_member() as made:
-        old_reader, old_writer = await as_member(made)
+    async with lone_member() as nodes:
+        old_reader, old_writer = await as_member(nodes)
         await read_frame(old_reader)
-        reader, writer = await as_member(made)
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
-        await said_until_closed(old_reader, 1.0)
-        assert any(peer.connected for peer in made.nodes["n1"].status().peers)
+        await read_until_closed(old_reader, 1.0)
+        assert any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         old_writer.close()
         writer.close()
 
 
 async def test_one_malformed_message_ends_the_link_of_a_member():
-    async with lone_member() as made:
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         writer.write(framed(pack({"type": "append_entries", "term": "x"})))
-        await said_until_closed(reader)
-        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
+        await read_until_closed(reader)
+        assert not any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
 
 
 async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read():
-    async with lone_member() as made:
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         writer.write(struct.pack("<I", (8 << 20) + 1))
-        await said_until_closed(reader)
+        await read_until_closed(reader)
         writer.close()
 
 
 async def test_a_failing_message_closes_only_its_link(caplog):
-    async with lone_member() as made:
-        links = made.nodes["n1"]._links
+    async with lone_member() as nodes:
+        links = nodes.nodes["n1"]._links
 
         def raising(_peer, _message):
             raise ZeroDivisionError
 
         links._on_message = raising
-        reader, writer = await as_member(made)
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         writer.write(framed(pack({"type": "admitted"})))
-        await said_until_closed(reader)
+        await read_until_closed(reader)
         assert any(r.message.startswith("message_failed") for r in caplog.records)
         writer.close()
-        again, writer = await as_member(made)
+        again, writer = await as_member(nodes)
         assert decode_hello(await read_frame(again)).name == "n1"
         writer.close()
 
 
 async def test_a_member_that_does_not_read_is_congested_and_then_loses_its_link():
-    async with lone_member() as made:
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         writer.transport.pause_reading()
-        links = made.nodes["n1"]._links
+        links = nodes.nodes["n1"]._links
         frame = b"x" * (1 << 20)
         for _ in range(200):
             links.send({"n2": [frame]})
@@ -225,11 +225,11 @@ def composed_without(*left_out):
 
 
 async def silent_member_stays(node_class, wait_s):
-    async with lone_member(node_class=node_class) as made:
-        reader, writer = await as_member(made)
+    async with lone_member(node_class=node_class) as nodes:
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         await asyncio.sleep(wait_s)
-        stays = any(peer.connected for peer in made.nodes["n1"].status().peers)
+        stays = any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
         return stays
 
@@ -240,40 +240,40 @@ async def test_a_silent_link_is_dead_after_a_second_only_with_own_links():
 
 
 async def test_an_idle_link_carries_pings():
-    async with lone_member() as made:
-        reader, writer = await as_member(made)
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes)
         await read_frame(reader)
         kinds = [unpack(await read_frame(reader))["type"] for _ in range(8)]
         assert "ping" in kinds
         writer.close()
 
 
-async def told(made, **hello):
-    reader, writer = await as_member(made, **hello)
-    answer = decode_hello(await read_frame(reader))
+async def reply_to_hello(nodes, **hello):
+    reader, writer = await as_member(nodes, **hello)
+    reply = decode_hello(await read_frame(reader))
     writer.close()
-    return answer
+    return reply
 
 
 async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
-    async with lone_member() as made:
-        made.nodes["n1"].set_cluster_id("mine")
-        refusal = await told(made, cluster_id="other")
-        assert isinstance(refusal, Rejection)
-        assert "restart the node" in refusal.reason
-        assert isinstance(await told(made, cluster_id=None), Hello)
-        assert isinstance(await told(made, cluster_id="mine"), Hello)
-    async with lone_member(node_class=composed_without(PeerAuthentication)) as made:
-        made.nodes["n1"].set_cluster_id("mine")
-        assert isinstance(await told(made, cluster_id="other"), Hello)
+    async with lone_member() as nodes:
+        nodes.nodes["n1"].set_cluster_id("mine")
+        reply = await reply_to_hello(nodes, cluster_id="other")
+        assert isinstance(reply, Rejection)
+        assert "restart the node" in reply.reason
+        assert isinstance(await reply_to_hello(nodes, cluster_id=None), Hello)
+        assert isinstance(await reply_to_hello(nodes, cluster_id="mine"), Hello)
+    async with lone_member(node_class=composed_without(PeerAuthentication)) as nodes:
+        nodes.nodes["n1"].set_cluster_id("mine")
+        assert isinstance(await reply_to_hello(nodes, cluster_id="other"), Hello)
 
 
 async def test_a_link_of_another_cluster_ends_when_the_own_is_learned():
-    async with lone_member() as made:
-        reader, writer = await as_member(made, cluster_id="other")
+    async with lone_member() as nodes:
+        reader, writer = await as_member(nodes, cluster_id="other")
         await read_frame(reader)
-        made.nodes["n1"].set_cluster_id("mine")
-        await said_until_closed(reader)
+        nodes.nodes["n1"].set_cluster_id("mine")
+        await read_until_closed(reader)
         writer.close()
 
 
@@ -287,22 +287,22 @@ async def test_a_link_of_another_cluster_ends_when_the_own_is_learned():
     ids=["meant for another", "unknown", "itself"],
 )
 def test_a_hello_is_refused_when(hello, reason):
-    refusal = check_hello(hello, own_name="n1", members=MEMBERS, cluster_id=None)
-    assert refusal is not None
-    assert refusal.reason.startswith(reason)
+    rejection = check_hello(hello, own_name="n1", members=MEMBERS, cluster_id=None)
+    assert rejection is not None
+    assert rejection.reason.startswith(reason)
 
 
 @pytest.mark.parametrize("field", ["name", "to", "api_url", "address"])
 def test_a_hello_brings_no_line_ends_into_headers_and_logs(field):
-    said = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), field: "http://n2\r\nX-Evil: 1"}
+    fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), field: "http://n2\r\nX-Evil: 1"}
     with pytest.raises(Malformed):
-        decode_hello(pack(said))
+        decode_hello(pack(fields))
 
 
 def test_a_hello_of_another_format_is_refused_and_says_both():
-    said = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), "format": 99}
-    refusal = decode_hello(pack(said))
-    assert refusal == Rejection("format 99 is not supported; expected 1")
+    fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), "format": 99}
+    reply = decode_hello(pack(fields))
+    assert reply == Rejection("format 99 is not supported; expected 1")
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1:7071", "0.0.0.0:7071", "example.org:7071"])
@@ -314,14 +314,14 @@ async def test_a_plaintext_port_off_loopback_is_refused_at_the_start(address):
 
 
 async def test_insecure_allows_a_port_off_loopback():
-    made = Cluster(1, insecure=True)
-    (_, port) = split_address_lenient(made.addresses["n1"])
-    made.addresses["n1"] = f"0.0.0.0:{port}"
+    created = Cluster(1, insecure=True)
+    (_, port) = split_address_lenient(created.addresses["n1"])
+    created.addresses["n1"] = f"0.0.0.0:{port}"
     try:
-        await made.boot("n1")
-        await made.elected()
+        await created.boot("n1")
+        await created.elected()
     finally:
-        await made.kill("n1")
+        await created.kill("n1")
 
 
 @pytest.mark.parametrize(
@@ -358,7 +358,7 @@ async def test_links_come_back_after_the_listener_was_away():
         await until(lambda: sum(p.connected for p in returned.status().peers) == 2, 3.0)
 
 
-class Beside:
+class FakeTransport:
     """A fake transport and event loop for one link."""
 
     def __init__(self):
@@ -374,10 +374,10 @@ class Beside:
         return False
 
 
-def resting_link(links):
+def idle_link(links):
     """A link that is up, what it reads from, and what it delivered."""
     link, delivered = Link(links, None), []
-    link.transport, link.is_up = Beside(), True
+    link.transport, link.is_up = FakeTransport(), True
     links.deliver = lambda _link, message: delivered.append(message)
     return link, link.transport, delivered
 
@@ -387,8 +387,8 @@ SMALL_PER_TURN = READ_BUDGET_BYTES // (FRAME_COST_BYTES + len(PING) - 4) + 1
 
 
 async def test_a_link_that_brings_many_messages_lets_others_have_their_turn_and_loses_none():
-    async with lone_member() as made:
-        link, socket, delivered = resting_link(made.nodes["n1"]._links)
+    async with lone_member() as nodes:
+        link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
         link.data_received(PING * (2 * SMALL_PER_TURN + 1))
         assert (len(delivered), socket.is_reading) == (SMALL_PER_TURN, False)
         link.data_received(PING)  # it was on its way when the reading was paused
@@ -400,8 +400,8 @@ async def test_a_link_that_brings_many_messages_lets_others_have_their_turn_and_
 
 
 async def test_a_large_message_ends_the_turn_of_its_link():
-    async with lone_member() as made:
-        link, socket, delivered = resting_link(made.nodes["n1"]._links)
+    async with lone_member() as nodes:
+        link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
         append = {"type": "append_entries", "term": 1, "commit_index": 1}
         large = framed(pack({**append, "entries": [(b"x" * READ_BUDGET_BYTES, 1, 1)]}))
         link.data_received(large + PING)
@@ -411,8 +411,8 @@ async def test_a_large_message_ends_the_turn_of_its_link():
 
 
 async def test_a_link_closed_while_paused_stays_closed():
-    async with lone_member() as made:
-        link, socket, delivered = resting_link(made.nodes["n1"]._links)
+    async with lone_member() as nodes:
+        link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
         link.data_received(PING * (SMALL_PER_TURN + 1))
         link.transport = None
         await asyncio.sleep(0)

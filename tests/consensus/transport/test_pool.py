@@ -49,9 +49,9 @@ class Pools:
 
 @pytest.fixture
 async def pools(monkeypatch):
-    made = Pools(StubDns(monkeypatch))
-    yield made
-    for pool in made.started:
+    created = Pools(StubDns(monkeypatch))
+    yield created
+    for pool in created.started:
         await pool.stop()
 
 

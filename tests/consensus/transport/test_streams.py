@@ -18,14 +18,14 @@ from coordinator.consensus.transport.streams import (
 LARGE = random.Random(1).randbytes(2 << 20)
 
 
-class Wire(list):
+class FakeLink(list):
     transport = None
     is_up = True
     is_outbound = False
     write = list.extend
 
 
-class End(asyncio.Protocol):
+class StreamEnd(asyncio.Protocol):
     received = b""
     lost = "open"
     is_paused = False
@@ -50,17 +50,17 @@ class End(asyncio.Protocol):
 
 class Pair:
     def __init__(self):
-        self.out, self.back, self.accepted = Wire(), Wire(), []
+        self.out, self.back, self.accepted = FakeLink(), FakeLink(), []
         self.out.is_outbound = True
         self.client = Multiplexer(self.out, {})
         self.server = Multiplexer(self.back, {"test": self._accept})
 
     def _accept(self):
-        self.accepted.append(End())
+        self.accepted.append(StreamEnd())
         return self.accepted[-1]
 
     def open(self, data=b"", service="test"):
-        end = End()
+        end = StreamEnd()
         self.client.open(service, end).write(data)
         return end
 

@@ -31,7 +31,7 @@ from coordinator.consensus.transport.tls import (
 )
 from tests.consensus.certs import client_context, copy_of, files_of, make_certs
 from tests.consensus.cluster import Cluster, Register
-from tests.consensus.transport.test_links import connect, framed, read_frame, said_until_closed
+from tests.consensus.transport.test_links import connect, framed, read_frame, read_until_closed
 from tests.fuzz.corpus import mutated
 from tests.waiting import until
 
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs t
 
 
 @pytest.fixture(scope="session")
-def made_once(tmp_path_factory):
+def shared_certs(tmp_path_factory):
     """Certificates for members n1 to n3, non-member n9, and a second CA."""
     root = tmp_path_factory.mktemp("certs")
     make_certs(root / "own", "n1", "n2", "n3", "n9")
@@ -48,16 +48,16 @@ def made_once(tmp_path_factory):
 
 
 @pytest.fixture
-def certs(made_once, tmp_path):
-    return copy_of(made_once / "own", tmp_path / "own")
+def certs(shared_certs, tmp_path):
+    return copy_of(shared_certs / "own", tmp_path / "own")
 
 
 @pytest.fixture
-def foreign(made_once):
-    return made_once / "foreign"
+def foreign(shared_certs):
+    return shared_certs / "foreign"
 
 
-class Secured(Cluster):
+class TlsCluster(Cluster):
     """A cluster with certificates from a folder."""
 
     def __init__(self, folder, size=3, **settings):
@@ -69,18 +69,18 @@ class Secured(Cluster):
 
 
 @contextlib.asynccontextmanager
-async def lone(folder, **settings):
+async def lone_member(folder, **settings):
     """n1 of three with its certificate, the others played by the test."""
-    made = Secured(folder, **settings)
+    nodes = TlsCluster(folder, **settings)
     try:
-        await made.boot("n1")
-        yield made
+        await nodes.boot("n1")
+        yield nodes
     finally:
-        await made.kill("n1")
+        await nodes.kill("n1")
 
 
-async def connect_with(made, context):
-    reader, writer = await connect(made)
+async def connect_with(nodes, context):
+    reader, writer = await connect(nodes)
     await writer.start_tls(context)
     return reader, writer
 
@@ -105,40 +105,40 @@ def decoded(monkeypatch):
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_cluster_under_tls_commits_large_and_small_entries(run, certs):
     async def scenario():
-        made = Secured(certs)
+        nodes = TlsCluster(certs)
         try:
-            for name in made.addresses:
-                await made.boot(name)
-            leader = await made.elected()
+            for name in nodes.addresses:
+                await nodes.boot(name)
+            leader = await nodes.elected()
             sizes = (1, 16_383, 16_384, 16_385, 1 << 20)
-            for place, size in enumerate(sizes, 1):
-                assert await leader.propose(b"x" * size) == place
+            for position, size in enumerate(sizes, 1):
+                assert await leader.propose(b"x" * size) == position
             await asyncio.gather(*(leader.propose(b"y") for _ in range(200)))
-            await until(lambda: all(len(m.values) == 205 for m in made.machines.values()))
-            links = [link for node in made.nodes.values() for link in node._links.up.values()]
+            await until(lambda: all(len(m.values) == 205 for m in nodes.machines.values()))
+            links = [link for node in nodes.nodes.values() for link in node._links.up.values()]
             assert len(links) == 6
             assert {link._session._tls.version() for link in links} == {"TLSv1.3"}
-            await made.kill("n1")
-            await made.boot("n1")
-            await until(lambda: len(made.machines["n1"].values) == 205)
+            await nodes.kill("n1")
+            await nodes.boot("n1")
+            await until(lambda: len(nodes.machines["n1"].values) == 205)
         finally:
-            await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+            await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
 
     run(scenario())
 
 
 async def test_a_member_with_its_certificate_is_greeted(certs):
-    async with lone(certs) as made:
-        reader, writer = await connect_with(made, client_context(certs, "n2"))
+    async with lone_member(certs) as nodes:
+        reader, writer = await connect_with(nodes, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n2", "n1", None, "http://n2"))))
         assert decode_hello(await read_frame(reader)).name == "n1"
-        assert any(peer.connected for peer in made.nodes["n1"].status().peers)
+        assert any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
-        await until(lambda: not any(peer.connected for peer in made.nodes["n1"].status().peers))
+        await until(lambda: not any(peer.connected for peer in nodes.nodes["n1"].status().peers))
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         framed(encode_hello(Hello("n2", "n1", None, ""))),
         b"\x16\x03\x01\x00\x04abcd",
@@ -148,23 +148,23 @@ async def test_a_member_with_its_certificate_is_greeted(certs):
     ],
     ids=["plaintext hello", "half a handshake", "endless handshake", "http", "random"],
 )
-async def test_plaintext_on_a_tls_port_is_neither_answered_nor_decoded(certs, decoded, said):
-    async with lone(certs) as made:
-        made.nodes["n1"]._raft.link_policy.handshake_s = 0.5
-        reader, writer = await connect(made)
-        writer.write(said)
-        assert await said_until_closed(reader) == b""
+async def test_plaintext_on_a_tls_port_is_neither_answered_nor_decoded(certs, decoded, message):
+    async with lone_member(certs) as nodes:
+        nodes.nodes["n1"]._raft.link_policy.handshake_s = 0.5
+        reader, writer = await connect(nodes)
+        writer.write(message)
+        assert await read_until_closed(reader) == b""
         assert decoded == []
         writer.close()
 
 
-async def refused(made, context, hello):
+async def reply_to_hello(nodes, context, hello):
     """Send a hello with this certificate and return the response."""
     writer = None
     try:
-        reader, writer = await connect_with(made, context)
+        reader, writer = await connect_with(nodes, context)
         writer.write(framed(encode_hello(hello)))
-        return await said_until_closed(reader)
+        return await read_until_closed(reader)
     except (ssl.SSLError, ConnectionResetError):
         return b""
     finally:
@@ -178,54 +178,54 @@ async def test_nothing_is_decoded_from_a_peer_without_a_members_certificate(
     certs, foreign, decoded
 ):
     hello = Hello("n2", "n1", None, "")
-    async with lone(certs) as made:
-        assert await refused(made, client_context(certs), hello) == b""
-        assert await refused(made, client_context(foreign, "n2"), hello) == b""
-        assert await refused(made, client_context(certs, "n9"), hello) == b""
+    async with lone_member(certs) as nodes:
+        assert await reply_to_hello(nodes, client_context(certs), hello) == b""
+        assert await reply_to_hello(nodes, client_context(foreign, "n2"), hello) == b""
+        assert await reply_to_hello(nodes, client_context(certs, "n9"), hello) == b""
         # The node's own certificate does not identify a peer.
-        assert await refused(made, client_context(certs, "n1"), hello) == b""
+        assert await reply_to_hello(nodes, client_context(certs, "n1"), hello) == b""
         assert decoded == []
-        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
+        assert not any(peer.connected for peer in nodes.nodes["n1"].status().peers)
 
 
 async def test_a_member_cannot_speak_in_the_name_of_another(certs):
-    async with lone(certs) as made:
-        reader, writer = await connect_with(made, client_context(certs, "n2"))
+    async with lone_member(certs) as nodes:
+        reader, writer = await connect_with(nodes, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
-        refusal = decode_hello(await read_frame(reader))
-        assert refusal == Rejection("the certificate does not match the name in the hello")
-        assert not any(peer.connected for peer in made.nodes["n1"].status().peers)
+        reply = decode_hello(await read_frame(reader))
+        assert reply == Rejection("the certificate does not match the name in the hello")
+        assert not any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
 
 
 async def test_tls_below_1_3_is_refused(certs):
-    async with lone(certs) as made:
+    async with lone_member(certs) as nodes:
         old = client_context(certs, "n2", ssl.TLSVersion.TLSv1_2)
         with pytest.raises((ssl.SSLError, ConnectionResetError)):
-            await connect_with(made, old)
+            await connect_with(nodes, old)
 
 
 async def test_a_dialler_sends_no_hello_to_the_wrong_member(certs, caplog):
     """n2 dials n1, and n3's certificate answers there."""
-    made = Secured(certs)
+    nodes = TlsCluster(certs)
     impostor = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     impostor.load_cert_chain(certs / "n3.pem", certs / "n3.key")
-    heard = []
+    received = []
 
     async def answer(reader, writer):
-        heard.append(await said_until_closed(reader))
+        received.append(await read_until_closed(reader))
         writer.close()
 
-    host, port = made.addresses["n1"].split(":")
+    host, port = nodes.addresses["n1"].split(":")
     server = await asyncio.start_server(answer, host, int(port), ssl=impostor)
     try:
-        await made.boot("n2")
-        await until(lambda: len(heard) > 1)
-        assert set(heard) == {b""}
+        await nodes.boot("n2")
+        await until(lambda: len(received) > 1)
+        assert set(received) == {b""}
         assert "its certificate is for n3, not for n1" in caplog.text
-        assert made.nodes["n2"]._links.up == {}
+        assert nodes.nodes["n2"]._links.up == {}
     finally:
-        await made.kill("n2")
+        await nodes.kill("n2")
         server.close()
         await server.wait_closed()
 
@@ -237,146 +237,146 @@ async def test_a_dialler_is_told_why_its_certificate_was_refused(certs, foreign,
         shutil.copy(foreign / f"n2.{end}", mixed / f"n2.{end}")
     both = (certs / "ca.pem").read_bytes() + (foreign / "ca.pem").read_bytes()
     (mixed / "ca.pem").write_bytes(both)
-    made = Secured(certs)
+    nodes = TlsCluster(certs)
     try:
-        await made.boot("n1")
-        await made.boot("n2", certificates=files_of(mixed, "n2"))
+        await nodes.boot("n1")
+        await nodes.boot("n2", certificates=files_of(mixed, "n2"))
         await until(lambda: "TLS failed: tlsv1 alert unknown ca" in caplog.text)
         assert "certificate refused: " in caplog.text
-        assert made.nodes["n1"]._links.up == {}
+        assert nodes.nodes["n1"]._links.up == {}
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
 
 
 async def test_members_with_and_without_tls_do_not_link(certs):
-    made = Secured(certs)
+    nodes = TlsCluster(certs)
     try:
-        await made.boot("n1")
-        await made.boot("n2", certificates=None)
-        await made.boot("n3", certificates=None)
-        await until(lambda: "n2" in made.nodes["n3"]._links.up)
+        await nodes.boot("n1")
+        await nodes.boot("n2", certificates=None)
+        await nodes.boot("n3", certificates=None)
+        await until(lambda: "n2" in nodes.nodes["n3"]._links.up)
         await asyncio.sleep(0.5)
-        assert made.nodes["n1"]._links.up == {}
-        assert list(made.nodes["n2"]._links.up) == ["n3"]
+        assert nodes.nodes["n1"]._links.up == {}
+        assert list(nodes.nodes["n2"]._links.up) == ["n3"]
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
 
 
 async def test_an_unknown_client_that_never_ends_its_handshake_is_closed_in_time(certs):
-    async with lone(certs) as made:
-        made.nodes["n1"]._raft.link_policy.handshake_s = 0.4
-        reader, writer = await connect(made)
+    async with lone_member(certs) as nodes:
+        nodes.nodes["n1"]._raft.link_policy.handshake_s = 0.4
+        reader, writer = await connect(nodes)
         started = asyncio.get_running_loop().time()
-        assert await said_until_closed(reader) == b""
+        assert await read_until_closed(reader) == b""
         assert 0.3 < asyncio.get_running_loop().time() - started < 2.0
         writer.close()
 
 
 async def test_unknown_clients_in_a_handshake_count_and_members_still_get_in(certs):
-    async with lone(certs) as made:
-        strangers = [await connect(made) for _ in range(9)]
-        assert await said_until_closed(strangers[0][0], 1.0) == b""
-        reader, writer = await connect_with(made, client_context(certs, "n2"))
+    async with lone_member(certs) as nodes:
+        outsiders = [await connect(nodes) for _ in range(9)]
+        assert await read_until_closed(outsiders[0][0], 1.0) == b""
+        reader, writer = await connect_with(nodes, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n2", "n1", None, ""))))
         assert decode_hello(await read_frame(reader)).name == "n1"
-        for _, stranger in [*strangers, (reader, writer)]:
-            stranger.close()
+        for _, outsider in [*outsiders, (reader, writer)]:
+            outsider.close()
 
 
 async def test_a_port_off_loopback_needs_no_flag_under_tls(certs):
-    made = Secured(certs, 1)
-    made.addresses["n1"] = made.addresses["n1"].replace("127.0.0.1", "0.0.0.0")
-    await made.boot("n1")
-    await made.elected()
-    await made.kill("n1")
+    nodes = TlsCluster(certs, 1)
+    nodes.addresses["n1"] = nodes.addresses["n1"].replace("127.0.0.1", "0.0.0.0")
+    await nodes.boot("n1")
+    await nodes.elected()
+    await nodes.kill("n1")
 
 
 # Certificates that change.
 
 
 def serial_of(folder, node):
-    shown = subprocess.run(
+    result = subprocess.run(
         ["openssl", "x509", "-in", folder / f"{node}.pem", "-noout", "-serial"],  # noqa: S607
         check=True,
         capture_output=True,
         text=True,
         timeout=10,
     )
-    return shown.stdout.strip().removeprefix("serial=").lstrip("0")
+    return result.stdout.strip().removeprefix("serial=").lstrip("0")
 
 
-async def serial_shown(made):
+async def presented_serial(nodes):
     """The serial number of the certificate that n1 shows to whoever connects now."""
-    context = client_context(made.folder, "n2")
-    context.load_verify_locations(made.folder / "ca.pem")
+    context = client_context(nodes.folder, "n2")
+    context.load_verify_locations(nodes.folder / "ca.pem")
     context.verify_mode = ssl.CERT_REQUIRED
-    _, writer = await connect_with(made, context)
-    shown = writer.get_extra_info("ssl_object").getpeercert()
+    _, writer = await connect_with(nodes, context)
+    certificate = writer.get_extra_info("ssl_object").getpeercert()
     writer.close()
-    return shown["serialNumber"].lstrip("0")
+    return certificate["serialNumber"].lstrip("0")
 
 
 async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(certs):
-    async with lone(certs) as made:
-        reader, writer = await connect_with(made, client_context(certs, "n3"))
+    async with lone_member(certs) as nodes:
+        reader, writer = await connect_with(nodes, client_context(certs, "n3"))
         writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
         await read_frame(reader)
-        former = await serial_shown(made)
-        assert former == serial_of(certs, "n1")
+        old_serial = await presented_serial(nodes)
+        assert old_serial == serial_of(certs, "n1")
         make_certs(certs, "n1")
         renewed = serial_of(certs, "n1")
-        assert renewed != former
+        assert renewed != old_serial
         async with asyncio.timeout(5.0):
-            while await serial_shown(made) != renewed:
+            while await presented_serial(nodes) != renewed:
                 writer.write(framed(b"\x81\xa4type\xa4ping"))
                 await asyncio.sleep(0.1)
-        assert "n3" in made.nodes["n1"]._links.up
+        assert "n3" in nodes.nodes["n1"]._links.up
         writer.close()
 
 
 async def test_a_half_renewed_certificate_leaves_the_former_in_use_until_it_is_whole(certs, caplog):
     new = make_certs(copy_of(certs, certs.parent / "new"), "n1")
-    async with lone(certs) as made:
-        former = serial_of(certs, "n1")
+    async with lone_member(certs) as nodes:
+        old_serial = serial_of(certs, "n1")
         shutil.copy(new / "n1.key", certs / "n1.key")
         await until(lambda: "certificates_kept" in caplog.text)
-        assert await serial_shown(made) == former
+        assert await presented_serial(nodes) == old_serial
         shutil.copy(new / "n1.pem", certs / "n1.pem")
-        made.nodes["n1"].refresh_certificates()
-        assert await serial_shown(made) == serial_of(new, "n1") != former
+        nodes.nodes["n1"].refresh_certificates()
+        assert await presented_serial(nodes) == serial_of(new, "n1") != old_serial
 
 
 async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
     """Rotate the CA bundle and then the certificates. Links work at every stage."""
     own = (certs / "ca.pem").read_bytes()
-    made = Secured(certs, 2)
+    nodes = TlsCluster(certs, 2)
 
     async def commits():
         # The leader steps down if the link takes longer to return than its fallback timeout.
         with contextlib.suppress(NotLeader, OutcomeUnknown):
-            return await (await made.elected()).propose(b"x")
+            return await (await nodes.elected()).propose(b"x")
 
     try:
-        await made.boot("n1")
-        await made.boot("n2")
-        await made.elected()
+        await nodes.boot("n1")
+        await nodes.boot("n2")
+        await nodes.elected()
         (certs / "ca.pem").write_bytes(own + (foreign / "ca.pem").read_bytes())
-        for node in made.nodes.values():
+        for node in nodes.nodes.values():
             node.refresh_certificates()
         for name in ("n1", "n2"):
             for end in ("pem", "key"):
                 shutil.copy(foreign / f"{name}.{end}", certs / f"{name}.{end}")
-            made.nodes[name].refresh_certificates()
-            made.nodes[name]._links.abort_all()
+            nodes.nodes[name].refresh_certificates()
+            nodes.nodes[name]._links.abort_all()
             await until(commits)
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
 
 
 # Files that cannot be used.
 
 
-def unusable(certs, what):
+def unusable_certificates(certs, what):
     own = files_of(certs, "n1")
     match what:
         case "readable key":
@@ -404,7 +404,7 @@ def unusable(certs, what):
 
 
 @pytest.mark.parametrize(
-    ("what", "told"),
+    ("what", "expected"),
     [
         ("readable key", r"n1\.key can be read by others \(mode 0640\): chmod 600"),
         ("no key", r"n1\.key: No such file"),
@@ -416,54 +416,54 @@ def unusable(certs, what):
         ("password", r"private key has a password"),
     ],
 )
-async def test_a_node_does_not_start_with(certs, foreign, what, told):
+async def test_a_node_does_not_start_with(certs, foreign, what, expected):
     shutil.copy(foreign / "ca.pem", certs.parent / "foreign.pem")
     config = ConsensusConfig(
         name="n1",
         peers={"n1": "127.0.0.1:1"},
         api_url="",
-        certificates=unusable(certs, what),
+        certificates=unusable_certificates(certs, what),
     )
     node = ConsensusNode(config, Register(), rng=random.Random(1))
-    with pytest.raises(ConsensusError, match=told):
+    with pytest.raises(ConsensusError, match=expected):
         await node.start()
 
 
 def test_a_member_may_have_another_name_in_its_certificate(certs):
-    made = Certificates(files_of(certs, "n9", n1="N9"), "n1")
-    assert made.name_of("n1") == "n9"
-    assert made.name_of("n2") == "n2"
+    certificates = Certificates(files_of(certs, "n9", n1="N9"), "n1")
+    assert certificates.name_of("n1") == "n9"
+    assert certificates.name_of("n2") == "n2"
     with pytest.raises(CertificatesRefused, match="needs DNS:other"):
         Certificates(files_of(certs, "n9", n1="other"), "n1")
 
 
 def test_an_expiring_certificate_is_logged_daily(certs, caplog):
     now = [0.0]
-    made = Certificates(files_of(certs, "n1"), "n1", wall=lambda: now[0])
-    made.refresh()
+    certificates = Certificates(files_of(certs, "n1"), "n1", wall=lambda: now[0])
+    certificates.refresh()
     assert "certificate_ends" not in caplog.text
-    now[0] = made.expires_at_s - 3 * 86_400
+    now[0] = certificates.expires_at_s - 3 * 86_400
     for _ in range(5):
-        made.refresh()
+        certificates.refresh()
         now[0] += 3_600
     assert caplog.text.count("days_left=3.0") == caplog.text.count("certificate_ends") == 1
     now[0] += 86_400
-    made.refresh()
+    certificates.refresh()
     assert caplog.text.count("certificate_ends") == 2
 
 
 def test_a_session_without_the_peers_certificate_ends_with_an_alert_only_after_it_spoke(certs):
-    made = Certificates(files_of(certs, "n1"), "n1")
+    certificates = Certificates(files_of(certs, "n1"), "n1")
     with pytest.raises(Untrusted) as strange:
-        made.session(is_server=True).receive(b"x" * 100)
+        certificates.session(is_server=True).receive(b"x" * 100)
     assert strange.value.response == b""
     context = client_context(certs)
     context.load_verify_locations(certs / "ca.pem")
     context.verify_mode = ssl.CERT_REQUIRED
-    stranger = TlsSession(context, is_server=False)
-    acceptor = made.session(is_server=True)
-    _, answer = acceptor.receive(stranger.begin())
-    _, flight = stranger.receive(answer)
+    outsider = TlsSession(context, is_server=False)
+    acceptor = certificates.session(is_server=True)
+    _, response = acceptor.receive(outsider.begin())
+    _, flight = outsider.receive(response)
     with pytest.raises(Untrusted, match="peer did not return a certificate") as honest:
         acceptor.receive(flight)
     assert honest.value.response != b""
@@ -471,8 +471,8 @@ def test_a_session_without_the_peers_certificate_ends_with_an_alert_only_after_i
 
 
 @pytest.fixture(scope="session")
-def acceptor_of(made_once):
-    return Certificates(files_of(made_once / "own", "n1"), "n1")
+def acceptor_of(shared_certs):
+    return Certificates(files_of(shared_certs / "own", "n1"), "n1")
 
 
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
@@ -481,11 +481,11 @@ def test_any_bytes_of_an_unknown_client_are_half_a_handshake_or_untrusted(accept
     """Random bytes and corrupted ClientHello messages."""
     flight = acceptor_of.session(is_server=False).begin()
     rng = random.Random(data.draw(st.integers(0, 2**32)))
-    said = data.draw(st.sampled_from((data.draw(st.binary(max_size=200)), mutated(flight, rng))))
+    message = data.draw(st.sampled_from((data.draw(st.binary(max_size=200)), mutated(flight, rng))))
     acceptor = acceptor_of.session(is_server=True)
-    told = opened = b""
+    sent = opened = b""
     try:
-        opened, _ = acceptor.receive(said)
+        opened, _ = acceptor.receive(message)
     except Untrusted as error:
-        told = error.response
-    assert (told, opened, acceptor.names) == (b"", b"", None)
+        sent = error.response
+    assert (sent, opened, acceptor.names) == (b"", b"", None)

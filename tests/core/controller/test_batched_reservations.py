@@ -23,7 +23,7 @@ def small_batches(monkeypatch):
 
 def leave(state):
     b.applied(state, b.leaving("e1", 30))
-    namespace = b.space(state)
+    namespace = b.namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     fleet, record = build_fleet(namespace, soft, 0.0), namespace.executors["e1"]
     command = membership.close_command(
@@ -43,12 +43,12 @@ def run(state, steps=20):
 
 
 def test_only_a_large_reservation_is_batched():
-    assert not b.space(leave(b.fleet(2, 8))).reservations["e1"].is_batched
+    assert not b.namespace_of(leave(b.fleet(2, 8))).reservations["e1"].is_batched
     state = leave(b.fleet(2, 24))
-    assert b.space(state).reserved_count == 2
+    assert b.namespace_of(state).reserved_count == 2
     state = run(state)
-    assert b.space(state).reserved("e1").keys() == KEYS
-    assert "e1" not in b.space(state).executors
+    assert b.namespace_of(state).reserved("e1").keys() == KEYS
+    assert "e1" not in b.namespace_of(state).executors
     b.refused(state, c.SettleReserved(namespace=b.NS, executor="e1", keys=("0",), at_ms=0))
 
 
@@ -60,7 +60,7 @@ def test_the_successor_gets_every_shard_whenever_it_joins(steps):
     assert state.next_epoch <= floor + 2
     state = run(state)
     assert b.held(state, "e1", "e1-2").keys() == KEYS
-    assert min(b.space(state).owned("e1").values()) >= floor
+    assert min(b.namespace_of(state).owned("e1").values()) >= floor
 
 
 @pytest.mark.parametrize("steps", range(4))
@@ -68,7 +68,7 @@ def test_the_successor_gets_every_shard_whenever_it_joins(steps):
 def test_cancelling_reassigns_every_shard(steps, command):
     state = run(leave(b.fleet(2, 24)), steps)
     b.applied(state, command)
-    assert not b.space(state).placeable
+    assert not b.namespace_of(state).placeable
     assert set(b.owners(run(state)).values()) == {"e2"}
 
 
@@ -90,4 +90,4 @@ def test_nothing_is_returned_during_a_claim_window():
     b.applied(
         state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)
     )
-    assert set(b.space(run(state)).placeable) == KEYS
+    assert set(b.namespace_of(run(state)).placeable) == KEYS

@@ -20,7 +20,9 @@ def targets_by_step(state, controller, now):
     while commands := controller.step(state, now, b.AT_MS).commands:
         for command in commands:
             controller.record_outcome(command, state.apply(command), state, now)
-        targets.append({p.executor for one in commands for p in getattr(one, "placements", ())})
+        targets.append(
+            {p.executor for command in commands for p in getattr(command, "placements", ())}
+        )
     assert state.check_invariants() == []
     return targets
 
@@ -34,10 +36,10 @@ def unplaced(capacities, shards, policy=POLICY):
 
 def test_first_placement_follows_capacities_and_pins():
     state = unplaced([1.0, 3.0] * 25, 5_000)
-    pinned = next(iter(b.space(state).placeable))
+    pinned = next(iter(b.namespace_of(state).placeable))
     state.apply(b.pin(pinned, "e8"))
     assert len(targets_by_step(state, Controller(state, 0.0), 0.0)[0]) <= 17
-    assert [len(b.space(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
+    assert [len(b.namespace_of(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
     assert b.shard(state, pinned).executor == "e8"
 
 
@@ -46,12 +48,12 @@ def test_ceilings_hold_with_a_backlog():
     controller = Controller(state, 0.0)
     for _ in range(5):
         targets_by_step(state, controller, 0.0)
-    assert {len(b.space(state).owned(f"e{n}")) for n in range(10)} == {30}
+    assert {len(b.namespace_of(state).owned(f"e{n}")) for n in range(10)} == {30}
 
 
 def test_a_large_failover_evens_out_loads():
     state = unplaced([1.0] * 60, 12_000)
-    controller, namespace, rng = Controller(state, 0.0), b.space(state), random.Random(1)
+    controller, namespace, rng = Controller(state, 0.0), b.namespace_of(state), random.Random(1)
     targets_by_step(state, controller, 0.0)
     soft = controller.soft_state(namespace, 0.0)
     loads = {key: rng.expovariate(1_000) for key in namespace.shards}
@@ -66,7 +68,7 @@ def test_a_large_failover_evens_out_loads():
 
 def test_a_heavy_shard_is_placed_alone():
     state = unplaced([1.0] * 3, 41)
-    namespace = b.space(state)
+    namespace = b.namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     soft.loads.restore([(key, 500.0 if key == "7" else 1.0, 1.0) for key in namespace.shards], 0.0)
     fleet = build_fleet(namespace, soft, 0.0)
@@ -77,7 +79,7 @@ def test_a_heavy_shard_is_placed_alone():
 
 def test_a_batch_of_only_heavy_shards_is_spread():
     state = unplaced([1.0] * 3, 100)
-    namespace, heavy = b.space(state), ["0", "1", "2"]
+    namespace, heavy = b.namespace_of(state), ["0", "1", "2"]
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     soft.loads.restore([(key, 50.0 if key in heavy else 1.0, 1.0) for key in namespace.shards], 0.0)
     fleet = build_fleet(namespace, soft, 0.0)

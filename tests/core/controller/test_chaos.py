@@ -27,7 +27,7 @@ from tests.core.builders import (
     unpark,
     unpin,
 )
-from tests.core.controller_world import Member, World, quick
+from tests.core.controller_world import SimExecutor, World, quick_policy
 
 pytestmark = pytest.mark.long
 
@@ -37,7 +37,7 @@ TROUBLE_S = 60
 KEYS = tuple(map(str, range(8)))
 
 
-def trouble(world: World, rng: random.Random) -> None:
+def inject_fault(world: World, rng: random.Random) -> None:
     """Apply one random fault or operator action."""
     member = rng.choice(list(world.members.values()))
     key = rng.choice(KEYS)
@@ -65,24 +65,24 @@ def trouble(world: World, rng: random.Random) -> None:
             world.lose_leader()
         case 9:
             change_policy(world, rng)
-        case 10 if world.controller is not None and name in world.space.executors:
-            record = world.space.executors[name]
-            leases = world.controller.soft_state(world.space, world.now).leases
+        case 10 if world.controller is not None and name in world.namespace.executors:
+            record = world.namespace.executors[name]
+            leases = world.controller.soft_state(world.namespace, world.now).leases
             leases.close(name, record.incarnation)
-            world.order(evict(name))
+            world.apply_command(evict(name))
         case 11:
             host = member.profile.host
-            order = (drain(name), undrain(name), cordon(name), uncordon(name))
-            orders = (*order, drain(host, TargetKind.HOST), undrain(host, TargetKind.HOST))
-            world.state.apply(rng.choice(orders))
+            action = (drain(name), undrain(name), cordon(name), uncordon(name))
+            actions = (*action, drain(host, TargetKind.HOST), undrain(host, TargetKind.HOST))
+            world.state.apply(rng.choice(actions))
         case 12:
             world.state.apply(rng.choice((park(key), unpark(key), retire(key), declare(*KEYS))))
         case 13 if world.acks:
-            world.order(rng.choice(world.acks))
+            world.apply_command(rng.choice(world.acks))
         case 14:
             member.version = rng.choice(("", "v1", "v2"))
         case 15 | 16:
-            go(world, member, rng.choice((0.0, 4.0, 12.0)))
+            leave_for_restart(world, member, rng.choice((0.0, 4.0, 12.0)))
         case 17:
             outage(world, rng)
         case _:
@@ -104,23 +104,23 @@ def proceed(world: World) -> None:
     """Fail over the silent executors, if the leader accepts the request."""
     if world.controller is None:
         return
-    soft = world.controller.soft_state(world.space, world.now)
-    command = proceed_command(world.space, soft, world.now, by="ops", reason="", at_ms=0)
+    soft = world.controller.soft_state(world.namespace, world.now)
+    command = proceed_command(world.namespace, soft, world.now, by="ops", reason="", at_ms=0)
     if not isinstance(command, Refused):
-        world.order(command)
+        world.apply_command(command)
 
 
-def go(world: World, member: Member, back_within_s: float) -> None:
+def leave_for_restart(world: World, member: SimExecutor, back_within_s: float) -> None:
     """Shut an executor down cleanly, if possible."""
-    member.say_leaving(back_within_s)
+    member.announce_leaving(back_within_s)
     world.tick()
-    if is_ready_to_go(world, member):
+    if can_shut_down(world, member):
         world.leave(member.name)
 
 
-def is_ready_to_go(world: World, member: Member) -> bool:
+def can_shut_down(world: World, member: SimExecutor) -> bool:
     """Whether it can stop all its shards and reach a leader."""
-    record = world.space.executors.get(member.name)
+    record = world.namespace.executors.get(member.name)
     return (
         world.controller is not None
         and member.is_alive
@@ -133,27 +133,27 @@ def is_ready_to_go(world: World, member: Member) -> bool:
     )
 
 
-def revive(member: Member) -> None:
+def revive(member: SimExecutor) -> None:
     member.restart(is_proven_dead=True)
 
 
 def change_policy(world: World, rng: random.Random) -> None:
     handoff = HandoffPolicy(warmup=rng.random() < 0.5, release_timeout_s=rng.choice((1.0, 5.0)))
     ttl_s = rng.choice((2.0, 5.0, 10.0))
-    policy = replace(world.space.info.policy, handoff=handoff, lease_ttl_s=ttl_s)
-    world.order(set_policy(replace(policy, heartbeat_interval_s=ttl_s / 5)))
+    policy = replace(world.namespace.info.policy, handoff=handoff, lease_ttl_s=ttl_s)
+    world.apply_command(set_policy(replace(policy, heartbeat_interval_s=ttl_s / 5)))
 
 
-def calm(world: World) -> None:
+def end_faults(world: World) -> None:
     """End all faults and operator actions."""
-    world.trouble = None
+    world.loss_rng = None
     if world.controller is None:
         world.elect()
     for name, member in world.members.items():
         member.hangs_on, member.fails_on, member.is_cut_off = set(), set(), False
         member.status, member.back_within_s, member.version = ExecutorStatus.ACTIVE, 0.0, ""
         # An evicted executor exits when it learns of the eviction.
-        over = world.space.closed.get((name, member.incarnation))
+        over = world.namespace.closed.get((name, member.incarnation))
         if not member.is_alive or over is CloseCause.EVICTED:
             revive(member)
         for target, kind in ((name, TargetKind.EXECUTOR), (member.profile.host, TargetKind.HOST)):
@@ -165,18 +165,18 @@ def calm(world: World) -> None:
         world.state.apply(unpin(key))
 
 
-def chaos(seed: int) -> World:
+def run_chaos(seed: int) -> World:
     rng = random.Random(seed)
-    policy = quick(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3)))
+    policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3)))
     world = World(3 + seed % 4, len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
     world.run(7)
-    world.trouble = rng if seed % 3 == 0 else None
+    world.loss_rng = rng if seed % 3 == 0 else None
     for _ in range(round(TROUBLE_S / 1.5)):
-        trouble(world, rng)
+        inject_fault(world, rng)
         if world.controller is None and rng.random() < 0.5:
             world.elect()
         world.run(rng.choice((0.1, 0.3, 1.0, 2.0, 4.0)))
-    calm(world)
+    end_faults(world)
     return world
 
 
@@ -185,7 +185,7 @@ def test_the_fleet_converges_within_two_leases_after_any_faults(
     part: int,
 ) -> None:
     for seed in range(part, SEEDS, 4):
-        world = chaos(seed)
+        world = run_chaos(seed)
         bound_s = 2 * 10 * 1.01 + 3 + 5 + 5 + 2
         try:
             world.run_until(World.is_settled, bound_s)

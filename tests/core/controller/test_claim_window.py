@@ -37,55 +37,58 @@ from tests.core.builders import (
     join,
     leaving,
     move,
+    namespace_of,
     owners,
     profile,
     set_policy,
-    space,
 )
 from tests.core.controller_world import (
     EPOCHS_PER_CLUSTER,
-    Held,
+    ReportedShard,
     World,
     balance_status,
-    quick,
+    quick_policy,
     settled,
 )
 
 LEASE_S = Policy().lease_ttl_s
 WINDOW_S = LEASE_S * 1.01
-OFF = quick(mode=BalancerMode.OFF)
+OFF = quick_policy(mode=BalancerMode.OFF)
 NOW = 1000.0
 
 
-# -- a fleet and a cluster that forgot it --------------------------------------------------------
+# A fleet and a cluster that forgot it.
 
 
-def running(executors: int = 4, shards: int = 16, **options: object) -> World:
+def running_world(executors: int = 4, shards: int = 16, **options: object) -> World:
     world = World(executors, shards, policy=OFF, **options)  # type: ignore[arg-type]
     world.run_until(World.is_settled, 20)
     return world.run(3)
 
 
 def is_recovered(world: World) -> bool:
-    return world.space.info.window is None and world.is_settled()
+    return world.namespace.info.window is None and world.is_settled()
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_a_fleet_that_never_lost_its_lease_goes_on_without_a_stop(kind: NamespaceKind) -> None:
-    world = running(kind=kind)
-    before, epochs = world.owners, {key: one.epoch for key, one in world.space.shards.items()}
+    world = running_world(kind=kind)
+    before, epochs = (
+        world.owners,
+        {key: record.epoch for key, record in world.namespace.shards.items()},
+    )
     world.lose_cluster(back_after_s=2)
     for _ in range(round(WINDOW_S * 2 / 0.1)):
         world.tick()
         assert all(world.runs(key) == [owner] for key, owner in before.items())
     assert world.owners == before
-    assert all(one.epoch > epochs[key] for key, one in world.space.shards.items())
+    assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
     assert {m.number for m in world.members.values()} == {1}
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_a_fleet_that_lost_its_lease_gets_back_what_it_held(kind: NamespaceKind) -> None:
-    world = running(kind=kind)
+    world = running_world(kind=kind)
     before = world.owners
     world.lose_cluster(back_after_s=3 * LEASE_S)
     assert not any(world.runs(key) for key in before)
@@ -97,7 +100,7 @@ def test_a_fleet_that_lost_its_lease_gets_back_what_it_held(kind: NamespaceKind)
 
 
 def test_shards_of_unreachable_executors_wait_for_their_leases() -> None:
-    world = running()
+    world = running_world()
     before = world.owners
     world.members["e1"].is_cut_off = True
     world.members["e2"].is_alive = False
@@ -106,24 +109,24 @@ def test_shards_of_unreachable_executors_wait_for_their_leases() -> None:
     assert {owner for owner in world.owners.values() if owner} == {"e3", "e4"}
     assert not any("e1" in world.runs(key) for key in before)
     world.run_until(is_recovered, 10)
-    kept = {key: owner for key, owner in before.items() if owner in {"e3", "e4"}}
-    assert {key: world.owners[key] for key in kept} == kept
+    unmoved = {key: owner for key, owner in before.items() if owner in {"e3", "e4"}}
+    assert {key: world.owners[key] for key in unmoved} == unmoved
 
 
 def test_a_late_executor_loses_its_shards_and_rejoins() -> None:
-    world = running()
+    world = running_world()
     world.members["e1"].is_cut_off = True
     world.lose_cluster(back_after_s=1)
     world.run_until(World.is_settled, 30)
     world.members["e1"].is_cut_off = False
     world.run(5)
-    assert (world.members["e1"].number, world.members["e1"].last_word) == (2, "expired")
+    assert (world.members["e1"].number, world.members["e1"].close_cause) == (2, "expired")
 
 
 def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
-    world = running()
+    world = running_world()
     before = [key for key, owner in world.owners.items() if owner == "e1"]
-    world.members["e1"].say_leaving()
+    world.members["e1"].announce_leaving()
     world.members["e1"].hangs_on = set(before[:1])
     world.lose_cluster()
     world.run(WINDOW_S - 0.5)
@@ -133,7 +136,7 @@ def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
 
 
 def test_a_new_leader_restarts_the_window_and_collects_claims_again() -> None:
-    world = running()
+    world = running_world()
     before = world.owners
     world.lose_cluster(back_after_s=3 * LEASE_S)
     world.run(WINDOW_S - 1)
@@ -147,22 +150,22 @@ def test_a_new_leader_restarts_the_window_and_collects_claims_again() -> None:
 
 
 def test_a_leader_stall_extends_the_window() -> None:
-    world = running()
+    world = running_world()
     world.lose_cluster()
     world.run(WINDOW_S - 1)
     assert world.controller is not None
     world.controller.record_stall(3)
     world.wake_at = world.now
     world.run(3)
-    assert world.space.info.window is not None
+    assert world.namespace.info.window is not None
     world.run(1.5)
-    assert world.space.info.window is None
+    assert world.namespace.info.window is None
 
 
 def test_outcomes_that_stay_unknown_do_not_cost_a_shard() -> None:
-    world = running()
+    world = running_world()
     before = world.owners
-    world.trouble = random.Random(1)
+    world.loss_rng = random.Random(1)
     world.lose_cluster(back_after_s=3 * LEASE_S)
     world.run_until(is_recovered, 30)
     assert world.owners == before
@@ -170,13 +173,13 @@ def test_outcomes_that_stay_unknown_do_not_cost_a_shard() -> None:
 
 def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
     loads = {str(number): 1.0 + 9.0 * (number < 4) for number in range(16)}
-    world = World(4, 16, policy=quick(mode=BalancerMode.OFF), load=lambda key: loads[key])
+    world = World(4, 16, policy=quick_policy(mode=BalancerMode.OFF), load=lambda key: loads[key])
     world.run_until(World.is_settled, 20)
-    applied(world.state, set_policy(quick(mode=BalancerMode.ON)))
+    applied(world.state, set_policy(quick_policy(mode=BalancerMode.ON)))
     before = world.owners
     world.lose_cluster()
     world.run(WINDOW_S + LEASE_S)
-    assert world.space.info.window is None
+    assert world.namespace.info.window is None
     assert world.owners == before
     assert not world.sent(c.StartHandoffs)
 
@@ -185,13 +188,13 @@ def test_the_claim_window_and_initial_hold_overlap() -> None:
     world = World(2, 4, policy=replace(OFF, initial_hold_s=5.0), is_recovering=True)
     took_s = world.run_until(World.is_settled, 20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
-    assert world.busiest < 6
+    assert world.max_steps_per_tick < 6
 
 
-# -- what a heartbeat is worth in a window -------------------------------------------------------
+# What a heartbeat is worth in a window.
 
 
-def beat(executor: str = "e1", **changes: object) -> Heartbeat:
+def build_heartbeat(executor: str = "e1", **changes: object) -> Heartbeat:
     first = Heartbeat(
         executor=executor,
         incarnation=f"{executor}-1",
@@ -205,209 +208,228 @@ def beat(executor: str = "e1", **changes: object) -> Heartbeat:
     return replace(first, **changes)  # type: ignore[arg-type]
 
 
-def holding(**epochs: int) -> dict[str, Held]:
-    return {key.removeprefix("s"): Held(epoch, None) for key, epoch in epochs.items()}
+def shard_reports(**epochs: int) -> dict[str, ReportedShard]:
+    return {key.removeprefix("s"): ReportedShard(epoch, None) for key, epoch in epochs.items()}
 
 
-def recovering(shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED) -> ClusterState:
+def recovering_state(shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED) -> ClusterState:
     state = empty(shards, kind=kind, is_recovering=True)
     applied(state, join("e1"))
     applied(state, join("e2"))
     return state
 
 
-def begun(state: ClusterState) -> SoftState:
-    return SoftState(space(state), NOW)
+def new_soft_state(state: ClusterState) -> SoftState:
+    return SoftState(namespace_of(state), NOW)
 
 
-def owed(state: ClusterState, soft: SoftState, one: Heartbeat) -> list[str]:
-    return [claim.key for claim in soft.claims.uncommitted(space(state), one)]
+def uncommitted_keys(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> list[str]:
+    return [claim.key for claim in soft.claims.uncommitted(namespace_of(state), heartbeat)]
 
 
-def adopt(state: ClusterState, soft: SoftState, one: Heartbeat) -> c.Applied:
+def adopt(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> c.Applied:
     """As the leader does before it answers."""
-    claims = tuple(soft.claims.uncommitted(space(state), one))
-    command = replace(claim(one.executor, incarnation=one.incarnation), claims=claims)
+    claims = tuple(soft.claims.uncommitted(namespace_of(state), heartbeat))
+    command = replace(claim(heartbeat.executor, incarnation=heartbeat.incarnation), claims=claims)
     outcome = applied(state, command)
-    soft.record_claims(space(state), command, outcome, NOW)
+    soft.record_claims(namespace_of(state), command, outcome, NOW)
     return outcome
 
 
 def test_an_unknown_incarnation_joins_only_with_a_claim() -> None:
-    state = recovering()
-    soft = begun(state)
+    state = recovering_state()
+    soft = new_soft_state(state)
     assert (
-        soft.validate_heartbeat(space(state), beat("e9", shards=holding(s0=7)))
+        soft.validate_heartbeat(
+            namespace_of(state), build_heartbeat("e9", shards=shard_reports(s0=7))
+        )
         is RequiredAction.JOIN
     )
-    assert soft.validate_heartbeat(space(state), beat("e9")) is RequiredAction.JOIN
-    silent = soft.validate_heartbeat(space(state), beat("e9", shards=None))
+    assert (
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9")) is RequiredAction.JOIN
+    )
+    silent = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9", shards=None))
     assert isinstance(silent, c.Refused)
     assert silent.cause == "expired"
     close_window(state)
-    late = soft.validate_heartbeat(space(state), beat("e9", shards=holding(s0=7)))
+    late = soft.validate_heartbeat(
+        namespace_of(state), build_heartbeat("e9", shards=shard_reports(s0=7))
+    )
     assert isinstance(late, c.Refused)
     assert late.cause == "expired"
 
 
 def test_a_longer_lease_from_before_is_committed_before_the_heartbeat_is_answered() -> None:
-    state = recovering()
-    soft = begun(state)
+    state = recovering_state()
+    soft = new_soft_state(state)
     waits_s = window_s(state)
-    assert soft.validate_heartbeat(space(state), beat(lease_s=waits_s)) is None
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(lease_s=waits_s)) is None
     assert (
-        soft.validate_heartbeat(space(state), beat(joining=True, lease_s=60.0)) is None
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True, lease_s=60.0))
+        is None
     )  # never had one
-    one = beat(shards={}, lease_s=60.0)
-    assert soft.validate_heartbeat(space(state), one) is RequiredAction.CLAIM
+    heartbeat = build_heartbeat(shards={}, lease_s=60.0)
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
     applied(state, replace(claim("e1"), lease_s=60.0))
     assert window_s(state) == 60.0
-    assert soft.validate_heartbeat(space(state), one) is None
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
     applied(state, replace(claim("e2"), lease_s=30.0))
     assert window_s(state) == 60.0
-    assert window_ends_at(space(state), soft, NOW) == pytest.approx(NOW + 60.6)
+    assert window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
     close_window(state)
-    assert soft.validate_heartbeat(space(state), replace(one, lease_s=90.0)) is None
+    assert soft.validate_heartbeat(namespace_of(state), replace(heartbeat, lease_s=90.0)) is None
 
 
 def window_s(state: ClusterState) -> float:
-    window = space(state).info.window
+    window = namespace_of(state).info.window
     assert window is not None
     return window.lease_s
 
 
 def test_what_a_join_claims_is_the_highest_epoch_it_brings() -> None:
-    assert highest_claim(beat(joining=True, shards=holding(s0=7))) is None
-    assert highest_claim(beat(shards=None)) == 0
-    assert highest_claim(beat(shards=holding(s0=7, s1=9), last_held={"2": 8})) == 9
-    assert highest_claim(beat(shards={}, last_held={"2": 8})) == 8
+    assert highest_claim(build_heartbeat(joining=True, shards=shard_reports(s0=7))) is None
+    assert highest_claim(build_heartbeat(shards=None)) == 0
+    assert highest_claim(build_heartbeat(shards=shard_reports(s0=7, s1=9), last_held={"2": 8})) == 9
+    assert highest_claim(build_heartbeat(shards={}, last_held={"2": 8})) == 8
 
 
 def test_a_heartbeat_is_not_acknowledged_before_what_it_holds_is_adopted() -> None:
-    state = recovering()
-    soft = begun(state)
-    one = beat(shards=holding(s0=7, s1=8))
-    assert soft.validate_heartbeat(space(state), one) is RequiredAction.CLAIM
-    assert adopt(state, soft, one).count == 2
-    assert soft.validate_heartbeat(space(state), one) is None
+    state = recovering_state()
+    soft = new_soft_state(state)
+    heartbeat = build_heartbeat(shards=shard_reports(s0=7, s1=8))
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
+    assert adopt(state, soft, heartbeat).count == 2
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
     assert soft.claims.totals[ClaimResult.ADOPTED] == 2
 
 
 def test_a_rejected_claim_is_reported_once() -> None:
-    state = recovering()
-    soft = begun(state)
-    adopt(state, soft, beat("e2", shards=holding(s0=9)))
-    one = beat(shards=holding(s0=7, nowhere=7))
-    assert owed(state, soft, one) == ["0", "nowhere"]
-    assert adopt(state, soft, one).count == 0
-    assert soft.validate_heartbeat(space(state), one) is None
+    state = recovering_state()
+    soft = new_soft_state(state)
+    adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=9)))
+    heartbeat = build_heartbeat(shards=shard_reports(s0=7, nowhere=7))
+    assert uncommitted_keys(state, soft, heartbeat) == ["0", "nowhere"]
+    assert adopt(state, soft, heartbeat).count == 0
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
     assert (soft.claims.totals[ClaimResult.LOST], soft.claims.totals[ClaimResult.REFUSED]) == (1, 1)
 
 
 def test_rejected_claims_are_not_renewed_during_the_window() -> None:
-    state = recovering()
-    soft = begun(state)
-    adopt(state, soft, beat("e2", shards=holding(s0=9)))
-    one = beat(shards=holding(s0=7, s1=7, nowhere=7))
-    adopt(state, soft, one)
-    assert rejected_claims(space(state), one) == ["0", "nowhere"]
-    assert rejected_claims(space(state), beat("e2", shards=holding(s0=9))) == []
+    state = recovering_state()
+    soft = new_soft_state(state)
+    adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=9)))
+    heartbeat = build_heartbeat(shards=shard_reports(s0=7, s1=7, nowhere=7))
+    adopt(state, soft, heartbeat)
+    assert rejected_claims(namespace_of(state), heartbeat) == ["0", "nowhere"]
+    assert (
+        rejected_claims(namespace_of(state), build_heartbeat("e2", shards=shard_reports(s0=9)))
+        == []
+    )
     close_window(state)
-    assert rejected_claims(space(state), one) == []
+    assert rejected_claims(namespace_of(state), heartbeat) == []
 
 
 def test_reports_of_rejected_claims_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims_module, "REJECTIONS_MAX", 1)
-    state = recovering()
-    soft = begun(state)
-    one = beat(shards=holding(nowhere=7, elsewhere=7))
-    adopt(state, soft, one)
-    assert soft.validate_heartbeat(space(state), one) is None
+    state = recovering_state()
+    soft = new_soft_state(state)
+    heartbeat = build_heartbeat(shards=shard_reports(nowhere=7, elsewhere=7))
+    adopt(state, soft, heartbeat)
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
 
 
 def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
-    state = recovering(0, kind=NamespaceKind.OPEN)
+    state = recovering_state(0, kind=NamespaceKind.OPEN)
     applied(state, set_policy(Policy(max_shards=1)))
-    soft = begun(state)
-    one = beat(shards=holding(a=7, b=7))
-    assert adopt(state, soft, one).count == 1
-    assert soft.validate_heartbeat(space(state), one) is None
-    assert list(space(state).shards) == ["a"]
+    soft = new_soft_state(state)
+    heartbeat = build_heartbeat(shards=shard_reports(a=7, b=7))
+    assert adopt(state, soft, heartbeat).count == 1
+    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert list(namespace_of(state).shards) == ["a"]
 
 
 def test_an_impossible_epoch_is_refused() -> None:
-    state = recovering()
-    soft = begun(state)
-    verdict = soft.validate_heartbeat(space(state), beat(shards=holding(s0=2**52)))
+    state = recovering_state()
+    soft = new_soft_state(state)
+    verdict = soft.validate_heartbeat(
+        namespace_of(state), build_heartbeat(shards=shard_reports(s0=2**52))
+    )
     assert isinstance(verdict, c.Refused)
     assert verdict.reason is Reason.INVALID
     close_window(state)
-    assert soft.validate_heartbeat(space(state), beat(shards=holding(s0=2**52))) is None
-
-
-def test_a_successor_that_waits_claims_nothing_and_is_answered() -> None:
-    state = recovering()
-    soft = begun(state)
-    adopt(state, soft, beat(shards=holding(s0=7)))
-    applied(state, join("e1", "e1-2"))
     assert (
-        soft.validate_heartbeat(space(state), beat(incarnation="e1-2", shards=holding(s0=7)))
+        soft.validate_heartbeat(
+            namespace_of(state), build_heartbeat(shards=shard_reports(s0=2**52))
+        )
         is None
     )
 
 
-# -- what was last held --------------------------------------------------------------------------
+def test_a_successor_that_waits_claims_nothing_and_is_answered() -> None:
+    state = recovering_state()
+    soft = new_soft_state(state)
+    adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
+    applied(state, join("e1", "e1-2"))
+    assert (
+        soft.validate_heartbeat(
+            namespace_of(state), build_heartbeat(incarnation="e1-2", shards=shard_reports(s0=7))
+        )
+        is None
+    )
+
+
+# What was last held.
 
 
 def last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int) -> None:
     keys = {key.removeprefix("s"): epoch for key, epoch in epochs.items()}
-    assert soft.record_heartbeat(space(state), beat(executor, last_held=keys))
+    assert soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, last_held=keys))
 
 
 def test_the_highest_epoch_of_what_was_last_held_counts() -> None:
-    state = recovering()
-    soft = begun(state)
+    state = recovering_state()
+    soft = new_soft_state(state)
     last_held(state, soft, "e1", s0=7, s1=9)
     last_held(state, soft, "e2", s0=8, s1=8, s2=2**52)
-    waiting = soft.claims.waiting(space(state))
+    waiting = soft.claims.waiting(namespace_of(state))
     assert waiting == {"e1": [Claim("1", 9)], "e2": [Claim("0", 8)]}
 
 
 def test_unusable_last_held_claims_are_skipped() -> None:
-    state = recovering()
-    soft = begun(state)
+    state = recovering_state()
+    soft = new_soft_state(state)
     last_held(state, soft, "e1", s0=7, s1=7)
     last_held(state, soft, "e2", s2=7)
-    adopt(state, soft, beat("e2", shards=holding(s0=8)))
+    adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=8)))
     applied(state, leaving("e2"))
-    assert soft.claims.waiting(space(state)) == {"e1": [Claim("1", 7)]}
+    assert soft.claims.waiting(namespace_of(state)) == {"e1": [Claim("1", 7)]}
     applied(state, evict("e1"))
-    assert soft.claims.waiting(space(state)) == {}
+    assert soft.claims.waiting(namespace_of(state)) == {}
 
 
 def test_invalid_last_held_claims_are_not_stored() -> None:
-    state = recovering()
-    soft = begun(state)
-    adopt(state, soft, beat("e2", shards=holding(s0=8)))
+    state = recovering_state()
+    soft = new_soft_state(state)
+    adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=8)))
     last_held(state, soft, "e1", s0=7, nowhere=7)
     assert soft.claims.last_held == {}
 
 
 def test_last_held_claims_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims_module, "SHARDS_MAX", 1)
-    state = recovering()
-    soft = begun(state)
+    state = recovering_state()
+    soft = new_soft_state(state)
     last_held(state, soft, "e1", s0=7, s1=7)
     assert list(soft.claims.last_held) == ["0"]
 
 
 def test_the_window_closes_after_last_held_claims_are_applied() -> None:
-    state = recovering()
+    state = recovering_state()
     controller = Controller(state, NOW)
-    soft = controller.soft_state(space(state), NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
     for name in ("e1", "e2"):
         assert soft.record_heartbeat(
-            space(state), beat(name, received_at=NOW + 5, last_held={"0": 7})
+            namespace_of(state), build_heartbeat(name, received_at=NOW + 5, last_held={"0": 7})
         )
     assert controller.step(state, NOW + WINDOW_S - 0.1, AT_MS).commands == ()
     end = NOW + WINDOW_S + 0.01
@@ -420,38 +442,43 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     assert isinstance(last, c.CloseWindow)
     controller.record_outcome(last, state.apply(last), state, end)
     assert owners(state)["0"] == "e1"
-    assert window_ends_at(space(state), soft, end) is None
+    assert window_ends_at(namespace_of(state), soft, end) is None
     assert soft.claims.last_held == {}
     assert soft.balancer.tuning_from > end + LEASE_S
 
 
 def test_reopening_the_window_restarts_its_timer() -> None:
     state = fleet(1, 1)
-    soft = begun(state)
-    assert window_ends_at(space(state), soft, NOW) is None
+    soft = new_soft_state(state)
+    assert window_ends_at(namespace_of(state), soft, NOW) is None
     twin = empty(1, is_recovering=True)
-    assert window_ends_at(space(twin), soft, NOW + 50) == pytest.approx(NOW + 50 + WINDOW_S)
+    assert window_ends_at(namespace_of(twin), soft, NOW + 50) == pytest.approx(NOW + 50 + WINDOW_S)
     soft.claims.add_pause(2)
-    assert window_ends_at(space(twin), soft, NOW + 60) == pytest.approx(NOW + 52 + WINDOW_S)
+    assert window_ends_at(namespace_of(twin), soft, NOW + 60) == pytest.approx(NOW + 52 + WINDOW_S)
     soft.claims.close()
     soft.claims.add_pause(2)
     soft.claims.close()
 
 
 def test_balance_status_shows_recovering() -> None:
-    state = recovering()
-    assert balance_status(space(state), begun(state), NOW, AT_MS).skipped == "recovering"
+    state = recovering_state()
+    assert (
+        balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).skipped
+        == "recovering"
+    )
 
 
-# -- sizes ---------------------------------------------------------------------------------------
+# Sizes.
 
 
 def test_a_large_report_takes_commands_of_bounded_size() -> None:
     claims = [Claim(f"shard-{number:06}", 7) for number in range(5_000)]
-    made = list(chunk_claims(claims))
-    assert [one for chunk in made for one in chunk] == claims
-    assert len(made) == 10
-    assert max(sum(4 * len(one.key) + 16 for one in chunk) for chunk in made) <= CLAIM_BYTES_MAX
+    chunks = list(chunk_claims(claims))
+    assert [claim for chunk in chunks for claim in chunk] == claims
+    assert len(chunks) == 10
+    assert (
+        max(sum(4 * len(claim.key) + 16 for claim in chunk) for chunk in chunks) <= CLAIM_BYTES_MAX
+    )
     assert list(chunk_claims([])) == []
 
 
@@ -461,32 +488,34 @@ def test_an_invalid_key_has_a_specific_error() -> None:
 
 
 def test_the_epoch_of_a_claim_is_adopted_for_who_is_on_record_only() -> None:
-    state = recovering()
-    soft = begun(state)
-    assert owed(state, soft, beat("e9", shards=holding(s0=7))) == []
-    adopt(state, soft, beat(shards=holding(s0=7)))
+    state = recovering_state()
+    soft = new_soft_state(state)
+    assert uncommitted_keys(state, soft, build_heartbeat("e9", shards=shard_reports(s0=7))) == []
+    adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
     assert epoch(state) > 7
 
 
-@pytest.mark.parametrize("order", [None, cordon("e1")])
+@pytest.mark.parametrize("action", [None, cordon("e1")])
 def test_a_shard_released_in_lost_log_entries_runs_again(
-    order: c.Command | None,
+    action: c.Command | None,
 ) -> None:
     world = settled(World(2, 6, policy=OFF))
-    kept = ClusterState.from_image(world.state.image())
-    key = next(iter(world.space.owned("e1")))
-    world.order(move(key, "e2"))
+    stale_state = ClusterState.from_image(world.state.image())
+    key = next(iter(world.namespace.owned("e1")))
+    world.apply_command(move(key, "e2"))
     world.run_until(lambda w: w.runs(key) == ["e2"], 5)
     world.members["e2"].die(world.now)
     # The only member that is left knew nothing of the move.
-    world.state, world._owners = kept, {}
+    world.state, world._owners = stale_state, {}
     base = EPOCH_BASE + EPOCHS_PER_CLUSTER
-    world.order(c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=base, at_ms=0))
-    if order is not None:
-        world.order(order)
+    world.apply_command(
+        c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=base, at_ms=0)
+    )
+    if action is not None:
+        world.apply_command(action)
     world.elect()
     world.run(1.5 * LEASE_S)
     assert world.runs(key) == ["e1"]
-    assert world.space.shards[key].epoch >= base
-    others = [one for one in world.space.owned("e1") if one != key]
-    assert all(world.runs(one) == ["e1"] for one in others)
+    assert world.namespace.shards[key].epoch >= base
+    others = [other_key for other_key in world.namespace.owned("e1") if other_key != key]
+    assert all(world.runs(other_key) == ["e1"] for other_key in others)

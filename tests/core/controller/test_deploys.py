@@ -10,18 +10,20 @@ from coordinator.core import commands as c
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
 from tests.core.builders import NS, drain, end_reservation, evict
-from tests.core.controller_world import TICK_S, World, quick, settled
+from tests.core.controller_world import TICK_S, World, quick_policy, settled
 
 pytestmark = pytest.mark.long
 
 BOUND_S = Policy().lease_ttl_s * 1.01
-OFF = quick(mode=BalancerMode.OFF)
+OFF = quick_policy(mode=BalancerMode.OFF)
 
 
 def fleet(executors: int, shards: int, *, policy: Policy | None = None, **loads: float) -> World:
     """A fleet at rest, every executor of version v1; loads are 1 except where they are given."""
     heavy = {key.removeprefix("k"): load for key, load in loads.items()}
-    world = World(executors, shards, policy=policy or quick(), load=lambda key: heavy.get(key, 1.0))
+    world = World(
+        executors, shards, policy=policy or quick_policy(), load=lambda key: heavy.get(key, 1.0)
+    )
     for member in world.members.values():
         member.version = "v1"
     # Until loads are known and a leader that may balance has done so.
@@ -31,14 +33,14 @@ def fleet(executors: int, shards: int, *, policy: Policy | None = None, **loads:
 def restart(world: World, name: str, version: str, *, back_within_s: float, down_s: float) -> None:
     """Shut one executor down cleanly and start it again."""
     member = world.members[name]
-    member.say_leaving(back_within_s)
+    member.announce_leaving(back_within_s)
     world.run(1)
     if back_within_s == 0.0:
-        world.run_until(lambda w: not w.space.owned(name), 30)
+        world.run_until(lambda w: not w.namespace.owned(name), 30)
     world.leave(name)
     world.run(down_s)
     member.come_back(version)
-    world.run_until(lambda w: name in w.space.executors, 5)
+    world.run_until(lambda w: name in w.namespace.executors, 5)
 
 
 def moves(world: World, since: float) -> list[tuple[float, str, str, str]]:
@@ -54,17 +56,17 @@ def moves(world: World, since: float) -> list[tuple[float, str, str, str]]:
     return result
 
 
-def is_level(world: World, within: int = 1) -> bool:
+def is_balanced(world: World, within: int = 1) -> bool:
     return max(world.counts.values()) - min(world.counts.values()) <= within
 
 
-# -- rolling deploys ---------------------------------------------------------------------------
+# Rolling deploys.
 
 
 def test_a_rolling_deploy_of_executors_that_will_be_back_moves_nothing() -> None:
     world = fleet(8, 40)
     before, since = world.owners, world.now
-    epochs = {key: one.epoch for key, one in world.space.shards.items()}
+    epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
     for name in sorted(world.members):
         restart(world, name, "v2", back_within_s=20, down_s=4)
         world.run_until(World.is_settled, 3)
@@ -74,8 +76,8 @@ def test_a_rolling_deploy_of_executors_that_will_be_back_moves_nothing() -> None
     assert moves(world, since) == []
     assert world.sent(c.StartHandoffs, since) == []
     assert world.controller is not None
-    assert world.controller.soft_state(world.space, world.now).rollout.away_since == {}
-    assert all(one.epoch > epochs[key] for key, one in world.space.shards.items())
+    assert world.controller.soft_state(world.namespace, world.now).rollout.away_since == {}
+    assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
 
 
 def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
@@ -97,7 +99,7 @@ def test_all_executors_that_restart_at_once_and_will_be_back_keep_every_shard() 
     world = fleet(5, 20)
     before = world.owners
     for member in world.members.values():
-        member.say_leaving(20)
+        member.announce_leaving(20)
     world.run(1)
     for name in world.members:
         world.leave(name)
@@ -120,8 +122,8 @@ def test_in_a_rolling_deploy_with_handoff_a_shard_moves_only_off_who_restarts_an
         leaving, since = names[at : at + together], world.now
         new = set(names[:at])
         for name in leaving:
-            world.members[name].say_leaving()
-        world.run_until(lambda w: not any(w.space.owned(one) for one in leaving), 30)  # noqa: B023
+            world.members[name].announce_leaving()
+        world.run_until(lambda w: not any(w.namespace.owned(name) for name in leaving), 30)  # noqa: B023
         for name in leaving:
             world.leave(name)
         world.run(3)
@@ -129,43 +131,43 @@ def test_in_a_rolling_deploy_with_handoff_a_shard_moves_only_off_who_restarts_an
             world.members[name].come_back("v2")
         world.run(gap_s)
         if at + together < len(names):
-            made = moves(world, since)
-            assert {source for _, _, source, _ in made} <= set(leaving)
-            assert len({key for _, key, _, _ in made}) == len(made)
-            assert {target for *_, target in made} <= (new or set(names))
+            changes = moves(world, since)
+            assert {source for _, _, source, _ in changes} <= set(leaving)
+            assert len({key for _, key, _, _ in changes}) == len(changes)
+            assert {target for *_, target in changes} <= (new or set(names))
     world.run(60)
-    assert is_level(world)
+    assert is_balanced(world)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_leaders_that_are_lost_at_any_moment_of_a_deploy_change_nothing_of_that(seed: int) -> None:
     rng = random.Random(seed)
-    world = fleet(6, 24, policy=quick(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0))))
+    world = fleet(6, 24, policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0))))
     new: set[str] = set()
     for name in sorted(world.members):
         since, back_within_s = world.now, rng.choice((0.0, 25.0))
-        world.members[name].say_leaving(back_within_s)
-        upset(world, rng)
-        world.run_until(lambda w: w.space.executors[name].profile.status == "leaving", 5)  # noqa: B023
+        world.members[name].announce_leaving(back_within_s)
+        run_with_elections(world, rng)
+        world.run_until(lambda w: w.namespace.executors[name].profile.status == "leaving", 5)  # noqa: B023
         if not back_within_s:
-            world.run_until(lambda w: not w.space.owned(name), 30)  # noqa: B023
+            world.run_until(lambda w: not w.namespace.owned(name), 30)  # noqa: B023
         world.leave(name)
-        upset(world, rng)
+        run_with_elections(world, rng)
         world.members[name].come_back("v2")
-        upset(world, rng)
-        world.run_until(lambda w: name in w.space.executors, 5)  # noqa: B023
-        made = moves(world, since)
-        assert {source for _, _, source, _ in made} <= {name}
-        assert not made or back_within_s == 0.0
-        if {target for *_, target in made} - new:
+        run_with_elections(world, rng)
+        world.run_until(lambda w: name in w.namespace.executors, 5)  # noqa: B023
+        changes = moves(world, since)
+        assert {source for _, _, source, _ in changes} <= {name}
+        assert not changes or back_within_s == 0.0
+        if {target for *_, target in changes} - new:
             # Only once the new version is full: 1.2 fair shares are 5 shards.
-            assert all(world.counts[one] >= 5 for one in new)
+            assert all(world.counts[name] >= 5 for name in new)
         new.add(name)
         if len(new) == len(world.members) - 1:
             break  # with the last of them versions differ no more
 
 
-def upset(world: World, rng: random.Random) -> None:
+def run_with_elections(world: World, rng: random.Random) -> None:
     """Some seconds in which a leader may be lost and another one come."""
     world.run(rng.choice((0.1, 0.5, 2.0)))
     if rng.random() < 0.5:
@@ -185,7 +187,7 @@ def test_a_deploy_that_is_rolled_back_goes_to_the_former_version_again() -> None
     assert "e2" not in {target for *_, target in moves(world, since)}
     assert moves(world, since) != []
     world.run(60)
-    assert is_level(world)
+    assert is_balanced(world)
 
 
 def test_one_executor_of_a_new_version_does_not_get_all_that_was_lost() -> None:
@@ -195,7 +197,7 @@ def test_one_executor_of_a_new_version_does_not_get_all_that_was_lost() -> None:
     fair = 100 / 6
     for name in ("e7", "e8", "e9", "e10"):
         world.members[name].is_alive = False
-    world.run_until(lambda w: len(w.space.executors) == 6, 20)
+    world.run_until(lambda w: len(w.namespace.executors) == 6, 20)
     settled(world, 5)
     counts = world.counts
     assert fair < counts.pop("e1") <= 2 * fair + 1
@@ -203,26 +205,26 @@ def test_one_executor_of_a_new_version_does_not_get_all_that_was_lost() -> None:
 
 
 def test_nothing_is_moved_for_balance_while_versions_differ_up_to_the_hold() -> None:
-    world = fleet(4, 40, policy=replace(quick(), mixed_version_hold_s=60))
+    world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
     world.run(59)
-    soft = world.controller.soft_state(world.space, world.now) if world.controller else None
+    soft = world.controller.soft_state(world.namespace, world.now) if world.controller else None
     assert soft is not None
     assert soft.balancer.last_pass is not None
     assert soft.balancer.last_pass.skipped == "mixed_versions"
     assert moves(world, since) == []
     world.run(60)
-    assert is_level(world)
+    assert is_balanced(world)
     # From then on a canary is an executor like any other: nothing is brought to it but its share.
     since = world.now
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.space.executors, 20)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     assert {target for *_, target in moves(world, since)} == {"e2", "e3", "e4", "e5"}
 
 
 def test_versions_that_come_and_go_do_not_hold_the_balance_for_ever() -> None:
-    world = fleet(4, 40, policy=replace(quick(), mixed_version_hold_s=60))
+    world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
     for number in range(12):
@@ -235,7 +237,7 @@ def test_an_executor_that_is_away_counts_as_the_version_that_it_had() -> None:
     world = fleet(2, 12)
     restart(world, "e1", "v2", back_within_s=20, down_s=2)
     world.add("e3").version = "v2"
-    world.members["e2"].say_leaving(20)
+    world.members["e2"].announce_leaving(20)
     world.run(1)
     world.leave("e2")
     since = world.now
@@ -243,7 +245,7 @@ def test_an_executor_that_is_away_counts_as_the_version_that_it_had() -> None:
     assert world.sent(c.StartHandoffs, since) == []
 
 
-# -- who does not come back, or not in good order ----------------------------------------------
+# Who does not come back, or not in good order.
 
 
 def test_an_executor_that_is_not_back_in_time_is_followed_by_others_and_its_shards_move_once() -> (
@@ -251,7 +253,7 @@ def test_an_executor_that_is_not_back_in_time_is_followed_by_others_and_its_shar
 ):
     world = fleet(3, 12)
     since = world.now
-    world.members["e1"].say_leaving(6)
+    world.members["e1"].announce_leaving(6)
     world.run(1)
     world.leave("e1")
     took_s = world.run_until(lambda w: None not in w.owners.values(), 20)
@@ -260,15 +262,15 @@ def test_an_executor_that_is_not_back_in_time_is_followed_by_others_and_its_shar
     assert len(moves(world, since)) == 4
     world.members["e1"].come_back("v1")
     world.run(60)
-    assert is_level(world)
+    assert is_balanced(world)
 
 
 def test_no_executor_is_relieved_of_what_it_means_to_keep() -> None:
     world = fleet(3, 12)
     for key in world.owners:
-        world.order(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
+        world.apply_command(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
     world.run(3 * TICK_S)
-    world.members["e1"].say_leaving(20)
+    world.members["e1"].announce_leaving(20)
     world.tick()
     since = world.now
     assert world.counts["e1"] >= 10
@@ -277,8 +279,8 @@ def test_no_executor_is_relieved_of_what_it_means_to_keep() -> None:
 
 
 def test_a_promise_is_cut_to_what_the_namespace_allows() -> None:
-    world = fleet(3, 12, policy=replace(quick(), return_window_s=5))
-    world.members["e1"].say_leaving(600)
+    world = fleet(3, 12, policy=replace(quick_policy(), return_window_s=5))
+    world.members["e1"].announce_leaving(600)
     world.run(1)
     world.leave("e1")
     took_s = world.run_until(lambda w: None not in w.owners.values(), 20)
@@ -291,11 +293,11 @@ def test_an_executor_that_dies_on_its_way_out_is_waited_for_from_its_last_heartb
 ) -> None:
     world = fleet(3, 12)
     member = world.members["e1"]
-    member.say_leaving(back_within_s)
+    member.announce_leaving(back_within_s)
     world.tick()
     member.is_alive = False
     took_s = world.run_until(
-        lambda w: "e1" not in w.space.executors and None not in w.owners.values(), 40
+        lambda w: "e1" not in w.namespace.executors and None not in w.owners.values(), 40
     )
     assert took_s == pytest.approx(owned_after_s, abs=5 * TICK_S)
 
@@ -304,11 +306,11 @@ def test_an_executor_that_died_on_its_way_out_and_is_back_in_time_has_its_shards
     world = fleet(3, 12)
     before = world.owners
     member = world.members["e1"]
-    member.say_leaving(25)
+    member.announce_leaving(25)
     world.tick()
     member.is_alive = False
     world.run(15)
-    assert list(world.space.reservations) == ["e1"]
+    assert list(world.namespace.reservations) == ["e1"]
     member.come_back("v1")
     world.run_until(World.is_settled, 3)
     assert world.owners == before
@@ -316,50 +318,50 @@ def test_an_executor_that_died_on_its_way_out_and_is_back_in_time_has_its_shards
 
 def test_a_new_leader_waits_the_whole_window_again_and_never_less() -> None:
     world = fleet(3, 12)
-    world.members["e1"].say_leaving(8)
+    world.members["e1"].announce_leaving(8)
     world.run(1)
     world.leave("e1")
     world.run(5)
     world.elect()
-    took_s = world.run_until(lambda w: not w.space.reservations, 20)
+    took_s = world.run_until(lambda w: not w.namespace.reservations, 20)
     assert took_s == pytest.approx(8, abs=3 * TICK_S)
 
 
 def test_a_stalled_leader_counts_that_time_against_no_executor() -> None:
     world = fleet(3, 12)
-    world.members["e1"].say_leaving(8)
+    world.members["e1"].announce_leaving(8)
     world.run(1)
     world.leave("e1")
     world.run(5)
     assert world.controller is not None
     world.controller.record_stall(10)
-    took_s = world.run_until(lambda w: not w.space.reservations, 20)
+    took_s = world.run_until(lambda w: not w.namespace.reservations, 20)
     assert took_s == pytest.approx(13, abs=3 * TICK_S)
 
 
-@pytest.mark.parametrize("order", [drain("e1"), evict("e1")], ids=["drain", "evict"])
-def test_an_action_meanwhile_places_the_shards_at_once(order: c.Command) -> None:
+@pytest.mark.parametrize("action", [drain("e1"), evict("e1")], ids=["drain", "evict"])
+def test_an_action_meanwhile_places_the_shards_at_once(action: c.Command) -> None:
     world = fleet(3, 12)
-    world.members["e1"].say_leaving(20)
+    world.members["e1"].announce_leaving(20)
     world.run(1)
     world.leave("e1")
     world.run(1)
-    world.order(order)
+    world.apply_command(action)
     assert world.run_until(lambda w: None not in w.owners.values(), 5) <= 2 * TICK_S
     assert isinstance(world.state.apply(end_reservation("e1")), c.Refused)
 
 
 def test_a_drain_moves_away_what_a_leaving_executor_meant_to_keep() -> None:
     world = fleet(3, 12)
-    world.members["e1"].say_leaving(20)
+    world.members["e1"].announce_leaving(20)
     world.run(5)
     assert world.status("e1") == "cordoned"
-    assert len(world.space.owned("e1")) == 4
-    world.order(drain("e1"))
+    assert len(world.namespace.owned("e1")) == 4
+    world.apply_command(drain("e1"))
     world.run_until(lambda w: w.status("e1") == "drained", 5)
 
 
-# -- what others reported ----------------------------------------------------------------------
+# What others reported.
 
 
 def test_after_a_restart_of_one_and_then_the_other_the_load_is_level_again_within_a_minute() -> (
@@ -385,65 +387,67 @@ def test_a_returning_executor_is_not_taken_for_an_empty_one() -> None:
 
 
 def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
-    policy = quick(cooldown_s=0.0, move_budget_ratio=1.0)
+    policy = quick_policy(cooldown_s=0.0, move_budget_ratio=1.0)
     world = fleet(3, 24, policy=policy, k0=6.0, k1=6.0, k2=5.0).run(60)
     since = world.now
     world.add("e4").version = "v1"
     world.run(120)
-    made = moves(world, since)
-    assert len({key for _, key, _, _ in made}) == len(made)
-    assert {key for _, key, _, target in made if target == "e4"} & {"0", "1", "2"}
-    assert "e4" not in {source for *_, source, _ in made}
+    changes = moves(world, since)
+    assert len({key for _, key, _, _ in changes}) == len(changes)
+    assert {key for _, key, _, target in changes if target == "e4"} & {"0", "1", "2"}
+    assert "e4" not in {source for *_, source, _ in changes}
 
 
 def test_no_shard_is_without_an_owner_while_it_is_handed_over_and_none_without_a_target() -> None:
     world = fleet(3, 12)
     since = world.now
-    world.members["e1"].say_leaving()
+    world.members["e1"].announce_leaving()
     world.run_until(lambda w: w.status("e1") == "drained", 5)
-    assert None not in world.taken(since)
-    world.order(drain("e2"))
+    assert None not in world.new_owners(since)
+    world.apply_command(drain("e2"))
     world.run_until(lambda w: w.status("e2") == "drained", 5)
     since = world.now
-    world.members["e3"].say_leaving()
+    world.members["e3"].announce_leaving()
     world.run(20)
     assert world.moved(since) == []
     assert set(world.owners.values()) == {"e3"}
     assert all(world.runs(key) == ["e3"] for key in world.owners)
 
 
-# -- newcomers ---------------------------------------------------------------------------------
+# Newcomers.
 
 
-def held_by(world: World, name: str) -> float:
+def projected_load(world: World, name: str) -> float:
     """Its load and what is on its way to it."""
-    keys = {*world.space.owned(name), *world.space.incoming(name)}
+    keys = {*world.namespace.owned(name), *world.namespace.incoming(name)}
     return sum(world.load(key) or 0.0 for key in keys)
 
 
-WINDOW_S = quick().balancer.budget_window_s
+WINDOW_S = quick_policy().balancer.budget_window_s
 
 
-def watched(world: World, name: str, seconds: float, allowed: Callable[[int], float]) -> None:
+def run_within_load_limit(
+    world: World, name: str, seconds: float, allowed: Callable[[int], float]
+) -> None:
     """Let time pass; in window number n it may hold `allowed(n)` at most."""
-    began = world.now
-    while world.now - began < seconds:
+    started_at = world.now
+    while world.now - started_at < seconds:
         world.tick()
-        window = int((world.now - began) // WINDOW_S) + 1
-        assert held_by(world, name) <= allowed(window) + 1e-6, f"in window {window}"
+        window = int((world.now - started_at) // WINDOW_S) + 1
+        assert projected_load(world, name) <= allowed(window) + 1e-6, f"in window {window}"
 
 
 def test_a_late_joiner_is_filled_by_a_quarter_of_its_share_in_each_window_and_then_has_it() -> None:
-    world = fleet(3, 60, policy=quick(move_budget_ratio=1.0, max_in_flight_per_executor=60))
+    world = fleet(3, 60, policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60))
     world.add("e4").version = "v1"
-    watched(world, "e4", 4 * WINDOW_S, lambda window: min(1.0, window / 4) * 15)
-    assert held_by(world, "e4") >= 11
+    run_within_load_limit(world, "e4", 4 * WINDOW_S, lambda window: min(1.0, window / 4) * 15)
+    assert projected_load(world, "e4") >= 11
     world.run(60)
-    assert is_level(world)
+    assert is_balanced(world)
 
 
 def test_of_few_heavy_shards_a_newcomer_gets_one_in_each_window() -> None:
-    world = fleet(2, 6, policy=quick(move_budget_ratio=1.0))
+    world = fleet(2, 6, policy=quick_policy(move_budget_ratio=1.0))
     world.add("e3").version = "v1"
     world.run(WINDOW_S - TICK_S)
     assert world.counts["e3"] == 1
@@ -452,7 +456,7 @@ def test_of_few_heavy_shards_a_newcomer_gets_one_in_each_window() -> None:
 
 
 def test_idle_shards_ramp_up_too() -> None:
-    policy = quick(move_budget_ratio=1.0, max_in_flight_per_executor=60)
+    policy = quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60)
     world = World(1, 60, policy=policy, load=lambda _key: 0.0)
     settled(world).run(30)
     world.add("e2")
@@ -467,7 +471,7 @@ def test_what_is_lost_meanwhile_goes_to_a_newcomer_once_the_others_are_full() ->
     world.members["e1"].is_alive = False
     world.run(BOUND_S - 3)
     world.add("e5").version = "v1"
-    world.run_until(lambda w: "e1" not in w.space.executors, 5)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, 5)
     settled(world, 2)
     assert world.counts == {"e2": 12, "e3": 12, "e4": 12, "e5": 4}
 
@@ -490,7 +494,7 @@ def test_newcomers_take_more_than_their_ramp_before_anyone_holds_more_than_twice
     world.run(BOUND_S - 3)
     for number in range(5, 10):
         world.add(f"e{number}").version = "v1"
-    world.run_until(lambda w: len(w.space.executors) == 7, 10)
+    world.run_until(lambda w: len(w.namespace.executors) == 7, 10)
     settled(world, 5)
     counts = world.counts
     assert counts["e1"] <= 2 * 60 / 7 + 1
@@ -504,7 +508,7 @@ def test_heavy_shards_are_placed_first_whatever_everyone_may_hold() -> None:
     world.run(1)
     before = world.counts
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.space.executors, 20)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     settled(world, 3)
     for heir in {world.owners["0"] or "", world.owners["5"] or ""}:
         # The light ones lie elsewhere.
@@ -518,7 +522,7 @@ def test_a_new_leader_takes_who_holds_nothing_for_a_newcomer() -> None:
     world.elect()
     world.run(1)
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.space.executors, 20)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     settled(world, 2)
     # Two windows have begun by then: one of loss, which is two of five seconds.
     assert 0 < world.counts["e5"] <= 0.25 * 3 * 10
@@ -528,11 +532,11 @@ def test_executors_that_are_there_at_the_first_placement_are_no_newcomers() -> N
     world = World(2, 12, policy=OFF)
     settled(world)
     assert world.controller is not None
-    arrivals = world.controller.soft_state(world.space, world.now).rollout.arrivals
+    arrivals = world.controller.soft_state(world.namespace, world.now).rollout.arrivals
     assert set(arrivals.values()) == {None}
     world.members["e1"].is_alive = False
     world.run(20)
-    assert list(world.controller.soft_state(world.space, world.now).rollout.arrivals) == [
+    assert list(world.controller.soft_state(world.namespace, world.now).rollout.arrivals) == [
         ("e2", "e2-1")
     ]
 
@@ -541,9 +545,12 @@ def test_what_is_kept_for_a_restart_is_no_reason_to_fill_anyone_else_faster() ->
     world = fleet(3, 30)
     restart(world, "e1", "v1", back_within_s=20, down_s=2)
     world.run_until(World.is_settled, 3)
-    assert {one.cause for one in world.space.shards.values()} == {Cause.PLACED, Cause.RESTART}
+    assert {shard.cause for shard in world.namespace.shards.values()} == {
+        Cause.PLACED,
+        Cause.RESTART,
+    }
     assert world.controller is not None
-    arrivals = world.controller.soft_state(world.space, world.now).rollout.arrivals
+    arrivals = world.controller.soft_state(world.namespace, world.now).rollout.arrivals
     assert arrivals["e1", "e1-2"] is None
 
 
@@ -558,5 +565,5 @@ def test_a_canary_is_limited_by_its_share_and_its_declared_capacity(load, capaci
     canary.version, canary.capacity = "v2", capacity
     world.run(1)
     for name in ("e1", "e2"):
-        world.members[name].say_leaving()
+        world.members[name].announce_leaving()
     assert world.run(3).counts["canary"] == count

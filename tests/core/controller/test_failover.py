@@ -9,7 +9,7 @@ from tests.core.controller_world import World, settled
 HOLD_S = Policy().mass_failure_hold_s
 
 
-def held(silent, capacity=1.0, **policy):
+def world_on_hold(silent, capacity=1.0, **policy):
     """Six executors with two shards of load 1 each, just after the hold began."""
     world = World(6, 12, policy=Policy(**policy))
     for member in world.members.values():
@@ -17,37 +17,37 @@ def held(silent, capacity=1.0, **policy):
     settled(world).run(30)
     for number in range(1, silent + 1):
         world.members[f"e{number}"].is_cut_off = True
-    world.run_until(lambda w: w.space.info.mass_failure is not None, 15)
+    world.run_until(lambda w: w.namespace.info.mass_failure is not None, 15)
     return world
 
 
-def proceeded(world):
-    return [(one.by, one.reason) for one in world.sent(ProceedMassFailure)]
+def proceed_commands(world):
+    return [(command.by, command.reason) for command in world.sent(ProceedMassFailure)]
 
 
 @pytest.mark.parametrize("capacity", [1.0, 5.0], ids=["undeclared", "enough"])
 def test_survivors_take_over_after_the_time_limit(capacity):
-    world = held(3, capacity)
+    world = world_on_hold(3, capacity)
     before = world.owners
     assert world.run(HOLD_S - 1).owners == before
     assert settled(world, 3).counts == {"e4": 4, "e5": 4, "e6": 4}
-    assert proceeded(world) == [("coordinator", f"held for {HOLD_S:g} s")]
-    assert world.space.info.mass_failure is None
+    assert proceed_commands(world) == [("coordinator", f"held for {HOLD_S:g} s")]
+    assert world.namespace.info.mass_failure is None
 
 
 def test_each_replacement_releases_one_executor():
-    world = held(6)
+    world = world_on_hold(6)
     world.add("n0")
     assert world.run(3).counts["n0"] == 2
     for number in range(1, 6):
         world.add(f"n{number}")
     assert settled(world, 5).counts == {f"n{number}": 2 for number in range(6)}
-    assert proceeded(world) == [("coordinator", "replacement executors joined")]
+    assert proceed_commands(world) == [("coordinator", "replacement executors joined")]
 
 
 @pytest.mark.parametrize("has_election", [False, True])
 def test_survivors_take_only_what_fits_until_capacity_joins(has_election):
-    world = held(3, capacity=3.0).run(HOLD_S + 5)
+    world = world_on_hold(3, capacity=3.0).run(HOLD_S + 5)
     if has_election:
         world.elect()
     world.run(40)
@@ -55,12 +55,12 @@ def test_survivors_take_only_what_fits_until_capacity_joins(has_election):
     assert max(world.counts.values()) == 3
     assert world.soft.mass_failure.hold.lacks_room
     world.add("new").capacity = 6.0
-    assert settled(world, 5).space.info.mass_failure is None
+    assert settled(world, 5).namespace.info.mass_failure is None
 
 
 @pytest.mark.parametrize("has_election", [False, True])
 def test_a_partition_that_heals_after_the_time_limit_moves_nothing(has_election):
-    world = held(6)
+    world = world_on_hold(6)
     before = world.owners
     if has_election:
         world.elect()
@@ -69,11 +69,11 @@ def test_a_partition_that_heals_after_the_time_limit_moves_nothing(has_election)
         member.is_cut_off = False
         world.run(2)
     assert settled(world).owners == before
-    assert proceeded(world) == []
+    assert proceed_commands(world) == []
 
 
 def test_an_election_does_not_restart_the_time_limit():
-    world = held(3).run(HOLD_S - 20)
+    world = world_on_hold(3).run(HOLD_S - 20)
     world.elect()
     assert world.run_until(World.is_settled, 30) == pytest.approx(20, abs=2)
 
@@ -82,9 +82,9 @@ def test_an_election_does_not_restart_the_time_limit():
     "policy", [{"mass_failure_hold_s": None}, {"on_lease_loss": LeaseLoss.CONTINUE}]
 )
 def test_an_indefinite_hold_ignores_time_and_replacements(policy):
-    world = held(6, **policy)
+    world = world_on_hold(6, **policy)
     before = world.owners
     for number in range(6):
         world.add(f"n{number}")
     assert world.run(2 * HOLD_S).owners == before
-    assert world.space.info.mass_failure.is_holding
+    assert world.namespace.info.mass_failure.is_holding

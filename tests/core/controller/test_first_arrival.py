@@ -7,20 +7,27 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.state.claims import clock_epoch
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.timers import ClusterTimers
-from tests.core.builders import NS, applied, empty, join, space
-from tests.core.controller.test_claim_window import LEASE_S, NOW, OFF, WINDOW_S, beat, begun
+from tests.core.builders import NS, applied, empty, join, namespace_of
+from tests.core.controller.test_claim_window import (
+    LEASE_S,
+    NOW,
+    OFF,
+    WINDOW_S,
+    build_heartbeat,
+    new_soft_state,
+)
 from tests.core.controller_world import WALL_MS, World
 
 RESTORED = c.EndRestore(namespace=NS, by="ops", at_ms=0)
 
 
 def is_closed(world):
-    return world.space.info.window is None
+    return world.namespace.info.window is None
 
 
 def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
     world = World(0, 2, policy=OFF, is_recovering=True)
-    world.order(RESTORED)
+    world.apply_command(RESTORED)
     world.run(3 * LEASE_S).add("e1")
     assert world.run_until(is_closed, 2 * LEASE_S) == pytest.approx(WINDOW_S, abs=0.3)
     assert world.state.next_epoch > clock_epoch(WALL_MS + round(world.now * 1000) - 1_000)
@@ -48,10 +55,12 @@ def test_a_new_leader_counts_from_the_first_arrival():
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(is_restored):
     state = empty(2)
-    soft = begun(state)
+    soft = new_soft_state(state)
 
     def verdict(after_s, **fields):
-        return soft.validate_heartbeat(space(state), beat(received_at=NOW + after_s, **fields))
+        return soft.validate_heartbeat(
+            namespace_of(state), build_heartbeat(received_at=NOW + after_s, **fields)
+        )
 
     assert verdict(0.0, joining=True) is RequiredAction.JOIN
     if is_restored:
@@ -65,6 +74,8 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
 
 def test_a_late_survivor_raises_the_epochs_once():
     world = World(0, 2, policy=OFF)
-    world.soft.validate_heartbeat(world.space, beat(lease_s=LEASE_S, received_at=world.now))
+    world.soft.validate_heartbeat(
+        world.namespace, build_heartbeat(lease_s=LEASE_S, received_at=world.now)
+    )
     (floor,) = world.run(3.0).sent(c.RaiseEpochFloor)
     assert floor.above == clock_epoch(WALL_MS + 100_000)

@@ -4,13 +4,13 @@ import pytest
 
 from coordinator.core.commands import AssignShards
 from coordinator.core.controller.controller import Controller
-from tests.core.builders import applied, fleet, join, space
+from tests.core.builders import applied, fleet, join, namespace_of
 
 
 @pytest.mark.parametrize("together", [1, 12])
 def test_the_first_to_join_an_old_namespace_wait_for_the_others(together: int) -> None:
     state = fleet(0, 24)
-    hold_s = space(state).info.policy.initial_hold_s
+    hold_s = namespace_of(state).info.policy.initial_hold_s
     controller = Controller(state, 0.0)
     assert not controller.step(state, 1_000.0, 0).commands
     for number in range(together):
@@ -19,9 +19,9 @@ def test_the_first_to_join_an_old_namespace_wait_for_the_others(together: int) -
     applied(state, join("late"))
     assert not controller.step(state, 1_001.0, 0).commands
     assert not controller.step(state, 1_000.5 + hold_s, 0).commands
-    soft = controller.soft_state(space(state), 0.0)
-    for one in space(state).executors.values():
-        soft.leases.renew(one.id, one.incarnation, 60.0, 1_001.0 + hold_s)
+    soft = controller.soft_state(namespace_of(state), 0.0)
+    for executor in namespace_of(state).executors.values():
+        soft.leases.renew(executor.id, executor.incarnation, 60.0, 1_001.0 + hold_s)
     (command,) = controller.step(state, 1_001.0 + hold_s, 0).commands
     assert isinstance(command, AssignShards)
-    assert {one.executor for one in command.placements} == space(state).executors.keys()
+    assert {pair.executor for pair in command.placements} == namespace_of(state).executors.keys()

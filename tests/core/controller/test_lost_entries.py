@@ -20,20 +20,20 @@ from tests.core.builders import (
     fleet,
     join,
     move,
+    namespace_of,
     owners,
     refused,
     release,
     retire,
-    space,
 )
 from tests.core.controller.test_claim_window import (
     LEASE_S,
     NOW,
-    beat,
-    begun,
-    holding,
+    build_heartbeat,
     is_recovered,
-    running,
+    new_soft_state,
+    running_world,
+    shard_reports,
 )
 from tests.core.controller_world import EPOCHS_PER_CLUSTER, settled
 
@@ -48,9 +48,9 @@ def copy(world):
     return ClusterState.from_image(world.state.image())
 
 
-def recover(world, kept, recovery=FORCE):
-    world.state = kept
-    world.order(recovery)
+def recover(world, stale_state, recovery=FORCE):
+    world.state = stale_state
+    world.apply_command(recovery)
     world.elect()
 
 
@@ -61,14 +61,14 @@ def restart(world, name):
 
 
 def take_from(world, giver, taker):
-    key = min(world.space.owned(giver))
-    world.order(move(key, taker))
+    key = min(world.namespace.owned(giver))
+    world.apply_command(move(key, taker))
     world.run_until(lambda w: w.runs(key) == [taker], 5)
     return key
 
 
 def assert_nothing_stops(world):
-    before = {key: world.runs(key) for key in world.space.shards}
+    before = {key: world.runs(key) for key in world.namespace.shards}
     for _ in range(round(25 * LEASE_S)):
         world.tick()
         assert all(world.runs(key) == names for key, names in before.items() if names)
@@ -77,12 +77,12 @@ def assert_nothing_stops(world):
 
 @every_recovery
 def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
-    world = running(2, 6)
+    world = running_world(2, 6)
     restart(world, "e1")
-    kept = copy(world)
+    stale_state = copy(world)
     settled(world)
     key = take_from(world, "e2", "e1")
-    recover(world, kept, recovery)
+    recover(world, stale_state, recovery)
     assert_nothing_stops(world)
     assert world.owners[key] == "e1"
 
@@ -90,22 +90,27 @@ def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
 def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
     state = fleet(2, 500)
     applied(state, FORCE)
-    soft, survivor = begun(state), beat(incarnation="e1-2", shards=holding(s1=9_999))
-    applied(state, join_command(space(state), soft, survivor, AT_MS))
-    assert space(state).executors["e1"].ending
-    assert soft.validate_heartbeat(space(state), survivor) is RequiredAction.INHERIT
+    soft, survivor = (
+        new_soft_state(state),
+        build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999)),
+    )
+    applied(state, join_command(namespace_of(state), soft, survivor, AT_MS))
+    assert namespace_of(state).executors["e1"].ending
+    assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
 
 
 def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     state = fleet(2, 2)
     applied(state, join("e1", "e1-2"))
     applied(state, FORCE)
-    soft = begun(state)
-    waiting = beat(incarnation="e1-2", shards=holding(s0=epoch(state)), lease_s=60.0)
-    assert soft.validate_heartbeat(space(state), waiting) is None
-    assert rejected_claims(space(state), waiting) == ["0"]
-    soft.record_heartbeat(space(state), waiting)
-    assert claim_window.window_ends_at(space(state), soft, NOW) == pytest.approx(NOW + 60.6)
+    soft = new_soft_state(state)
+    waiting = build_heartbeat(
+        incarnation="e1-2", shards=shard_reports(s0=epoch(state)), lease_s=60.0
+    )
+    assert soft.validate_heartbeat(namespace_of(state), waiting) is None
+    assert rejected_claims(namespace_of(state), waiting) == ["0"]
+    soft.record_heartbeat(namespace_of(state), waiting)
+    assert claim_window.window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
 
 
 @pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")])
@@ -113,12 +118,14 @@ def test_the_window_hides_an_old_handoff_whose_owner_has_ended(ending):
     state = fleet(2, 2)
     applied(state, move("0", "e2"))
     applied(state, FORCE)
-    soft = begun(state)
-    ends_at = claim_window.window_ends_at(space(state), soft, NOW)
-    assert claim_window.window_ends_at(space(state), soft, ends_at) == ends_at
+    soft = new_soft_state(state)
+    ends_at = claim_window.window_ends_at(namespace_of(state), soft, NOW)
+    assert claim_window.window_ends_at(namespace_of(state), soft, ends_at) == ends_at
     applied(state, ending)
-    assert claim_window.plan_window(space(state), soft, ends_at, AT_MS) == []
-    assert ends_at < claim_window.window_ends_at(space(state), soft, ends_at) < NOW + 4 * 10.1
+    assert claim_window.plan_window(namespace_of(state), soft, ends_at, AT_MS) == []
+    assert (
+        ends_at < claim_window.window_ends_at(namespace_of(state), soft, ends_at) < NOW + 4 * 10.1
+    )
 
 
 def owned_nothing(world):
@@ -133,7 +140,7 @@ def was_waiting(world):
 
 
 def was_evicted(world):
-    world.order(evict("e1"))
+    world.apply_command(evict("e1"))
     return "e1"
 
 
@@ -141,27 +148,31 @@ def was_evicted(world):
 @pytest.mark.parametrize("has_started", [True, False])
 @pytest.mark.parametrize("stored", [owned_nothing, was_waiting, was_evicted, lambda _: "e1"])
 def test_an_executor_whose_restart_was_lost_keeps_running(stored, has_started, recovery):
-    world = running(2, 6)
+    world = running_world(2, 6)
     name = stored(world)
-    kept = copy(world)
+    stale_state = copy(world)
     restart(world, name)
     if has_started:
         take_from(settled(world), "e2", name)
     incarnation = world.members[name].incarnation
-    recover(world, kept, recovery)
+    recover(world, stale_state, recovery)
     assert_nothing_stops(world)
-    assert (world.members[name].incarnation, world.members[name].last_word) == (incarnation, "")
+    assert (world.members[name].incarnation, world.members[name].close_cause) == (incarnation, "")
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
 def test_an_earlier_twin_is_still_superseded(is_heard):
     state = fleet(2, 2)
     applied(state, FORCE)
-    soft = begun(state)
+    soft = new_soft_state(state)
     if is_heard:
-        soft.record_heartbeat(space(state), beat())
-    twin = beat(incarnation="e1-0", shards={} if is_heard else holding(s1=epoch(state) - 1))
-    assert refused(state, join_command(space(state), soft, twin, AT_MS)).cause == "superseded"
+        soft.record_heartbeat(namespace_of(state), build_heartbeat())
+    twin = build_heartbeat(
+        incarnation="e1-0", shards={} if is_heard else shard_reports(s1=epoch(state) - 1)
+    )
+    assert (
+        refused(state, join_command(namespace_of(state), soft, twin, AT_MS)).cause == "superseded"
+    )
 
 
 def unchanged(world):
@@ -175,13 +186,13 @@ def restarts_in_the_window(world):
 
 def is_evicted_in_the_window(world):
     world.run(LEASE_S / 2)
-    world.order(evict("e1"))
+    world.apply_command(evict("e1"))
 
 
 def has_a_hung_release(world):
-    key = min(world.space.owned("e1"))
+    key = min(world.namespace.owned("e1"))
     world.members["e1"].hangs_on = {key}
-    world.order(move(key, "e2"))
+    world.apply_command(move(key, "e2"))
 
 
 @pytest.mark.parametrize(
@@ -195,14 +206,14 @@ def has_a_hung_release(world):
 )
 def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypatch):
     monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)
-    world = running(2, 6)
+    world = running_world(2, 6)
     before(world)
     recover(world, copy(world))
-    began = world.now
+    started_at = world.now
     during(world)
-    world.run_until(lambda w: w.space.info.window is None, 2 * LEASE_S)
-    assert world.now - began < 1.1 * LEASE_S
-    assert min(shard.epoch for shard in world.space.shards.values()) >= FLOOR
+    world.run_until(lambda w: w.namespace.info.window is None, 2 * LEASE_S)
+    assert world.now - started_at < 1.1 * LEASE_S
+    assert min(shard.epoch for shard in world.namespace.shards.values()) >= FLOOR
 
 
 @pytest.mark.parametrize("is_deleted_before", [True, False])
@@ -210,28 +221,32 @@ def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypat
 def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
     state = fleet(2, 2, kind=NamespaceKind.OPEN)
     was = epoch(state)
-    late = beat(shards=holding(s0=was)) if is_stopping else beat(last_held={"0": was})
+    late = (
+        build_heartbeat(shards=shard_reports(s0=was))
+        if is_stopping
+        else build_heartbeat(last_held={"0": was})
+    )
     applied(state, retire("0"))
     if is_deleted_before:
         release(state)
     applied(state, FORCE)
-    soft = begun(state)
-    soft.record_heartbeat(space(state), beat("e2"))
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat("e2"))
     if not is_deleted_before:
         release(state)
-    assert soft.validate_heartbeat(space(state), late) is None
-    soft.record_heartbeat(space(state), late)
-    assert rejected_claims(space(state), late) == ["0"] * is_stopping
-    assert soft.claims.waiting(space(state)) == {}
+    assert soft.validate_heartbeat(namespace_of(state), late) is None
+    soft.record_heartbeat(namespace_of(state), late)
+    assert rejected_claims(namespace_of(state), late) == ["0"] * is_stopping
+    assert soft.claims.waiting(namespace_of(state)) == {}
 
 
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
-    world = running(2, 6, kind=NamespaceKind.OPEN)
-    world.order(retire("0"))
-    kept = copy(world.run(1.0))
-    assert "0" not in owners(kept)
-    world.order(c.DeclareShards(namespace=world.space.info.name, keys=("0",)))
+    world = running_world(2, 6, kind=NamespaceKind.OPEN)
+    world.apply_command(retire("0"))
+    stale_state = copy(world.run(1.0))
+    assert "0" not in owners(stale_state)
+    world.apply_command(c.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
     owner = settled(world).owners["0"]
-    recover(world, kept)
+    recover(world, stale_state)
     world.run(2.5)
     assert world.owners["0"] == owner

@@ -35,14 +35,14 @@ from tests.core.builders import (
     drain,
     empty,
     join,
+    namespace_of,
     park,
     pin,
     profile,
     release,
-    space,
     start,
 )
-from tests.core.controller_world import Held
+from tests.core.controller_world import ReportedShard
 
 pytestmark = pytest.mark.long
 
@@ -52,7 +52,7 @@ SHARDS = 6_000
 
 
 @dataclass
-class Large:
+class LargeNamespace:
     """A few executors with many reported shards, just before a pass is due."""
 
     executors: int = 3
@@ -66,10 +66,10 @@ class Large:
         for number in range(1, self.executors + 1):
             applied(self.state, join(f"e{number}"))
         # The first one has twice as many.
-        places = [f"e{max(1, n % (self.executors + 1))}" for n in range(self.shards)]
+        owner_names = [f"e{max(1, n % (self.executors + 1))}" for n in range(self.shards)]
         for first in range(0, self.shards, 1000):
             some = range(first, min(self.shards, first + 1000))
-            placements = tuple(Placement(str(n), places[n]) for n in some)
+            placements = tuple(Placement(str(n), owner_names[n]) for n in some)
             applied(
                 self.state,
                 c.AssignShards(
@@ -79,20 +79,22 @@ class Large:
         self.controller = Controller(self.state, NOW)
         self.controller.step(self.state, NOW, AT_MS)
         self.soft.balancer.next_pass_at = self.soft.balancer.tuning_from = NOW + 20
-        self.hear(NOW + 18, 1)
+        self.record_heartbeats(NOW + 18, 1)
 
     @property
-    def space(self) -> NamespaceState:
-        return space(self.state)
+    def namespace(self) -> NamespaceState:
+        return namespace_of(self.state)
 
     @property
     def soft(self) -> SoftState:
-        return self.controller.soft_state(self.space, NOW)
+        return self.controller.soft_state(self.namespace, NOW)
 
-    def hear(self, now: float, sequence: int) -> None:
-        for executor in self.space.executors:
-            shards = {key: Held(1, 1.0 + int(key) % 7) for key in self.space.owned(executor)}
-            beat = Heartbeat(
+    def record_heartbeats(self, now: float, sequence: int) -> None:
+        for executor in self.namespace.executors:
+            shards = {
+                key: ReportedShard(1, 1.0 + int(key) % 7) for key in self.namespace.owned(executor)
+            }
+            heartbeat = Heartbeat(
                 executor=executor,
                 incarnation=f"{executor}-1",
                 sequence=sequence,
@@ -102,7 +104,7 @@ class Large:
                 received_at=now,
                 at_ms=AT_MS,
             )
-            assert self.soft.record_heartbeat(self.space, beat)
+            assert self.soft.record_heartbeat(self.namespace, heartbeat)
 
     def step(self, now: float = NOW + 20) -> Step:
         return self.controller.step(self.state, now, AT_MS)
@@ -118,7 +120,7 @@ class Large:
 def end(state: ClusterState, executor: str) -> None:
     """Expire an executor and complete its removal."""
     applied(state, close(executor))
-    while executor in space(state).executors:
+    while executor in namespace_of(state).executors:
         applied(
             state,
             c.ContinueRemoval(
@@ -131,7 +133,7 @@ def end(state: ClusterState, executor: str) -> None:
         )
 
 
-def moved(step: Step) -> list[tuple[str, str]]:
+def moves_of(step: Step) -> list[tuple[str, str]]:
     return [
         (move.key, move.target)
         for command in step.commands
@@ -141,30 +143,30 @@ def moved(step: Step) -> list[tuple[str, str]]:
 
 
 def test_a_pass_over_many_shards_takes_several_steps_that_ask_to_be_called_at_once() -> None:
-    large = Large()
+    large = LargeNamespace()
     first = large.step()
     assert (first.commands, first.wake_at) == ((), NOW + 20)
     assert large.soft.balancer.running_pass is not None
     steps, last = large.until_commands()
     assert steps > 1
-    assert len(moved(last)) == 8
+    assert len(moves_of(last)) == 8
     assert large.soft.balancer.running_pass is None
     assert large.soft.balancer.last_pass is not None
 
 
 def test_the_plan_in_slices_is_the_plan_at_once() -> None:
-    one, other = Large(), Large()
-    _, step = one.until_commands()
-    snapshot = run_to_completion(build_planner_input(other.space, other.soft, NOW + 20))
+    first, other = LargeNamespace(), LargeNamespace()
+    _, step = first.until_commands()
+    snapshot = run_to_completion(build_planner_input(other.namespace, other.soft, NOW + 20))
     options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=8, per_executor=8)
     plan = plan_pass(snapshot.executors, snapshot.holdings, options)
-    assert moved(step) == [(move.key, move.target) for move in plan.moves]
+    assert moves_of(step) == [(move.key, move.target) for move in plan.moves]
 
 
 def test_no_slice_is_much_larger_than_it_should_be() -> None:
-    large = Large()
-    slices: list[Incremental[object]] = [build_planner_input(large.space, large.soft, NOW + 20)]
-    snapshot = run_to_completion(build_planner_input(large.space, large.soft, NOW + 20))
+    large = LargeNamespace()
+    slices: list[Incremental[object]] = [build_planner_input(large.namespace, large.soft, NOW + 20)]
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
     for budget in (0, 8, 200):
         options = PlanOptions(start_gap=0.01, stop_gap=0.005, budget=budget)
         slices.append(plan_incrementally(snapshot.executors, snapshot.holdings, options))
@@ -174,27 +176,27 @@ def test_no_slice_is_much_larger_than_it_should_be() -> None:
 
 @pytest.mark.parametrize("after", [0, 1, 2, 3, 4])
 def test_a_loss_comes_first_and_none_of_its_shards_is_then_moved(after: int) -> None:
-    large = Large()
+    large = LargeNamespace()
     for _ in range(after):
         large.step()
-    gone = set(large.space.owned("e1"))
+    gone = set(large.namespace.owned("e1"))
     end(large.state, "e1")
     # A pass that had already planned to move them has nothing left of it.
     for _ in range(200):
         step = large.step()
-        assert not {key for key, _ in moved(step)} & gone
+        assert not {key for key, _ in moves_of(step)} & gone
         for command in step.commands:
             applied(large.state, command)
-        if large.soft.balancer.last_pass is not None and not large.space.placeable:
+        if large.soft.balancer.last_pass is not None and not large.namespace.placeable:
             break
     assert large.soft.balancer.running_pass is None
-    assert not large.space.placeable
+    assert not large.namespace.placeable
 
 
 def test_what_was_pinned_parked_or_moved_meanwhile_is_left_out_of_the_plan() -> None:
-    steps, step = Large().until_commands()
-    planned = moved(step)
-    large = Large()
+    steps, step = LargeNamespace().until_commands()
+    planned = moves_of(step)
+    large = LargeNamespace()
     for _ in range(steps - 1):  # all but the last slice; the input is complete
         large.step()
     assert large.soft.balancer.running_pass is not None
@@ -202,11 +204,11 @@ def test_what_was_pinned_parked_or_moved_meanwhile_is_left_out_of_the_plan() -> 
     applied(large.state, park(planned[1][0]))
     start(large.state, planned[2][0], "e3", Cause.OPERATOR)
     _, last = large.until_commands()
-    assert moved(last) == planned[3:]
+    assert moves_of(last) == planned[3:]
 
 
 def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
-    large = Large()
+    large = LargeNamespace()
     large.step()
     applied(large.state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     _, step = large.until_commands()
@@ -216,8 +218,8 @@ def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
 
 
 def test_an_executor_that_changes_during_collection_is_reread() -> None:
-    large = Large()
-    taking = build_planner_input(large.space, large.soft, NOW + 20)
+    large = LargeNamespace()
+    taking = build_planner_input(large.namespace, large.soft, NOW + 20)
     for _ in range(3):
         next(taking)
     start(large.state, "1", "e3")
@@ -226,7 +228,9 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
     snapshot = run_to_completion(taking)
     keys = [key for stack in snapshot.holdings.by_executor.values() for key in stack.keys]
     owned = [
-        key for e in ("e1", "e3") for key in held_keys(large.space, e, moving_out(large.space))
+        key
+        for e in ("e1", "e3")
+        for key in held_keys(large.namespace, e, moving_out(large.namespace))
     ]
     assert sorted(keys) == sorted(owned)
     assert "1" in snapshot.holdings.by_executor["e3"].keys
@@ -235,42 +239,42 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
 
 
 def test_a_shard_that_failed_to_start_somewhere_is_kept_away_from_there_by_balance() -> None:
-    large = Large()
+    large = LargeNamespace()
     _, step = large.until_commands()
-    key, target = moved(step)[0]
-    again = Large()
-    record = again.space.shards[key].replace(cause=Cause.FAILED, previous=target)
+    key, target = moves_of(step)[0]
+    again = LargeNamespace()
+    record = again.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
     again.soft.failures.record_failure(record, ["e1", "e2", "e3"], NOW + 20)
     again.soft.failures.record_running("e1", {key: record.epoch + 1})
     _, other = again.until_commands()
-    assert moved(other)
-    assert (key, target) not in moved(other)
-    snapshot = run_to_completion(build_planner_input(again.space, again.soft, NOW + 20))
+    assert moves_of(other)
+    assert (key, target) not in moves_of(other)
+    snapshot = run_to_completion(build_planner_input(again.namespace, again.soft, NOW + 20))
     assert snapshot.holdings.bans == {key: frozenset({target})}
     assert snapshot.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
 
 def test_executors_are_counted_again_when_something_of_theirs_changed() -> None:
-    large = Large()
-    before = build_fleet(large.space, large.soft, NOW + 20)
-    assert build_fleet(large.space, large.soft, NOW + 20) == before
-    moving = next(iter(large.space.owned("e1")))
+    large = LargeNamespace()
+    before = build_fleet(large.namespace, large.soft, NOW + 20)
+    assert build_fleet(large.namespace, large.soft, NOW + 20) == before
+    moving = next(iter(large.namespace.owned("e1")))
     load = large.soft.loads.smoothed(moving)
     assert load is not None
     start(large.state, moving, "e2")
-    during = build_fleet(large.space, large.soft, NOW + 20)
+    during = build_fleet(large.namespace, large.soft, NOW + 20)
     assert during.counts["e1"] == before.counts["e1"] - 1
     assert during.loads["e2"] == pytest.approx(before.loads["e2"] + load)
     assert [s.in_flight for s in during.executors] == [1, 1, 0]
-    large.hear(NOW + 21, 2)
+    large.record_heartbeats(NOW + 21, 2)
     large.soft.loads.restore([("new", 5.0, 0.5)], NOW + 21)
-    assert build_fleet(large.space, large.soft, NOW + 21).loads == pytest.approx(during.loads)
+    assert build_fleet(large.namespace, large.soft, NOW + 21).loads == pytest.approx(during.loads)
     end(large.state, "e3")
-    assert build_fleet(large.space, large.soft, NOW + 21).counts.keys() == {"e1", "e2"}
+    assert build_fleet(large.namespace, large.soft, NOW + 21).counts.keys() == {"e1", "e2"}
 
 
 def test_a_required_move_runs_between_two_slices() -> None:
-    large = Large()
+    large = LargeNamespace()
     large.step()
     applied(large.state, drain("e2"))
     step = large.step()
@@ -279,19 +283,19 @@ def test_a_required_move_runs_between_two_slices() -> None:
 
 
 def test_a_claim_window_that_opens_ends_the_pass_and_no_step_is_asked_for_at_once() -> None:
-    large = Large()
+    large = LargeNamespace()
     large.step()
     window = empty(1, is_recovering=True)
-    large.space.info = replace(large.space.info, window=space(window).info.window)
-    large.space.revision += 1
-    assert large.space.info.window is not None
+    large.namespace.info = replace(large.namespace.info, window=namespace_of(window).info.window)
+    large.namespace.revision += 1
+    assert large.namespace.info.window is not None
     assert large.step().wake_at > NOW + 20
     assert large.soft.balancer.running_pass is None
 
 
 def test_stale_loads_skip_the_pass_after_collection() -> None:
-    large = Large()
-    for executor in large.space.executors:
+    large = LargeNamespace()
+    for executor in large.namespace.executors:
         large.soft.leases.renew(executor, f"{executor}-1", 60.0, NOW + 40)
     long_after_joins_ms = AT_MS + 3_600_000
     steps = [large.controller.step(large.state, NOW + 40, long_after_joins_ms) for _ in range(50)]
@@ -301,10 +305,10 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
 
 
 def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
-    large = Large()
+    large = LargeNamespace()
     for key in ("1", "2"):
         large.soft.loads.forget(key)
-    taking = build_planner_input(large.space, large.soft, NOW + 20)
+    taking = build_planner_input(large.namespace, large.soft, NOW + 20)
     next(taking)
     end(large.state, "e1")
     snapshot = run_to_completion(taking)
@@ -324,30 +328,30 @@ def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
 
 def test_incremental_totals_match_a_recount() -> None:
     """With a million shards to count them again takes 0.2 s, in each step of a large loss."""
-    large = Large()
-    build_fleet(large.space, large.soft, NOW + 20)
+    large = LargeNamespace()
+    build_fleet(large.namespace, large.soft, NOW + 20)
     start(large.state, "1", "e2")  # under way
     start(large.state, "2", "e3", Cause.OPERATOR)
     release(large.state, "2")
     applied(large.state, park("3"))
     end(large.state, "e3")
     assign(large.state, ("6", "e1"), ("7", "e2"))
-    followed = build_fleet(large.space, large.soft, NOW + 20)
+    followed = build_fleet(large.namespace, large.soft, NOW + 20)
     large.soft.totals = ExecutorTotals(large.soft.loads, large.soft.reports.steady)
-    counted = build_fleet(large.space, large.soft, NOW + 20)
+    counted = build_fleet(large.namespace, large.soft, NOW + 20)
     assert followed.counts == counted.counts
     assert followed.loads == pytest.approx(counted.loads)
 
 
 def test_a_report_of_all_that_is_owned_is_not_looked_up_again() -> None:
-    large = Large()
-    snapshot = run_to_completion(build_planner_input(large.space, large.soft, NOW + 20))
+    large = LargeNamespace()
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
     report = large.soft.loads.last_report("e1")
     assert report is not None
     assert snapshot.holdings.by_executor["e1"].keys is report.keys
-    assert sorted(report.keys) == sorted(large.space.owned("e1"))
+    assert sorted(report.keys) == sorted(large.namespace.owned("e1"))
     assert list(report.means) == large.soft.loads.loads_of(report.keys)
     start(large.state, "1", "e2")
-    snapshot = run_to_completion(build_planner_input(large.space, large.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
     assert snapshot.holdings.by_executor["e1"].keys is not report.keys
     assert "1" in snapshot.holdings.by_executor["e2"].keys

@@ -11,7 +11,7 @@ from coordinator.core.model.types import Claim, NamespaceKind, Placement
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state.routing import changes_after
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import NS, applied, bootstrapped, close_window, join, space
+from tests.core.builders import NS, applied, bootstrapped, close_window, join, namespace_of
 
 pytestmark = pytest.mark.long
 
@@ -20,7 +20,7 @@ LEASE_S = 10.0
 KEYS = [f"k{number}" for number in range(6 * EACH)]
 
 
-def large(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
+def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
     """Many shards, vacant or spread evenly behind what the first one has anyway."""
     state = bootstrapped()
     policy = Policy(lease_ttl_s=LEASE_S, mass_failure_ratio=1.0, initial_hold_s=0.0)
@@ -56,55 +56,67 @@ def run_step(state: ClusterState, controller: Controller, now: float) -> list[c.
 
 
 def test_many_expiries_are_spread_over_steps() -> None:
-    state = large(6, placed=True)
+    state = large_state(6, placed=True)
     controller = Controller(state, 0.0)
     run_step(state, controller, 0.0)
-    soft = controller.soft_state(space(state), 0.0)
-    soft.leases.renew("e5", space(state).executors["e5"].incarnation, LEASE_S, 9.0)
+    soft = controller.soft_state(namespace_of(state), 0.0)
+    soft.leases.renew("e5", namespace_of(state).executors["e5"].incarnation, LEASE_S, 9.0)
     ended = 0
     passed_on: list[int] = []
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     while commands := run_step(state, controller, 10.2):
-        ended += sum(isinstance(one, c.CloseIncarnation) for one in commands)
-        changed = changes_after(space(state), revision)
+        ended += sum(isinstance(command, c.CloseIncarnation) for command in commands)
+        changed = changes_after(namespace_of(state), revision)
         passed_on.append(len(changed.owners) + len(changed.removed))
-        revision = space(state).revision
+        revision = namespace_of(state).revision
     assert ended == 5
     assert max(passed_on) <= PLANNED_MAX
-    assert not space(state).placeable
-    assert [*space(state).executors] == ["e5"]
-    assert len(space(state).owned("e5")) == len(KEYS)
+    assert not namespace_of(state).placeable
+    assert [*namespace_of(state).executors] == ["e5"]
+    assert len(namespace_of(state).owned("e5")) == len(KEYS)
 
 
 def test_a_large_executor_is_closed_in_its_own_step() -> None:
-    state = large(2, placed=True, first=3 * PLANNED_MAX)
-    assert len(space(state).owned("e0")) > 3 * PLANNED_MAX
+    state = large_state(2, placed=True, first=3 * PLANNED_MAX)
+    assert len(namespace_of(state).owned("e0")) > 3 * PLANNED_MAX
     controller = Controller(state, 0.0)
-    soft = controller.soft_state(space(state), 0.0)
-    soft.leases.renew("e1", space(state).executors["e1"].incarnation, LEASE_S, 9.0)
+    soft = controller.soft_state(namespace_of(state), 0.0)
+    soft.leases.renew("e1", namespace_of(state).executors["e1"].incarnation, LEASE_S, 9.0)
     rest = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
-    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.CloseIncarnation, *rest]
-    assert [type(one) for one in run_step(state, controller, 10.2)] == [c.ContinueRemoval, *rest]
+    assert [type(command) for command in run_step(state, controller, 10.2)] == [
+        c.CloseIncarnation,
+        *rest,
+    ]
+    assert [type(command) for command in run_step(state, controller, 10.2)] == [
+        c.ContinueRemoval,
+        *rest,
+    ]
     while run_step(state, controller, 10.2):
         pass
-    assert len(space(state).owned("e1")) == len(KEYS)
+    assert len(namespace_of(state).owned("e1")) == len(KEYS)
 
 
 def test_unassigned_shards_are_placed_evenly_in_batches() -> None:
-    state = large(4, placed=False)
+    state = large_state(4, placed=False)
     controller = Controller(state, 0.0)
     shares: list[int] = []
     while commands := run_step(state, controller, 1.0):
-        assert all(isinstance(one, c.AssignShards) for one in commands)
+        assert all(isinstance(command, c.AssignShards) for command in commands)
         shares.append(
-            sum(len(one.placements) for one in commands if isinstance(one, c.AssignShards))
+            sum(
+                len(command.placements)
+                for command in commands
+                if isinstance(command, c.AssignShards)
+            )
         )
     assert sum(shares) == len(KEYS)
     assert max(shares) == PLANNED_MAX
-    assert {len(space(state).owned(e)) for e in space(state).executors} == {len(KEYS) // 4}
+    assert {len(namespace_of(state).owned(e)) for e in namespace_of(state).executors} == {
+        len(KEYS) // 4
+    }
 
 
-def given_and_failed(state: ClusterState, keys: list[str]) -> None:
+def assigned_and_failed(state: ClusterState, keys: list[str]) -> None:
     """The only executor was given these and could start none of them."""
     placements = tuple(Placement(key, "e0") for key in keys)
     applied(
@@ -116,29 +128,29 @@ def given_and_failed(state: ClusterState, keys: list[str]) -> None:
         c.Acknowledge(
             namespace=NS,
             executor="e0",
-            incarnation=space(state).executors["e0"].incarnation,
+            incarnation=namespace_of(state).executors["e0"].incarnation,
             released=(),
             prepared=(),
-            failed=tuple(Claim(key, space(state).shards[key].epoch) for key in keys),
+            failed=tuple(Claim(key, namespace_of(state).shards[key].epoch) for key in keys),
             at_ms=0,
         ),
     )
 
 
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
-    state = large(1, placed=False)
+    state = large_state(1, placed=False)
     controller = Controller(state, 0.0)
-    resting = [key for part in space(state).placeable.parts[:8] for key in part]
+    resting = [key for part in namespace_of(state).placeable.parts[:8] for key in part]
     assert PLANNED_MAX < len(resting) < 2 * PLANNED_MAX
-    given_and_failed(state, resting)
+    assigned_and_failed(state, resting)
     run_step(state, controller, 1.0)
-    assert len(space(state).owned("e0")) == 2 * PLANNED_MAX - len(resting)
-    assert not set(resting) & set(space(state).owned("e0"))
+    assert len(namespace_of(state).owned("e0")) == 2 * PLANNED_MAX - len(resting)
+    assert not set(resting) & set(namespace_of(state).owned("e0"))
 
 
 def test_nothing_is_placed_during_retry_delays() -> None:
-    state = large(1, placed=False)
+    state = large_state(1, placed=False)
     controller = Controller(state, 0.0)
-    given_and_failed(state, KEYS)
+    assigned_and_failed(state, KEYS)
     assert run_step(state, controller, 1.0) == []
-    assert len(space(state).placeable) == len(KEYS)
+    assert len(namespace_of(state).placeable) == len(KEYS)

@@ -26,19 +26,19 @@ from tests.core.builders import (
     fleet,
     join,
     move,
+    namespace_of,
     set_policy,
-    space,
     unpark,
 )
-from tests.core.controller_world import World, quick, settled
+from tests.core.controller_world import World, quick_policy, settled
 
 pytestmark = pytest.mark.long
 
-SHORT = quick(Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0))
+SHORT = quick_policy(Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0))
 OFF = replace(SHORT, balancer=replace(SHORT.balancer, mode=BalancerMode.OFF))
 
 
-def supervised(
+def supervised_world(
     executors: int,
     shards: int,
     *,
@@ -64,11 +64,13 @@ def deaths(world: World) -> int:
     return sum(member.deaths for member in world.members.values())
 
 
-def parked(world: World) -> list[str]:
-    return [key for key, one in world.space.shards.items() if one.state is ShardState.PARKED]
+def parked_keys(world: World) -> list[str]:
+    return [
+        key for key, record in world.namespace.shards.items() if record.state is ShardState.PARKED
+    ]
 
 
-def bound(executors: int, shards: int, threshold: int = 3) -> int:
+def crashes_max(executors: int, shards: int, threshold: int = 3) -> int:
     """The most crashes that identifying one poison shard may take."""
     return max(threshold, ceil(log(10 * shards, executors)) + 1)
 
@@ -93,40 +95,40 @@ def test_one_poison_shard_is_found_within_the_bound_and_nothing_else_is_parked(
     shards: int,
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised(executors, shards, proves_death=proves_death)
+    world = supervised_world(executors, shards, proves_death=proves_death)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked(w)), 120)
-    assert parked(world) == ["7"]
-    assert deaths(world) <= bound(executors, shards)
+    world.run_until(lambda w: bool(parked_keys(w)), 120)
+    assert parked_keys(world) == ["7"]
+    assert deaths(world) <= crashes_max(executors, shards)
     settled(world)
     world.run(20)
-    assert parked(world) == ["7"]
-    assert world.space.shards["7"].note.startswith("poison: present at")
+    assert parked_keys(world) == ["7"]
+    assert world.namespace.shards["7"].note.startswith("poison: present at")
 
 
 @pytest.mark.parametrize("proves_death", [True, False])
 def test_executors_of_which_one_at_a_time_is_up_find_it_by_halves(
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised(2, 40, after_s=15.0, proves_death=proves_death)
+    world = supervised_world(2, 40, after_s=15.0, proves_death=proves_death)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked(w)), 200)
-    assert parked(world) == ["7"]
+    world.run_until(lambda w: bool(parked_keys(w)), 200)
+    assert parked_keys(world) == ["7"]
     # Crashes this far apart need evidence that is 100 times stronger.
-    assert deaths(world) <= bound(2, 100 * 40)
+    assert deaths(world) <= crashes_max(2, 100 * 40)
     settled(world)
 
 
 def test_the_only_executor_parks_nothing() -> None:
-    world = supervised(1, 8)
+    world = supervised_world(1, 8)
     poison(world, "7")
     world.run(90)
     assert world.members["e1"].deaths >= 5
-    assert parked(world) == []
+    assert parked_keys(world) == []
 
 
-def struck(world: World) -> list[str]:
-    return sorted(world.space.strikes)
+def keys_with_strikes(world: World) -> list[str]:
+    return sorted(world.namespace.strikes)
 
 
 def crash(world: World, name: str) -> None:
@@ -139,60 +141,60 @@ def test_a_deploy_that_crashes_everywhere_parks_nothing_and_moves_nothing_in_pla
     executors: int,
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised(executors, 3 * executors, proves_death=proves_death)
-    before, began = world.owners, world.now
-    while world.now - began < 60:
+    world = supervised_world(executors, 3 * executors, proves_death=proves_death)
+    before, started_at = world.owners, world.now
+    while world.now - started_at < 60:
         for at, name in enumerate(sorted(world.members)):
             if world.members[name].is_alive and round(world.now * 10) % 30 == at % 10:
                 crash(world, name)
         world.tick()
     assert deaths(world) >= 10 * executors
-    assert parked(world) == []
+    assert parked_keys(world) == []
     settled(world)
-    assert struck(world) == []
+    assert keys_with_strikes(world) == []
     assert world.owners == before
 
 
 def test_a_fleet_that_dies_at_once_and_comes_back_late_parks_nothing() -> None:
-    world = supervised(6, 30, after_s=20.0)
+    world = supervised_world(6, 30, after_s=20.0)
     for _ in range(3):
         for name in world.members:
             crash(world, name)
         world.run(40)
-    assert parked(world) == []
+    assert parked_keys(world) == []
     settled(world)
 
 
 def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothing() -> None:
-    world = supervised(2, 1000)
+    world = supervised_world(2, 1000)
     since = world.now
     crash(world, "e1")
     settled(world)
-    assert parked(world) == []
-    assert len(struck(world)) == 500
-    assert world.taken(since) <= {"e1"}
+    assert parked_keys(world) == []
+    assert len(keys_with_strikes(world)) == 500
+    assert world.new_owners(since) <= {"e1"}
 
 
 def test_a_second_crash_in_place_is_followed_by_a_placement_that_tells_shards_apart() -> None:
-    world = supervised(4, 40)
-    mine = [key for key, owner in world.owners.items() if owner == "e1"]
+    world = supervised_world(4, 40)
+    owned = [key for key, owner in world.owners.items() if owner == "e1"]
     for _ in range(2):
         crash(world, "e1")
         settled(world)
-    owners = [world.owners[key] for key in mine]
+    owners = [world.owners[key] for key in owned]
     assert "e1" not in owners  # backed off
     assert sorted(map(owners.count, ("e2", "e3", "e4"))) == [3, 3, 4]
-    assert all(len(world.space.shards[key].strikes) == 2 for key in mine)
+    assert all(len(world.namespace.shards[key].strikes) == 2 for key in owned)
 
 
 def test_what_shards_were_present_at_is_forgotten_once_they_ran_long_enough() -> None:
-    world = supervised(2, 6)
+    world = supervised_world(2, 6)
     crash(world, "e1")
     settled(world)
     world.run(STRIKE_TTL_S - 30)
-    assert len(struck(world)) == 3
+    assert len(keys_with_strikes(world)) == 3
     world.run(60)
-    assert struck(world) == []
+    assert keys_with_strikes(world) == []
 
 
 def test_what_met_something_new_is_remembered_from_then_on_whatever_it_met_before() -> None:
@@ -206,7 +208,7 @@ def test_what_met_something_new_is_remembered_from_then_on_whatever_it_met_befor
         applied(state, c.ForgetStrikes(namespace=NS, keys=("0",), reason="ran well", at_ms=0))
 
     def due(now: float) -> list[str]:
-        return tracker.scan_expired(space(state), now)
+        return tracker.scan_expired(namespace_of(state), now)
 
     state = fleet(1, 1)
     tracker = CrashTracker()
@@ -228,26 +230,28 @@ def test_what_met_something_new_is_remembered_from_then_on_whatever_it_met_befor
 
 
 def test_nothing_is_remembered_of_strikes_once_no_shard_has_any() -> None:
-    world = supervised(2, 6)
+    world = supervised_world(2, 6)
     crash(world, "e1")
     settled(world)
     world.run(30)
     assert world.controller is not None
-    tracker = world.controller.soft_state(world.space, world.now).crashes
+    tracker = world.controller.soft_state(world.namespace, world.now).crashes
     assert len(tracker.newest_strikes) == 3
-    forget = c.ForgetStrikes(namespace=NS, keys=tuple(struck(world)), reason="undrained", at_ms=0)
+    forget = c.ForgetStrikes(
+        namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0
+    )
     applied(world.state, forget)
     world.run(30)
     assert not tracker.newest_strikes
 
 
 def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> None:
-    world = supervised(6, 60)
+    world = supervised_world(6, 60)
     since = world.now
     for name in sorted(world.members):
         crash(world, name)
         world.run(10)
-    assert parked(world) == []
+    assert parked_keys(world) == []
     assert world.moved(since) == []
     settled(world)
     assert set(world.counts.values()) == {10}
@@ -260,16 +264,16 @@ def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> No
 def test_executors_that_crash_whatever_they_run_park_none_of_their_shards(
     executors: int, bad: int, every: int
 ) -> None:
-    world = supervised(executors, 12 * executors)
-    began = world.now
-    while world.now - began < 85:
+    world = supervised_world(executors, 12 * executors)
+    started_at = world.now
+    while world.now - started_at < 85:
         for at in range(bad):
             name = f"e{at + 1}"
             if world.members[name].is_alive and round(world.now * 10) % every == 5 * at:
                 crash(world, name)
         world.tick()
     assert world.members["e1"].deaths >= 20
-    assert parked(world) == []
+    assert parked_keys(world) == []
 
 
 def test_an_executor_that_said_that_it_leaves_does_not_crash() -> None:
@@ -282,62 +286,62 @@ def test_an_executor_that_said_that_it_leaves_does_not_crash() -> None:
         crash(world, name)
         world.run(10)
     settled(world)
-    assert struck(world) == []
+    assert keys_with_strikes(world) == []
 
 
 def test_two_poison_shards_are_both_found() -> None:
-    world = supervised(12, 120)
+    world = supervised_world(12, 120)
     poison(world, "7")
     world.run(1)
     poison(world, "7", "90")
-    world.run_until(lambda w: len(parked(w)) == 2, 300)
-    assert sorted(parked(world)) == ["7", "90"]
+    world.run_until(lambda w: len(parked_keys(w)) == 2, 300)
+    assert sorted(parked_keys(world)) == ["7", "90"]
     settled(world)
 
 
 def test_a_new_leader_goes_on_from_the_strikes_there_are() -> None:
-    world = supervised(5, 150)
+    world = supervised_world(5, 150)
     poison(world, "7")
-    world.run_until(lambda w: len(w.space.shards["7"].strikes) == 3, 60)
+    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, 60)
     world.lose_leader()
     world.run(1)
     world.elect()
-    world.run_until(lambda w: bool(parked(w)), 60)
-    assert parked(world) == ["7"]
-    assert deaths(world) <= bound(5, 150) + 1
+    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    assert parked_keys(world) == ["7"]
+    assert deaths(world) <= crashes_max(5, 150) + 1
 
 
 def test_an_unparked_poison_shard_is_found_again() -> None:
-    world = supervised(5, 50)
+    world = supervised_world(5, 50)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked(w)), 60)
+    world.run_until(lambda w: bool(parked_keys(w)), 60)
     settled(world)
-    world.order(unpark("7"))
-    assert not world.space.shards["7"].strikes
-    world.run_until(lambda w: bool(parked(w)), 60)
+    world.apply_command(unpark("7"))
+    assert not world.namespace.shards["7"].strikes
+    world.run_until(lambda w: bool(parked_keys(w)), 60)
     for member in world.members.values():
         member.dies_of = set()
     settled(world)
-    world.order(unpark("7"))
+    world.apply_command(unpark("7"))
     settled(world)
-    assert parked(world) == []
+    assert parked_keys(world) == []
 
 
 def test_without_a_threshold_nothing_is_counted() -> None:
-    world = supervised(3, 9, policy=replace(OFF, poison_threshold=None))
+    world = supervised_world(3, 9, policy=replace(OFF, poison_threshold=None))
     poison(world, "7")
     world.run(30)
-    assert parked(world) == []
-    assert struck(world) == []
+    assert parked_keys(world) == []
+    assert keys_with_strikes(world) == []
 
 
 def test_a_shard_that_no_executor_can_start_is_parked() -> None:
     world = World(3, 12, policy=OFF)
     for member in world.members.values():
         member.fails_on = {"7"}
-    world.run_until(lambda w: bool(parked(w)), 30)
-    assert parked(world) == ["7"]
-    assert world.space.shards["7"].note.startswith("poison: present at 4 failed starts")
+    world.run_until(lambda w: bool(parked_keys(w)), 30)
+    assert parked_keys(world) == ["7"]
+    assert world.namespace.shards["7"].note.startswith("poison: present at 4 failed starts")
     settled(world)
 
 
@@ -346,18 +350,18 @@ def test_shards_that_all_fail_to_start_are_not_parked() -> None:
     for member in world.members.values():
         member.fails_on = set(map(str, range(12)))
     world.run(60)
-    assert parked(world) == []
+    assert parked_keys(world) == []
     for member in world.members.values():
         member.fails_on = set()
     settled(world)
 
 
 def test_the_balancer_does_not_hide_poison() -> None:
-    world = supervised(5, 150, policy=SHORT)
+    world = supervised_world(5, 150, policy=SHORT)
     world.run(30)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked(w)), 120)
-    assert parked(world) == ["7"]
+    world.run_until(lambda w: bool(parked_keys(w)), 120)
+    assert parked_keys(world) == ["7"]
 
 
 def test_so_many_crashes_are_remembered_and_each_once() -> None:
@@ -365,26 +369,26 @@ def test_so_many_crashes_are_remembered_and_each_once() -> None:
     tracker = CrashTracker()
     for number in range(CRASHES_MAX + 5):
         for _ in range(2):
-            tracker.record_crash(space(state), "e1", f"e1-{number}", float(number) / 100)
+            tracker.record_crash(namespace_of(state), "e1", f"e1-{number}", float(number) / 100)
     assert len(tracker) == CRASHES_MAX
-    tracker.record_crash(space(state), "e1", "e1-x", STRIKE_TTL_S * 3)
+    tracker.record_crash(namespace_of(state), "e1", "e1-x", STRIKE_TTL_S * 3)
     assert len(tracker) == 1
 
 
 def test_a_mass_failure_strikes_no_executor() -> None:
     state = fleet(6, 12)
     raised = c.RaiseMassFailure(namespace=NS, silent=3, total=6, executors=(), at_ms=0)
-    assert CrashTracker().record_crash(space(state), "e1", "e1-1", 10.0).is_crash
+    assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0).is_crash
     applied(state, raised)
-    assert CrashTracker().record_crash(space(state), "e1", "e1-1", 10.0) == NO_CRASH
+    assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0) == NO_CRASH
 
 
 def test_only_who_may_have_acted_has_crashed() -> None:
     state = fleet(3, 6)
-    soft = SoftState(space(state), 0.0)
+    soft = SoftState(namespace_of(state), 0.0)
 
     def counts(executor: str, incarnation: str) -> bool:
-        return assess_crash(space(state), soft, executor, incarnation, 10.0).is_crash
+        return assess_crash(namespace_of(state), soft, executor, incarnation, 10.0).is_crash
 
     assert not counts("nobody", "1")
     assert not counts("e1", "e1-7")
@@ -398,13 +402,13 @@ def test_only_who_may_have_acted_has_crashed() -> None:
 
 
 def test_suspects_are_counted_until_they_are_parked() -> None:
-    world = supervised(3, 30)
-    assert count_suspected(world.space) == 0
+    world = supervised_world(3, 30)
+    assert count_suspected(world.namespace) == 0
     poison(world, "7")
-    world.run_until(lambda w: len(w.space.shards["7"].strikes) == 3, 60)
-    assert count_suspected(world.space) >= 1
-    world.run_until(lambda w: bool(parked(w)), 60)
-    assert "7" in parked(world)
-    assert count_parked(world.space) == 1
-    world.order(set_policy(replace(OFF, poison_threshold=None)))
-    assert count_suspected(world.space) == 0
+    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, 60)
+    assert count_suspected(world.namespace) >= 1
+    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    assert "7" in parked_keys(world)
+    assert count_parked(world.namespace) == 1
+    world.apply_command(set_policy(replace(OFF, poison_threshold=None)))
+    assert count_suspected(world.namespace) == 0

@@ -19,7 +19,7 @@ from coordinator.core.queries.holds import REFUSED_JOIN_S, list_holds, remedy
 from coordinator.core.queries.pools import placement_warnings, pool_statuses, total_needed
 from coordinator.core.tracking import limits
 from tests.core import builders as b
-from tests.core.controller_world import WALL_MS, World, quick, settled
+from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 from tests.core.limit_checks import checked_assignments, needless_wait
 
 EU = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
@@ -32,36 +32,40 @@ def _checked():
         yield
 
 
-def started(names, shards=8, **policy):
+def pooled_world(names, shards=8, **policy):
     """An executor's zone is the first two letters of its name."""
-    world = World(0, shards, policy=quick(Policy(**policy)), kind=NamespaceKind.OPEN)
+    world = World(0, shards, policy=quick_policy(Policy(**policy)), kind=NamespaceKind.OPEN)
     for name in names.split():
         world.add(name).zone = name[:2]
     return world.run(10)
 
 
 def change(world, **fields):
-    b.applied(world.state, b.set_policy(replace(world.space.info.policy, **fields)))
+    b.applied(world.state, b.set_policy(replace(world.namespace.info.policy, **fields)))
 
 
 def statuses(world):
-    return pool_statuses(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+    return pool_statuses(
+        world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
+    )
 
 
 def holds(world):
-    fleet = build_fleet(world.space, world.soft, world.now)
-    found = list_holds(world.space, world.soft, fleet, world.now, WALL_MS)
-    assert all(remedy(b.NS, hold.reason) for hold in found)
-    return {hold.reason: hold.message for hold in found}
+    fleet = build_fleet(world.namespace, world.soft, world.now)
+    holds = list_holds(world.namespace, world.soft, fleet, world.now, WALL_MS)
+    assert all(remedy(b.NS, hold.reason) for hold in holds)
+    return {hold.reason: hold.message for hold in holds}
 
 
-def stays(world, key):
-    return explain(world.space, world.soft, world.space.shards[key], world.now, WALL_MS).stays
+def explain_shard(world, key):
+    return explain(
+        world.namespace, world.soft, world.namespace.shards[key], world.now, WALL_MS
+    ).stays
 
 
 @pytest.mark.parametrize("initial", InitialPlacement)
 def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
-    world = started("e1 e2 e3", 9, max_shards_per_executor=3, initial_placement=initial)
+    world = pooled_world("e1 e2 e3", 9, max_shards_per_executor=3, initial_placement=initial)
     assert world.counts == {"e1": 3, "e2": 3, "e3": 3}
     world.members["e1"].die(world.now)
     world.leave("e2")
@@ -69,7 +73,7 @@ def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
     assert world.run(15).counts == {"e3": 3}
     (status,) = statuses(world)
     assert (status.waiting, total_needed([status])) == (6, 3)
-    assert "at its shard ceiling" in stays(world, status.example)
+    assert "at its shard ceiling" in explain_shard(world, status.example)
     assert "6 shard(s) wait" in holds(world)["max_shards"]
     world.add("e4").max_shards = 1
     world.add("e5").max_shards = 9
@@ -81,9 +85,9 @@ def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
 @pytest.mark.parametrize(("pool", "zones"), [(EU, {None}), (ROAMING, {"us1"})])
 def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, zones):
     other = Pool(name="asia", keys=("7",), zones=("as",))
-    world = started("eu1 us1 as1", pools=(pool, other))
+    world = pooled_world("eu1 us1 as1", pools=(pool, other))
     b.applied(world.state, b.pin("0", "eu1"))
-    assert bool(headroom_without(world.space, world.soft, {"eu1"}, world.now).overload) == (
+    assert bool(headroom_without(world.namespace, world.soft, {"eu1"}, world.now).overload) == (
         pool is EU
     )
     world.members["eu1"].die(world.now)
@@ -96,55 +100,55 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, zones):
 
 
 def test_a_new_rule_moves_shards_by_handoff_once_there_is_room():
-    world = started("us1 us2")
+    world = pooled_world("us1 us2")
     assert world.soft.limits.index is None
     since = world.now
     change(world, pools=(EU,), drain_in_flight=1)
     assert not world.run(5).moved(since)
     assert "4 shard(s) run outside" in holds(world)["misplaced"]
-    assert "but no executor of pool 'eu' accepts shards" in stays(world, "0")
+    assert "but no executor of pool 'eu' accepts shards" in explain_shard(world, "0")
     world.members["us2"].zone = "eu"
-    assert set(world.run(10).space.owned("us2")) == set(EU.keys)
-    assert None not in world.taken(since)
+    assert set(world.run(10).namespace.owned("us2")) == set(EU.keys)
+    assert None not in world.new_owners(since)
     assert {m.cause for sent in world.sent(c.StartHandoffs) for m in sent.moves} == {Cause.LIMIT}
 
 
 def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
-    world = started("e1 e2", drain_in_flight=2)
-    pinned, slow, *_ = sorted(world.space.owned("e1"))
+    world = pooled_world("e1 e2", drain_in_flight=2)
+    pinned, slow, *_ = sorted(world.namespace.owned("e1"))
     b.applied(world.state, b.pin(pinned, "e1"))
     world.members["e1"].hangs_on = {slow}
     world.members["e1"].max_shards = 1
     world.run(5).members["e1"].hangs_on = set()
-    assert list(world.run(30).space.owned("e1")) == [pinned]
+    assert list(world.run(30).namespace.owned("e1")) == [pinned]
     assert sum(len(sent.moves) for sent in world.sent(c.StartHandoffs)) == 3
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
-    world = started("e1 e2", 4, max_memory_per_executor=100)
-    large = [min(world.space.owned(name)) for name in ("e1", "e2")]
+    world = pooled_world("e1 e2", 4, max_memory_per_executor=100)
+    large = [min(world.namespace.owned(name)) for name in ("e1", "e2")]
     world.memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
     since = world.run(5).now
     world.memory[large[0]] = 61
     assert not world.run(5).sent(c.RecordMemory, since)
     world.members["e1"].die(world.now)
     world.elect()
-    assert list(world.run(15).space.placeable) == [large[0]]
-    assert "has 60 of memory free" in stays(world, large[0])
+    assert list(world.run(15).namespace.placeable) == [large[0]]
+    assert "has 60 of memory free" in explain_shard(world, large[0])
     world.add("e3")
     assert settled(world).owners[large[0]] == "e3"
     world.memory[large[1]] = 100
-    assert list(world.run(10).space.owned("e2")) == [large[1]]
+    assert list(world.run(10).namespace.owned("e2")) == [large[1]]
 
 
 def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
     monkeypatch.setattr(limits, "SCANNED_MAX", 100)
-    world = started("us1", pools=(replace(EU, keys=(), prefixes=("eu/",)),))
-    world.order(b.declare(*(f"eu/{n}" for n in range(500))))
+    world = pooled_world("us1", pools=(replace(EU, keys=(), prefixes=("eu/",)),))
+    world.apply_command(b.declare(*(f"eu/{n}" for n in range(500))))
     world.elect()
     world.add("us2")
     world.run_until(lambda w: w.counts.get("us2") == 4, 60)
-    world.order(b.retire("eu/0"))
+    world.apply_command(b.retire("eu/0"))
     steps = world.run(2).steps
     with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
         world.run(5)
@@ -154,16 +158,16 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
 
 
 def test_a_drain_stops_at_the_ceiling_and_resumes():
-    world = started("e1 e2", max_shards_per_executor=5)
-    assert "ceilings" in headroom_without(world.space, world.soft, {"e1"}, world.now).overload
-    world.order(b.drain("e1"))
+    world = pooled_world("e1 e2", max_shards_per_executor=5)
+    assert "ceilings" in headroom_without(world.namespace, world.soft, {"e1"}, world.now).overload
+    world.apply_command(b.drain("e1"))
     assert world.run(5).counts == {"e1": 3, "e2": 5}
     world.add("e3")
     assert world.run(5).counts["e1"] == 0
 
 
 def test_a_pools_only_executor_is_retried_with_backoff():
-    world = started("us1 us2", pools=(EU,), poison_threshold=None)
+    world = pooled_world("us1 us2", pools=(EU,), poison_threshold=None)
     broken = world.add("eu1")
     broken.zone, broken.fails_on = "eu", set(EU.keys)
     since = world.now
@@ -173,28 +177,28 @@ def test_a_pools_only_executor_is_retried_with_backoff():
 
 
 def test_crash_suspects_are_spread_within_the_limits():
-    world = started("e1 e2 e3", max_shards_per_executor=3)
+    world = pooled_world("e1 e2 e3", max_shards_per_executor=3)
     for member in world.members.values():
         member.dies_of, member.restarts_after_s, member.proves_death = {"0"}, 1.0, True
     world.members[world.owners["0"]].die(world.now)
-    world.run_until(lambda w: w.space.shards["0"].is_auto_parked, 300)
+    world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, 300)
 
 
 def test_an_imported_owner_is_only_a_preference():
-    world = started("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
+    world = pooled_world("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
     wanted = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
     shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in wanted.items())
     until_ms = WALL_MS + round(world.now + 5) * 1000
-    world.order(
+    world.apply_command(
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
     )
     assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
-    assert needless_wait(world.run(6).space) is None
+    assert needless_wait(world.run(6).namespace) is None
 
 
 def test_a_full_cold_executor_trades_light_shards_for_load():
-    world = started("e1 e2", 5, max_shards_per_executor=3)
-    heavy = set(world.space.owned("e2"))
+    world = pooled_world("e1 e2", 5, max_shards_per_executor=3)
+    heavy = set(world.namespace.owned("e2"))
     world.load = lambda key: 5.0 if key in heavy else 0.1
     since = world.run(90).now
     assert {world.owners[key] for key in heavy} == {"e1", "e2"}
@@ -202,21 +206,21 @@ def test_a_full_cold_executor_trades_light_shards_for_load():
 
 
 def test_needed_executors_cover_load_per_pool_and_restarts():
-    world = started(
+    world = pooled_world(
         "eu1 us1 us2",
         pools=(EU,),
         max_shards_per_executor=4,
         balancer=b.balancer(high_mark=3.0).balancer,
     )
     assert [status.needed for status in statuses(world)] == [2, 2]
-    world.members["eu1"].say_leaving(30.0)
+    world.members["eu1"].announce_leaving(30.0)
     world.run(1).leave("eu1")
     assert [status.needed for status in statuses(world)] == [2, 2]
 
 
 @pytest.mark.parametrize(("sizes", "needed"), [((60, 60, 60), 3), ((110, 1, 1), 2)])
 def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
-    world = started("e1 e2", 3, max_memory_per_executor=100)
+    world = pooled_world("e1 e2", 3, max_memory_per_executor=100)
     world.memory = dict(zip(world.owners, sizes, strict=True))
     (status,) = statuses(world.run(10))
     assert (status.over_ceiling, status.needed) == (1, needed)
@@ -225,51 +229,55 @@ def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
 
 def test_a_drain_is_judged_by_its_own_pool():
     marked = b.balancer(high_mark=3.0).balancer
-    world = World(0, 8, policy=quick(Policy(pools=(EU,), balancer=marked)), kind=NamespaceKind.OPEN)
+    world = World(
+        0, 8, policy=quick_policy(Policy(pools=(EU,), balancer=marked)), kind=NamespaceKind.OPEN
+    )
     world.load = lambda key: 9.0 if key in EU.keys else 0.1
     for name in ("eu1", "us1", "us2"):
         world.add(name).zone = name[:2]
     world.run(10)
-    refusals = [headroom_without(world.space, world.soft, {n}, world.now) for n in ("us1", "eu1")]
-    assert [refusal.overload for refusal in refusals] == [
+    refusals = [
+        headroom_without(world.namespace, world.soft, {n}, world.now) for n in ("us1", "eu1")
+    ]
+    assert [rejection.overload for rejection in refusals] == [
         "",
         "in pool 'eu', no other executor can take its 4 shards",
     ]
 
 
 def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
-    world = started("e1 e2", 0, max_shards_per_executor=3)
+    world = pooled_world("e1 e2", 0, max_shards_per_executor=3)
     for incarnation in ("a", "b"):
         world.soft.backoff.record_crash("e2", incarnation, world.now)
-    world.order(b.declare(*"abcd"))
+    world.apply_command(b.declare(*"abcd"))
     assert world.run(1).counts == {"e1": 3, "e2": 1}
 
 
 def test_suspects_skip_full_executors():
-    world = started("e1 e2", 2, max_shards_per_executor=2)
+    world = pooled_world("e1 e2", 2, max_shards_per_executor=2)
     world.members["e1"].max_shards = 1
-    world.run(3).order(b.declare("a", "b"))
-    fleet = build_fleet(world.space, world.soft, world.now)
-    suspects = [world.space.shards[key] for key in "ab"]
-    with patch.object(type(world.space.strikes), "with_crashes", return_value=["a", "b"]):
-        placed = place_suspects(world.space, world.soft, fleet, suspects, world.now)
+    world.run(3).apply_command(b.declare("a", "b"))
+    fleet = build_fleet(world.namespace, world.soft, world.now)
+    suspects = [world.namespace.shards[key] for key in "ab"]
+    with patch.object(type(world.namespace.strikes), "with_crashes", return_value=["a", "b"]):
+        placed = place_suspects(world.namespace, world.soft, fleet, suspects, world.now)
     assert [(choice.key, choice.executor) for choice in placed] == [("a", "e2")]
 
 
 def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     monkeypatch.setattr("coordinator.core.controller.required_moves.SEARCHED_SHARDS_PER_S", 1)
-    world = started("e1 e2", max_shards_per_executor=4)
+    world = pooled_world("e1 e2", max_shards_per_executor=4)
     change(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
-    world.order(b.drain("e1"))
+    world.apply_command(b.drain("e1"))
     world.run(0.1).add("e3")
     assert world.run(2).counts["e1"] > 0
-    assert "so the shard will be moved" in stays(world, min(world.space.owned("e1")))
+    assert "so the shard will be moved" in explain_shard(world, min(world.namespace.owned("e1")))
     assert world.run(4).counts["e1"] == 0
 
 
 @pytest.mark.parametrize("how", ["restart", "replace"])
 def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(how):
-    world = started("e1", 2, max_memory_per_executor=100)
+    world = pooled_world("e1", 2, max_memory_per_executor=100)
     world.memory = {"0": 150, "1": 10}
     assert "misplaced" in holds(world.run(5))
     world.memory = {"0": 5, "1": 10}
@@ -279,12 +287,12 @@ def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(how):
         world.leave("e1")
         world.add("e2")
     assert world.run(10).runs("0")
-    assert world.space.memory.by_key == world.memory
+    assert world.namespace.memory.by_key == world.memory
     assert not holds(world).keys() & {"max_memory", "misplaced"}
 
 
 def test_shards_whose_large_executor_is_gone_are_tried_slowly():
-    world = started("large", 2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
+    world = pooled_world("large", 2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
     world.memory = {"0": 400, "1": 400}
     world.run(5).members["large"].die(world.now)
     change(world, max_memory_per_executor=100)
@@ -297,12 +305,12 @@ def test_shards_whose_large_executor_is_gone_are_tried_slowly():
 
 def waiting_for_free_memory():
     """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
-    world = started("e1 e2", 3, max_memory_per_executor=100, mass_failure_ratio=1.0)
+    world = pooled_world("e1 e2", 3, max_memory_per_executor=100, mass_failure_ratio=1.0)
     for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
-        world.order(b.pin(key, executor))
+        world.apply_command(b.pin(key, executor))
     world.run(5).memory = {"0": 70, "1": 40, "2": 40}
-    world.run(5).order(b.unpin("1"))
-    world.order(b.unpin("2"))
+    world.run(5).apply_command(b.unpin("1"))
+    world.apply_command(b.unpin("2"))
     world.members["e2"].die(world.now)
     assert world.run(RESET_INTERVAL_S - 10).counts == {"e1": 1}
     return world
@@ -320,14 +328,14 @@ def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
 
 
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
-    world = started("e1", 1, max_memory_per_executor=100)
+    world = pooled_world("e1", 1, max_memory_per_executor=100)
     world.memory = {"0": 50}
-    world.run(5).order(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
-    assert world.space.memory.by_key == {"0": 50}
+    world.run(5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
+    assert world.namespace.memory.by_key == {"0": 50}
 
 
 def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
-    world = started("e1")
+    world = pooled_world("e1")
     rollout, full = world.soft.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
     rollout.record_join("e2", full, world.now)
     rollout.record_join("e1", c.Applied(), world.now)
@@ -339,11 +347,11 @@ def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
 
 
 def test_a_drained_executor_has_no_load_left():
-    world = started("e1 e2", 12)
+    world = pooled_world("e1 e2", 12)
     world.load = lambda key: 0.1 / (int(key) + 3)
-    world.run(30).order(b.drain("e1"))
+    world.run(30).apply_command(b.drain("e1"))
     for _ in range(20):
-        fleet = build_fleet(world.space, world.run(0.5).soft, world.now)
+        fleet = build_fleet(world.namespace, world.run(0.5).soft, world.now)
         assert fleet.counts["e1"] or fleet.loads["e1"] == 0.0
     assert load_distribution(fleet).loads.keys() == {"e2"}
 
@@ -365,5 +373,5 @@ def test_a_drained_executor_has_no_load_left():
     ],
 )
 def test_a_policy_that_strands_shards_gets_a_warning(names, fields, expected):
-    warnings = placement_warnings(started(names).space, Policy(**fields))
+    warnings = placement_warnings(pooled_world(names).namespace, Policy(**fields))
     assert all(part in text for part, text in zip(expected, warnings, strict=True))

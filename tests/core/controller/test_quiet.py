@@ -22,29 +22,29 @@ def one_executor(loads, **policy):
     return settled(world).run(30)
 
 
-def each(load):
+def uniform_loads(load):
     return dict.fromkeys(KEYS, load)
 
 
-def joined(world, name="e2"):
+def add_executor(world, name="e2"):
     world.add(name).capacity = CAPACITY
     return world
 
 
 def holds(world):
-    fleet = build_fleet(world.space, world.soft, world.now)
+    fleet = build_fleet(world.namespace, world.soft, world.now)
     at_ms = WALL_MS + round(world.now * 1000)
-    found = list_holds(world.space, world.soft, fleet, world.now, at_ms)
-    return {hold.reason: hold.needs_attention for hold in found}
+    holds = list_holds(world.namespace, world.soft, fleet, world.now, at_ms)
+    return {hold.reason: hold.needs_attention for hold in holds}
 
 
 def why_it_stays(world, key):
-    shard = world.space.shards[key]
-    return explain(world.space, world.soft, shard, world.now, WALL_MS).elsewhere[0].rule
+    shard = world.namespace.shards[key]
+    return explain(world.namespace, world.soft, shard, world.now, WALL_MS).elsewhere[0].rule
 
 
 def test_light_load_stays_uneven_and_needs_no_attention():
-    world = joined(one_executor(each(1.0))).run(HOT_S + 40)
+    world = add_executor(one_executor(uniform_loads(1.0))).run(HOT_S + 40)
     assert world.counts == {"e1": 24, "e2": 0}
     assert (holds(world), why_it_stays(world, "0")) == ({"quiet": False}, "quiet")
     world.elect()
@@ -64,28 +64,28 @@ def test_light_load_stays_uneven_and_needs_no_attention():
     ],
 )
 def test_real_load_and_explicit_settings_decide_a_scale_out(load, policy, moved):
-    assert joined(one_executor(each(load), **policy)).run(20).counts["e2"] == moved
+    assert add_executor(one_executor(uniform_loads(load), **policy)).run(20).counts["e2"] == moved
 
 
 @pytest.mark.parametrize(("mark", "moved"), [(None, 12), (0.25, 0)])
 def test_a_requested_rebalance_overrides_only_the_default_mark(mark, moved):
-    world = joined(one_executor(each(1.0), quiet_mark=mark)).run(10)
+    world = add_executor(one_executor(uniform_loads(1.0), quiet_mark=mark)).run(10)
     world.soft.balancer.request_rebalance(world.now)
     assert world.run(20).counts["e2"] == moved
 
 
 def test_a_scale_out_follows_a_rise_that_the_means_do_not_show_yet():
-    loads = each(0.1)
+    loads = uniform_loads(0.1)
     world = one_executor(loads).run(60)
-    loads.update(each(3.0))
-    assert joined(world.run(10)).run(20).counts["e2"] == 12
+    loads.update(uniform_loads(3.0))
+    assert add_executor(world.run(10)).run(20).counts["e2"] == 12
 
 
 @pytest.mark.long
 def test_a_spike_moves_nothing_but_a_lasting_rise_does():
-    loads = each(0.1)
-    world = joined(one_executor(loads)).run(CHANGE_WINDOW_S + 200)
-    loads.update(each(2.0))
+    loads = uniform_loads(0.1)
+    world = add_executor(one_executor(loads)).run(CHANGE_WINDOW_S + 200)
+    loads.update(uniform_loads(2.0))
     assert world.run(20).counts["e2"] == 0
     assert world.run(HOT_S + 30).counts["e2"] == 12
 
@@ -93,53 +93,63 @@ def test_a_spike_moves_nothing_but_a_lasting_rise_does():
 def test_no_load_is_light_without_a_known_capacity():
     world = settled(World(1, 24, load=lambda _: 0.001)).run(30)
     world.add("e2")
-    assert not is_quiet(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+    assert not is_quiet(
+        world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
+    )
     assert world.run(20).counts["e2"] == 12
 
 
 def test_a_dominant_shard_does_not_hide_that_the_rest_is_quiet():
-    world = joined(joined(one_executor(each(0.5) | {"0": 40.0})), "e3")
-    assert not is_quiet(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+    world = add_executor(add_executor(one_executor(uniform_loads(0.5) | {"0": 40.0})), "e3")
+    assert not is_quiet(
+        world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
+    )
     world.run(40)
-    assert is_quiet(world.space, world.soft, build_fleet(world.space, world.soft, world.now))
+    assert is_quiet(
+        world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
+    )
 
 
 @pytest.mark.parametrize("per_executor", [1, 4])
 @pytest.mark.parametrize("connected", [KEYS[:12], KEYS[12:]])
 def test_shards_without_connections_move_first(connected, per_executor):
-    loads = each(2.0) | dict.fromkeys(connected, 2.1)
+    loads = uniform_loads(2.0) | dict.fromkeys(connected, 2.1)
     world = one_executor(loads, max_in_flight_per_executor=per_executor)
     world.members["e1"].connected = set(connected)
-    assert set(joined(world.run(3)).run(40).space.owned("e2")) == set(KEYS) - set(connected)
+    assert set(add_executor(world.run(3)).run(40).namespace.owned("e2")) == set(KEYS) - set(
+        connected
+    )
 
 
 def test_connections_do_not_prevent_relief():
-    world = one_executor(each(4.0) | {"0": 0.1})
+    world = one_executor(uniform_loads(4.0) | {"0": 0.1})
     world.members["e1"].connected = set(KEYS[1:])
-    assert 11 <= joined(world.run(3)).run(20).counts["e2"] <= 13
+    assert 11 <= add_executor(world.run(3)).run(20).counts["e2"] <= 13
 
 
 def test_an_explanation_names_open_connections():
-    world = one_executor(each(2.0), move_budget_ratio=0.0)
+    world = one_executor(uniform_loads(2.0), move_budget_ratio=0.0)
     world.members["e1"].connected = {"0"}
-    joined(world).run(20)
+    add_executor(world).run(20)
     assert [why_it_stays(world, key) for key in "01"] == ["connected", "outscored"]
 
 
 @pytest.mark.parametrize("load", [0.5, 20.0])
 def test_a_scale_out_spreads_idle_shards_and_then_rests(load):
-    world = one_executor(each(0.0) | dict.fromkeys("01", load))
+    world = one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
     world.members["e1"].connected = {"2", "3"}
-    world.order(pin("4", "e1"))
-    assert joined(world).run(20).counts == {"e1": 12, "e2": 12}
-    assert world.space.owned("e1").keys() >= set("234")
-    began = world.now
-    assert world.run(CHANGE_WINDOW_S + 30).moved(began) == []
+    world.apply_command(pin("4", "e1"))
+    assert add_executor(world).run(20).counts == {"e1": 12, "e2": 12}
+    assert world.namespace.owned("e1").keys() >= set("234")
+    started_at = world.now
+    assert world.run(CHANGE_WINDOW_S + 30).moved(started_at) == []
 
 
 @pytest.mark.parametrize(("by", "moved"), [(BalanceBy.AUTO, 12), (BalanceBy.LOAD, 0)])
 def test_shards_that_were_used_earlier_count_as_idle_on_a_quiet_executor(by, moved):
-    loads = each(0.5)
+    loads = uniform_loads(0.5)
     world = one_executor(loads, by=by)
     loads.update(dict.fromkeys(KEYS[12:], 0.0))
-    assert set(joined(world.run(5)).run(20).space.owned("e2")) == set(KEYS[12 : 12 + moved])
+    assert set(add_executor(world.run(5)).run(20).namespace.owned("e2")) == set(
+        KEYS[12 : 12 + moved]
+    )

@@ -7,7 +7,7 @@ from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
 from tests.core import builders as b
 from tests.core.ceiling_cases import lower_bound, skewed_case
-from tests.core.controller_world import World, quick
+from tests.core.controller_world import World, quick_policy
 from tests.core.limit_checks import checked_assignments
 
 
@@ -17,61 +17,61 @@ def _checked():
         yield
 
 
-def fragmented(large, small, *, ceiling=100, mode=BalancerMode.OFF, **policy):
+def fragmented_world(large, small, *, ceiling=100, mode=BalancerMode.OFF, **policy):
     """Two executors share the small shards evenly. The large one's owner is about to die."""
     limits = Policy(max_memory_per_executor=ceiling, **policy)
-    world = World(0, 0, policy=quick(limits, mode=mode), kind=NamespaceKind.OPEN)
+    world = World(0, 0, policy=quick_policy(limits, mode=mode), kind=NamespaceKind.OPEN)
     world.memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
     world.add("e1")
     world.add("e2")
-    world.run(10).order(b.declare(*map(str, range(len(small)))))
+    world.run(10).apply_command(b.declare(*map(str, range(len(small)))))
     world.run(3).add("e3")
-    world.run(0.1).order(b.declare("large"))
-    world.order(b.pin("large", "e3"))
+    world.run(0.1).apply_command(b.declare("large"))
+    world.apply_command(b.pin("large", "e3"))
     world.run(3).members["e3"].die(world.now)
     return world
 
 
-def repacked(world):
+def repacked_keys(world):
     starts = (move for sent in world.sent(c.StartHandoffs) for move in sent.moves)
     return [move.key for move in starts if "makes room" in move.note]
 
 
 @pytest.mark.parametrize("drain_in_flight", [1, 64])
 def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
-    world = fragmented(80, [10] * 8, drain_in_flight=drain_in_flight).run(30)
+    world = fragmented_world(80, [10] * 8, drain_in_flight=drain_in_flight).run(30)
     assert None not in world.owners.values()
     assert sorted(world.counts.values()) == [3, 6]
-    assert len(repacked(world)) == 2
+    assert len(repacked_keys(world)) == 2
 
 
 @pytest.mark.parametrize("small", [[40] * 4, [55, 55]], ids=["too full", "nothing fits"])
 def test_nothing_moves_if_that_would_not_be_enough(small):
-    world = fragmented(80, small).run(30)
-    assert list(world.space.placeable) == ["large"]
-    assert repacked(world) == []
+    world = fragmented_world(80, small).run(30)
+    assert list(world.namespace.placeable) == ["large"]
+    assert repacked_keys(world) == []
 
 
 def test_pinned_shards_stay():
-    world = fragmented(80, [10] * 8)
-    for key in sorted(world.space.owned("e1")):
-        world.order(b.pin(key, "e1"))
+    world = fragmented_world(80, [10] * 8)
+    for key in sorted(world.namespace.owned("e1")):
+        world.apply_command(b.pin(key, "e1"))
     assert world.run(30).owners["large"] == "e2"
 
 
 def test_a_full_fleet_is_not_repacked():
-    world = fragmented(80, [10] * 8, max_shards_per_executor=4).run(30)
-    assert (list(world.space.placeable), repacked(world)) == (["large"], [])
+    world = fragmented_world(80, [10] * 8, max_shards_per_executor=4).run(30)
+    assert (list(world.namespace.placeable), repacked_keys(world)) == (["large"], [])
 
 
 def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
-    world = fragmented(900, [10] * 80, ceiling=1000, mode=BalancerMode.ON)
-    world.run_until(lambda w: w.space.shards["large"].executor is None, 30)
-    slow = {min(world.space.owned(name)) for name in ("e1", "e2")} | {"9", "79", "78", "8"}
+    world = fragmented_world(900, [10] * 80, ceiling=1000, mode=BalancerMode.ON)
+    world.run_until(lambda w: w.namespace.shards["large"].executor is None, 30)
+    slow = {min(world.namespace.owned(name)) for name in ("e1", "e2")} | {"9", "79", "78", "8"}
     for name in ("e1", "e2"):
         world.members[name].hangs_on = slow
-    world.run_until(repacked, 10)
-    assert slow.intersection(repacked(world))
+    world.run_until(repacked_keys, 10)
+    assert slow.intersection(repacked_keys(world))
     since = world.run(0.1).now
     assert not world.run(8).sent(c.StartHandoffs, since)
     for name in ("e1", "e2"):
@@ -82,11 +82,13 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
 @pytest.mark.parametrize("seed", [0, 5])  # the second needs shards to move aside
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     case = skewed_case(53, 4, seed)
-    policy = quick(Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006)
+    policy = quick_policy(
+        Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006
+    )
     world = World(0, 0, policy=policy, kind=NamespaceKind.OPEN)
     world.load, world.memory = case.loads.__getitem__, case.memory
     for name in case.executors:
         world.add(name)
-    world.run(10).order(b.declare(*case.loads))
+    world.run(10).apply_command(b.declare(*case.loads))
     assert None not in world.run(30).owners.values()
     assert case.hottest(world.owners) < 1.05 * lower_bound(case)

@@ -18,8 +18,8 @@ from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import NS, applied, cordon, fleet, space
-from tests.core.controller_world import World, balance_status, quick
+from tests.core.builders import NS, applied, cordon, fleet, namespace_of
+from tests.core.controller_world import World, balance_status, quick_policy
 
 
 def point(at_ms: int) -> BalancePoint:
@@ -31,50 +31,50 @@ def uneven(key: str) -> float:
 
 
 def world(shards: int = 40, **fields: object) -> World:
-    policy = quick()
+    policy = quick_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
     return World(4, shards, policy=changed, load=uneven)
 
 
 def soft_state(world: World) -> SoftState:
     assert world.controller is not None
-    return world.controller.soft_state(world.space, world.now)
+    return world.controller.soft_state(world.namespace, world.now)
 
 
-# -- keeping ---------------------------------------------------------------------------------
+# Keeping.
 
 
 def test_history_keeps_its_newest_points_in_order() -> None:
     past: tuple[BalancePoint, ...] = ()
     for at_ms in range(PAST_MAX + 5):
         past = append_point(past, point(at_ms))
-    assert [one.at_ms for one in past] == list(range(5, PAST_MAX + 5))
+    assert [record.at_ms for record in past] == list(range(5, PAST_MAX + 5))
 
 
 def test_a_clock_that_ran_ahead_leaves_no_points_of_the_future() -> None:
     past = append_point((point(1), point(2), point(900)), point(3))
-    assert [one.at_ms for one in past] == [1, 2, 3]
+    assert [record.at_ms for record in past] == [1, 2, 3]
     recent = RecentPoints()
     for at_ms in (1, 2, 900, 3):
         recent.add(point(at_ms))
-    assert [one.at_ms for one in recent.merged_with((), 0)] == [1, 2, 3]
+    assert [record.at_ms for record in recent.merged_with((), 0)] == [1, 2, 3]
 
 
 def test_recent_points_are_bounded_and_merge_with_history() -> None:
     recent = RecentPoints()
     assert recent.newest is None
-    assert [one.at_ms for one in recent.merged_with((point(1), point(2)), 1)] == [2]
+    assert [record.at_ms for record in recent.merged_with((point(1), point(2)), 1)] == [2]
     for at_ms in range(10, 15 + RECENT_MAX):
         recent.add(point(at_ms))
     assert recent.newest == point(14 + RECENT_MAX)
-    result = [one.at_ms for one in recent.merged_with((point(1), point(14), point(15)), -1)]
+    result = [record.at_ms for record in recent.merged_with((point(1), point(14), point(15)), -1)]
     assert result == [1, 14, *range(15, 15 + RECENT_MAX)]
-    assert [one.at_ms for one in recent.merged_with((point(1),), 13 + RECENT_MAX)] == [
+    assert [record.at_ms for record in recent.merged_with((point(1),), 13 + RECENT_MAX)] == [
         14 + RECENT_MAX
     ]
 
 
-# -- what is replicated ----------------------------------------------------------------------
+# What is replicated.
 
 
 def record(number: int, at: BalancePoint | None, *, is_last: bool = True) -> c.RecordLoads:
@@ -87,14 +87,14 @@ def test_history_survives_checkpoints_without_a_point() -> None:
     state = fleet()
     applied(state, record(0, point(1)))
     applied(state, record(0, None, is_last=False))
-    assert space(state).saved_loads.past == (point(1),)
+    assert namespace_of(state).saved_loads.past == (point(1),)
     applied(state, record(1, point(2)))
-    assert space(state).saved_loads == SavedLoads(
+    assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
     )
 
 
-# -- what a leader notes ---------------------------------------------------------------------
+# What a leader notes.
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
@@ -104,7 +104,7 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
     quiet.run(SAMPLE_S)
     newest = soft_state(quiet).samples.recent.newest
     assert newest is not None
-    status = balance_status(quiet.space, soft_state(quiet), quiet.now, 0)
+    status = balance_status(quiet.namespace, soft_state(quiet), quiet.now, 0)
     assert newest.hottest == pytest.approx(status.figures.hottest_utilisation)
     assert newest.mean == pytest.approx(status.figures.mean)
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
@@ -115,13 +115,15 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
 
 def test_a_point_a_minute_is_in_the_state_and_a_new_leader_shows_it() -> None:
     busy = world().run(2 * PERIOD_S + 5)
-    past = busy.space.saved_loads.past
+    past = busy.namespace.saved_loads.past
     assert len(past) == 2
     recent = soft_state(busy).samples.recent.merged_with((), 0)
     assert set(past) <= set(recent)
     busy.elect()
     assert soft_state(busy).samples.recent.newest is None
-    assert soft_state(busy).samples.recent.merged_with(busy.space.saved_loads.past, 0) == list(past)
+    assert soft_state(busy).samples.recent.merged_with(busy.namespace.saved_loads.past, 0) == list(
+        past
+    )
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:
@@ -141,7 +143,7 @@ def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch)
     newest = result.samples.recent.newest
     assert newest is not None
     result.samples.sampled_at = 0.0
-    take_sample(busy.space, result, busy.now, newest.at_ms + 1)
+    take_sample(busy.namespace, result, busy.now, newest.at_ms + 1)
     again = result.samples.recent.newest
     assert again is not None
     assert again.hottest == result.balancer.last_pass.plan.before.hottest_utilisation
@@ -160,8 +162,8 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
 
 def test_there_is_no_bound_without_open_executors() -> None:
     drained = world(mode=BalancerMode.OFF).run(20.0)
-    for name in drained.space.executors:
-        drained.order(cordon(name))
+    for name in drained.namespace.executors:
+        drained.apply_command(cordon(name))
     drained.run(SAMPLE_S + 1)
     newest = soft_state(drained).samples.recent.newest
     assert newest is not None

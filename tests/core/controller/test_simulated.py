@@ -31,19 +31,19 @@ from tests.core.builders import (
     undrain,
     unpark,
 )
-from tests.core.controller_world import TICK_S, World, quick, settled
+from tests.core.controller_world import TICK_S, World, quick_policy, settled
 
-OFF = quick(mode=BalancerMode.OFF)
+OFF = quick_policy(mode=BalancerMode.OFF)
 LEASE_S = Policy().lease_ttl_s
 BOUND_S = LEASE_S * 1.01
-WARM = quick(Policy(handoff=HandoffPolicy(warmup=True)))
+WARM = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)))
 
 
 def held_at_most(world: World, difference: int) -> bool:
     return max(world.counts.values()) - min(world.counts.values()) <= difference
 
 
-# -- the first placement -----------------------------------------------------------------------
+# The first placement.
 
 
 def test_a_fresh_namespace_is_placed_evenly_after_the_initial_hold() -> None:
@@ -69,16 +69,16 @@ def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong
 def test_a_restart_loop_cannot_prolong_the_initial_hold(says_goodbye):
     world = World(3, 12, policy=OFF)
     crashing = world.add("e4")
-    hold_s, began = OFF.initial_hold_s, world.now
-    while not world.space.has_owners:
+    hold_s, started_at = OFF.initial_hold_s, world.now
+    while not world.namespace.has_owners:
         world.run(hold_s - 2)
-        assert world.now - began < (HOLDS_MAX + 1) * hold_s
+        assert world.now - started_at < (HOLDS_MAX + 1) * hold_s
         if says_goodbye:
             world.leave("e4")
             crashing.come_back()
         else:
             crashing.restart(is_proven_dead=True)
-    assert world.now - began > (HOLDS_MAX - 1) * hold_s
+    assert world.now - started_at > (HOLDS_MAX - 1) * hold_s
 
 
 def test_by_hash_a_shards_first_executor_is_decided_by_its_key_alone() -> None:
@@ -94,22 +94,22 @@ def test_without_executors_nothing_is_written() -> None:
     assert world.steps < 40
 
 
-# -- rest --------------------------------------------------------------------------------------
+# Rest.
 
 
 def test_at_rest_nothing_is_written_and_the_leader_wakes_about_once_a_second() -> None:
-    world = settled(World(3, 12, policy=quick()))
+    world = settled(World(3, 12, policy=quick_policy()))
     world.run(30)
-    steps, revision, written = world.steps, world.space.revision, len(world.commands)
+    steps, revision, written = world.steps, world.namespace.revision, len(world.commands)
     world.run(60)
     loads = len(world.sent(c.RecordLoads))  # the loads, once a minute
     assert loads <= 1
-    assert (world.space.revision, len(world.commands)) == (revision, written + loads)
+    assert (world.namespace.revision, len(world.commands)) == (revision, written + loads)
     assert world.steps - steps <= 4 * 60
 
 
 def test_a_level_fleet_stays_as_it_is_after_a_leader_change() -> None:
-    world = settled(World(4, 40, policy=quick(), load=lambda key: 1.0 + int(key) % 5))
+    world = settled(World(4, 40, policy=quick_policy(), load=lambda key: 1.0 + int(key) % 5))
     world.run(60)
     owners = world.owners
     world.elect()
@@ -121,7 +121,7 @@ def test_a_level_fleet_stays_as_it_is_after_a_leader_change() -> None:
 
 def test_the_same_events_give_the_same_commands() -> None:
     def told() -> list[c.Command]:
-        world = settled(World(4, 40, policy=quick(), load=lambda key: int(key) % 7))
+        world = settled(World(4, 40, policy=quick_policy(), load=lambda key: int(key) % 7))
         world.members["e2"].is_alive = False
         world.run(40)
         return [command for _, command, _ in world.commands]
@@ -129,15 +129,15 @@ def test_the_same_events_give_the_same_commands() -> None:
     assert told() == told()
 
 
-# -- joins and balance -------------------------------------------------------------------------
+# Joins and balance.
 
 
 def test_a_late_joiner_gets_a_fair_share_and_the_others_keep_theirs_then_moves_stop() -> None:
-    world = settled(World(3, 40, policy=quick()))
+    world = settled(World(3, 40, policy=quick_policy()))
     joined_at = world.now
     world.add("e4")
     world.run(120)
-    assert world.taken(joined_at) == {"e4"}
+    assert world.new_owners(joined_at) == {"e4"}
     assert world.counts["e4"] == pytest.approx(10, abs=1)
     since = world.now
     world.run(60)
@@ -145,7 +145,7 @@ def test_a_late_joiner_gets_a_fair_share_and_the_others_keep_theirs_then_moves_s
 
 
 def test_several_newcomers_get_a_fair_share_each() -> None:
-    world = settled(World(2, 40, policy=quick()))
+    world = settled(World(2, 40, policy=quick_policy()))
     for name in ("e3", "e4", "e5"):
         world.add(name)
     world.run(120)
@@ -153,18 +153,18 @@ def test_several_newcomers_get_a_fair_share_each() -> None:
 
 
 def test_moves_for_balance_stay_within_the_budget_and_the_handoffs_in_flight() -> None:
-    policy = quick(move_budget_ratio=0.05, max_in_flight=2, budget_window_s=10.0)
+    policy = quick_policy(move_budget_ratio=0.05, max_in_flight=2, budget_window_s=10.0)
     world = settled(World(2, 40, policy=policy))
     world.add("e3")
     since = world.now
     world.run(30)
-    moves = [move for one in world.sent(c.StartHandoffs, since) for move in one.moves]
+    moves = [move for command in world.sent(c.StartHandoffs, since) for move in command.moves]
     assert 2 <= len(moves) <= 2 + 2 * 3
     assert {move.cause for move in moves} == {Cause.BALANCE}
 
 
 def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
-    world = settled(World(3, 30, policy=quick()))
+    world = settled(World(3, 30, policy=quick_policy()))
     world.run(15)
     world.members["e3"].is_cut_off = True
     world.run(5.5)
@@ -174,7 +174,7 @@ def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
     assert world.sent(c.StartHandoffs, since) == []
 
 
-# -- losses ------------------------------------------------------------------------------------
+# Losses.
 
 
 def test_a_crash_reassigns_only_its_own_shards_within_a_lease() -> None:
@@ -196,20 +196,20 @@ def test_loss_and_new_owners_are_one_command_so_that_no_shard_is_ownerless_in_be
     world.members["e2"].is_alive = False
     since = world.now
     world.run(15)
-    assert None not in world.taken(since)
+    assert None not in world.new_owners(since)
     assert len(world.sent(c.CloseIncarnation, since)) == 1
     assert world.sent(c.AssignShards, since) == []
 
 
 def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
-    world = settled(World(3, 12, policy=quick()))
+    world = settled(World(3, 12, policy=quick_policy()))
     world.members["e1"].is_cut_off = True
     world.run(30)
     assert "e1" not in world.owners.values()
     assert world.members["e1"].running == {}
     world.members["e1"].is_cut_off = False
     world.run(60)
-    assert world.members["e1"].last_word == CloseCause.EXPIRED
+    assert world.members["e1"].close_cause == CloseCause.EXPIRED
     assert world.counts["e1"] == 4
 
 
@@ -218,7 +218,7 @@ def test_when_all_are_lost_their_shards_wait_for_the_next_to_come() -> None:
     for member in world.members.values():
         member.is_alive = False
     world.run(20)
-    assert world.space.executors == {}
+    assert world.namespace.executors == {}
     assert set(world.owners.values()) == {None}
     world.add("e9")
     settled(world, 10)
@@ -237,7 +237,7 @@ def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
 
 def test_a_stalled_leader_expires_no_executor_for_it() -> None:
     world = settled(World(2, 8, policy=OFF))
-    before, epochs = world.owners, {k: s.epoch for k, s in world.space.shards.items()}
+    before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     controller = world.controller
     world.lose_leader()
     world.now += 12.0
@@ -245,13 +245,13 @@ def test_a_stalled_leader_expires_no_executor_for_it() -> None:
     assert controller is not None
     controller.record_stall(12.0)
     for member in world.members.values():
-        member.next_beat_at = world.now + 1.5
+        member.next_heartbeat_at = world.now + 1.5
     world.run(30)
     assert world.owners == before
-    assert {k: s.epoch for k, s in world.space.shards.items()} == epochs
+    assert {k: s.epoch for k, s in world.namespace.shards.items()} == epochs
 
 
-# -- leader changes ----------------------------------------------------------------------------
+# Leader changes.
 
 
 def test_a_new_leader_gives_everyone_a_full_lease_before_it_expires_anyone() -> None:
@@ -264,15 +264,15 @@ def test_a_new_leader_gives_everyone_a_full_lease_before_it_expires_anyone() -> 
 
 
 def test_a_leader_change_shorter_than_half_a_lease_costs_no_executor_a_shard() -> None:
-    world = settled(World(3, 12, policy=quick()))
+    world = settled(World(3, 12, policy=quick_policy()))
     world.run(20)
-    before, epochs = world.owners, {k: s.epoch for k, s in world.space.shards.items()}
+    before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     world.lose_leader()
     world.run(4)
     world.elect()
     world.run(60)
     assert world.owners == before
-    assert {k: s.epoch for k, s in world.space.shards.items()} == epochs
+    assert {k: s.epoch for k, s in world.namespace.shards.items()} == epochs
 
 
 @pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
@@ -282,13 +282,13 @@ def test_a_drain_is_completed_by_any_leader_whenever_the_former_one_is_lost(
     for after_ticks in range(6):
         world = settled(World(3, 12, policy=policy))
         world.run(1)
-        world.order(drain("e1"))
+        world.apply_command(drain("e1"))
         world.run(after_ticks * TICK_S)
         world.lose_leader()
         world.run(1)
         world.elect()
         world.run_until(lambda w: w.status("e1") == "drained" and w.is_settled(), 5)
-        assert world.space.drains[TargetKind.EXECUTOR, "e1"].moved == 4
+        assert world.namespace.drains[TargetKind.EXECUTOR, "e1"].moved == 4
 
 
 @pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
@@ -297,7 +297,7 @@ def test_a_leader_lost_at_any_moment_of_a_restart_and_a_loss_leaves_nothing_stuc
 ) -> None:
     for after_ticks in range(0, 130, 13):
         world = settled(World(3, 9, policy=policy))
-        world.order(drain("e3"))
+        world.apply_command(drain("e3"))
         world.run(TICK_S)
         world.members["e1"].restart()
         world.members["e2"].is_alive = False
@@ -307,7 +307,7 @@ def test_a_leader_lost_at_any_moment_of_a_restart_and_a_loss_leaves_nothing_stuc
         assert set(world.owners.values()) == {"e1"}
 
 
-# -- a shorter lease ---------------------------------------------------------------------------
+# A shorter lease.
 
 
 def test_a_lease_made_shorter_never_cuts_a_longer_one_that_is_still_out() -> None:
@@ -316,19 +316,19 @@ def test_a_lease_made_shorter_never_cuts_a_longer_one_that_is_still_out() -> Non
     world.run(2)
     world.members["e1"].is_cut_off = True
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
-    world.order(c.SetPolicy(namespace=NS, policy=shorter))
+    world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
     world.elect()
     # The check of every tick is that e1, whose lease is still good, has no second beside it.
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 20)
     assert took_s >= BOUND_S - TICK_S
-    world.run_until(lambda w: w.space.info.lease_bound_s == 2, 20)
+    world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
 
 
 def test_a_shorter_lease_holds_for_losses_once_the_longer_ones_are_over() -> None:
     world = settled(World(2, 4, policy=OFF))
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
-    world.order(c.SetPolicy(namespace=NS, policy=shorter))
-    took_s = world.run_until(lambda w: w.space.info.lease_bound_s == 2, 20)
+    world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
+    took_s = world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
     assert took_s == pytest.approx(BOUND_S, abs=0.3)
     assert len(world.sent(c.SettleLease)) == 1
     world.members["e1"].is_alive = False
@@ -338,19 +338,19 @@ def test_a_shorter_lease_holds_for_losses_once_the_longer_ones_are_over() -> Non
 def test_a_lease_changed_twice_is_settled_for_the_last_policy_only() -> None:
     world = settled(World(1, 1, policy=OFF))
     for ttl_s in (6.0, 4.0):
-        world.order(
+        world.apply_command(
             c.SetPolicy(namespace=NS, policy=Policy(lease_ttl_s=ttl_s, balancer=OFF.balancer))
         )
         world.run(BOUND_S - 1)
-    assert world.space.info.lease_bound_s == LEASE_S
+    assert world.namespace.info.lease_bound_s == LEASE_S
     world.run(3)
-    assert world.space.info.lease_bound_s == 4.0
+    assert world.namespace.info.lease_bound_s == 4.0
 
 
-# -- drains, parks, pins -----------------------------------------------------------------------
+# Drains, parks, pins.
 
 
-@pytest.mark.parametrize("policy", [quick(), WARM], ids=["cold", "warm"])
+@pytest.mark.parametrize("policy", [quick_policy(), WARM], ids=["cold", "warm"])
 def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_is_undrained(
     policy: Policy,
 ) -> None:
@@ -359,31 +359,31 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
     settled(world)
     others = {k: owner for k, owner in world.owners.items() if owner in ("e1", "e2")}
     since = world.now
-    world.order(drain("h-e3", TargetKind.HOST))
+    world.apply_command(drain("h-e3", TargetKind.HOST))
     took_s = world.run_until(lambda w: w.status("e3") == w.status("e4") == "drained", 10)
     assert took_s < 2
     assert others.items() <= world.owners.items()
-    assert None not in world.taken(since)
+    assert None not in world.new_owners(since)
     world.run(30)
     assert world.counts["e3"] == world.counts["e4"] == 0
-    world.order(undrain("h-e3", TargetKind.HOST))
+    world.apply_command(undrain("h-e3", TargetKind.HOST))
     world.run(60)
     assert held_at_most(world, 2)
 
 
 def test_a_drain_keeps_to_its_handoffs_in_flight() -> None:
     world = settled(World(2, 40, policy=Policy(drain_in_flight=3, balancer=OFF.balancer)))
-    world.order(drain("e1"))
+    world.apply_command(drain("e1"))
     for _ in range(150):
         world.tick()
-        assert len(world.space.in_flight) + len(world.soft.starts.keys()) <= 3
+        assert len(world.namespace.in_flight) + len(world.soft.starts.keys()) <= 3
     assert world.status("e1") == "drained"
 
 
 def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
-    world = settled(World(1, 4, policy=quick()))
+    world = settled(World(1, 4, policy=quick_policy()))
     world.run(20)
-    world.order(drain("e1"))
+    world.apply_command(drain("e1"))
     world.run(1)
     steps = world.steps
     world.run(20)
@@ -398,13 +398,13 @@ def test_an_executor_that_says_it_leaves_is_emptied() -> None:
     world = settled(World(2, 8, policy=OFF))
     world.members["e1"].status = ExecutorStatus.LEAVING
     world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 5)
-    causes = {one.cause for one in world.space.shards.values()}
+    causes = {shard.cause for shard in world.namespace.shards.values()}
     assert Cause.LEAVING in causes
 
 
 def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing() -> None:
     world = settled(World(2, 8, policy=OFF))
-    world.order(cordon("e1"))
+    world.apply_command(cordon("e1"))
     world.members["e2"].is_alive = False
     world.run(20)
     assert world.counts == {"e1": 4}
@@ -412,18 +412,18 @@ def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing() -> None:
 
 
 def test_a_parked_shard_is_run_by_no_executor_until_it_is_unparked() -> None:
-    world = settled(World(2, 4, policy=quick()))
-    world.order(park("0"))
+    world = settled(World(2, 4, policy=quick_policy()))
+    world.apply_command(park("0"))
     world.run(20)
     assert (world.owners["0"], world.runs("0")) == (None, [])
-    world.order(unpark("0"))
+    world.apply_command(unpark("0"))
     world.run(1)
     assert world.runs("0") == [world.owners["0"]]
 
 
 def test_a_pinned_shard_is_brought_to_its_executor_and_back_there_after_an_absence() -> None:
-    world = settled(World(3, 6, policy=quick()))
-    world.order(pin("0", "e3"))
+    world = settled(World(3, 6, policy=quick_policy()))
+    world.apply_command(pin("0", "e3"))
     world.run(2)
     assert world.owners["0"] == "e3"
     world.members["e3"].is_cut_off = True
@@ -438,12 +438,12 @@ def test_a_pin_whose_executor_is_silent_moves_its_shard_to_no_executor_else() ->
     world = settled(World(3, 6, policy=OFF))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     # Somebody else would be a better place by load.
-    for theirs in list(world.space.owned("e2")):
-        world.order(c.MoveShard(namespace=NS, key=theirs, target="e1", at_ms=0))
+    for theirs in list(world.namespace.owned("e2")):
+        world.apply_command(c.MoveShard(namespace=NS, key=theirs, target="e1", at_ms=0))
     world.run(1)
     world.members["e3"].is_cut_off = True
     world.run(6)
-    world.order(pin(key, "e3"))
+    world.apply_command(pin(key, "e3"))
     world.run(3)
     assert world.owners[key] == "e1"
     assert world.sent(c.StartHandoffs) == []
@@ -452,31 +452,31 @@ def test_a_pin_whose_executor_is_silent_moves_its_shard_to_no_executor_else() ->
 def test_a_drain_of_a_shards_pin_target_is_shown_as_blocked_by_keeping_the_shard() -> None:
     world = settled(World(2, 4, policy=OFF))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
-    world.order(pin(key, "e1"))
-    world.order(drain("e1"))
+    world.apply_command(pin(key, "e1"))
+    world.apply_command(drain("e1"))
     world.run(5)
-    assert list(world.space.owned("e1")) == [key]
+    assert list(world.namespace.owned("e1")) == [key]
 
 
-# -- restarts ----------------------------------------------------------------------------------
+# Restarts.
 
 
 def test_a_restart_moves_nothing_and_waits_for_the_lease_of_the_former_process() -> None:
-    world = settled(World(3, 12, policy=quick()))
+    world = settled(World(3, 12, policy=quick_policy()))
     world.run(20)
     before = world.owners
-    mine = [key for key, owner in before.items() if owner == "e1"]
+    owned = [key for key, owner in before.items() if owner == "e1"]
     since = world.now
     world.members["e1"].restart()
     took_s = world.run_until(World.is_settled, 20)
     assert BOUND_S - 3 <= took_s <= BOUND_S + 1
     assert world.owners == before
     assert world.moved(since) == []
-    assert {world.space.shards[key].cause for key in mine} == {Cause.RESTART}
+    assert {world.namespace.shards[key].cause for key in owned} == {Cause.RESTART}
 
 
 def test_a_restart_after_a_proven_death_runs_again_at_once() -> None:
-    world = settled(World(3, 12, policy=quick()))
+    world = settled(World(3, 12, policy=quick_policy()))
     before = world.owners
     world.members["e1"].restart(is_proven_dead=True)
     assert world.run_until(World.is_settled, 20) <= 3 * TICK_S
@@ -491,9 +491,9 @@ def test_two_live_processes_under_one_name_never_overlap_and_the_older_one_is_to
     twin.name, twin.number = "e1", 2
     world.run(20)
     older.is_cut_off = False
-    older.next_beat_at = world.now
+    older.next_heartbeat_at = world.now
     world.run(1)
-    assert older.last_word == CloseCause.SUPERSEDED
+    assert older.close_cause == CloseCause.SUPERSEDED
     assert not older.is_alive
     assert len(twin.running) == 2
 
@@ -511,16 +511,16 @@ def test_a_successor_that_dies_while_it_waits_is_followed_by_other_executors() -
 def test_an_evicted_executors_shards_move_when_its_lease_is_over_and_it_ends() -> None:
     world = settled(World(2, 4, policy=OFF))
     assert world.controller is not None
-    world.controller.soft_state(world.space, world.now).leases.close("e1", "e1-1")
-    world.order(evict("e1"))
+    world.controller.soft_state(world.namespace, world.now).leases.close("e1", "e1-1")
+    world.apply_command(evict("e1"))
     took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 20)
     assert took_s >= BOUND_S - 3
-    assert world.members["e1"].last_word == CloseCause.EVICTED
+    assert world.members["e1"].close_cause == CloseCause.EVICTED
     closed = world.sent(c.CloseIncarnation)[-1]
     assert closed.cause is CloseCause.EVICTED
 
 
-# -- hung and failing executors ----------------------------------------------------------------
+# Hung and failing executors.
 
 
 def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() -> None:
@@ -528,11 +528,11 @@ def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() 
     world = settled(World(2, 4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
-    world.order(drain("e1"))
+    world.apply_command(drain("e1"))
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
     assert 4 + BOUND_S <= took_s <= 4 + BOUND_S + 1
     assert world.status("e1") == "drained"
-    assert world.members["e1"].last_word == ""
+    assert world.members["e1"].close_cause == ""
 
 
 def test_a_hung_stop_ends_under_a_new_leader_too_after_a_lease_of_its_own() -> None:
@@ -540,41 +540,41 @@ def test_a_hung_stop_ends_under_a_new_leader_too_after_a_lease_of_its_own() -> N
     world = settled(World(2, 4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
-    world.order(drain("e1"))
+    world.apply_command(drain("e1"))
     world.run(8)
-    assert world.space.shards[key].overdue
+    assert world.namespace.shards[key].overdue
     world.elect()
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
     assert took_s == pytest.approx(BOUND_S, abs=0.3)
 
 
 def test_a_warm_up_that_never_ends_is_given_up_and_the_owner_serves_on() -> None:
-    policy = quick(
+    policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
     world = settled(World(2, 2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
-    epoch = world.space.shards[key].epoch
+    epoch = world.namespace.shards[key].epoch
     world.members["e2"].hangs_on = {key}
-    world.order(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run(6)
     assert world.runs(key) == ["e1"]
-    assert world.space.shards[key].epoch == epoch
-    assert not world.space.in_flight
+    assert world.namespace.shards[key].epoch == epoch
+    assert not world.namespace.in_flight
 
 
 def test_where_a_warm_up_hung_the_shard_goes_last() -> None:
-    policy = quick(
+    policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
     world = settled(World(3, 3, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e2"].hangs_on = {key}
-    world.order(cordon("e3"))
-    world.order(drain("e1"))
+    world.apply_command(cordon("e3"))
+    world.apply_command(drain("e1"))
     world.run(2)
-    assert world.space.shards[key].target == "e2"
-    world.order(uncordon("e3"))
+    assert world.namespace.shards[key].target == "e2"
+    world.apply_command(uncordon("e3"))
     world.run(10)
     assert world.runs(key) == ["e3"]
     targets = [m.target for sent in world.sent(c.StartHandoffs) for m in sent.moves if m.key == key]
@@ -582,14 +582,14 @@ def test_where_a_warm_up_hung_the_shard_goes_last() -> None:
 
 
 def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
-    policy = quick(
+    policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
     world = settled(World(2, 2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     for name in ("e1", "e2"):
         world.members[name].hangs_on = {key}
-    world.order(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run(3)
     world.members["e2"].hangs_on = set()
     world.run(3)
@@ -599,15 +599,15 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
 
 
 def test_a_warm_up_for_an_executor_that_may_get_nothing_any_more_is_given_up_at_once() -> None:
-    policy = quick(Policy(handoff=HandoffPolicy(warmup=True)), mode=BalancerMode.OFF)
+    policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)), mode=BalancerMode.OFF)
     world = settled(World(2, 2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e2"].hangs_on = {key}
-    world.order(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run(1)
-    world.order(cordon("e2"))
+    world.apply_command(cordon("e2"))
     world.run(TICK_S)
-    assert not world.space.in_flight
+    assert not world.namespace.in_flight
 
 
 def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
@@ -639,7 +639,7 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
 
 def test_a_pinned_shard_that_cannot_be_started_backs_off_too() -> None:
     world = settled(World(3, 6, policy=OFF))
-    world.order(pin("0", "e3"))
+    world.apply_command(pin("0", "e3"))
     world.members["e3"].fails_on = {"0"}
     world.run(30)
     assert len(world.sent(c.AssignShards)) <= 8
@@ -654,7 +654,7 @@ def test_a_failed_start_is_forgotten_after_a_while() -> None:
     settled(world, 10)
     assert world.owners["0"] == "e2"
     assert world.controller is not None
-    soft = world.controller.soft_state(world.space, world.now)
+    soft = world.controller.soft_state(world.namespace, world.now)
     assert len(soft.failures) == 1
     world.run(130)
     assert len(soft.failures) == 0
@@ -665,18 +665,18 @@ def test_a_drain_goes_where_a_start_failed_rather_than_nowhere() -> None:
     world.members["e1"].fails_on = {"0"}
     settled(world, 10)
     world.members["e1"].fails_on = set()
-    world.order(drain("e2"))
+    world.apply_command(drain("e2"))
     world.run_until(lambda w: w.status("e2") == "drained", 5)
 
 
-# -- namespaces --------------------------------------------------------------------------------
+# Namespaces.
 
 
 def test_a_namespace_recreated_waits_for_executors_that_may_still_act_in_the_former_one() -> None:
     world = settled(World(2, 4, policy=OFF))
     world.members["e1"].is_cut_off = True
-    world.order(c.DeleteNamespace(namespace=NS, force=True))
-    world.order(create(NamespaceKind.FIXED, 4, policy=OFF))
+    world.apply_command(c.DeleteNamespace(namespace=NS, force=True))
+    world.apply_command(create(NamespaceKind.FIXED, 4, policy=OFF))
     world.run(9)
     assert world.runs("0") in ([], ["e1"])
     settled(world, 20)
@@ -684,17 +684,17 @@ def test_a_namespace_recreated_waits_for_executors_that_may_still_act_in_the_for
 
 
 def test_a_pass_of_very_many_moves_goes_in_commands_of_bounded_size() -> None:
-    policy = quick(
+    policy = quick_policy(
         Policy(join_ramp_ratio=1.0),
         move_budget_ratio=1.0,
         max_in_flight=10_000,
         max_in_flight_per_executor=10_000,
     )
     world = World(1, 0, policy=policy, kind=NamespaceKind.OPEN)
-    world.order(declare(*(f"{number:0250}" for number in range(240))))
+    world.apply_command(declare(*(f"{number:0250}" for number in range(240))))
     settled(world)
     world.add("e2")
-    world.run_until(lambda w: bool(w.space.in_flight), 60)
+    world.run_until(lambda w: bool(w.namespace.in_flight), 60)
     starts = world.sent(c.StartHandoffs)
     moves = [Placement(move.key, move.target) for start in starts for move in start.moves]
     assert len(moves) > 100

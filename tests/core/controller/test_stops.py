@@ -11,31 +11,31 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import NS, applied, epoch, fleet, leaving, overdue, space, start
-from tests.core.tracking.test_soft_state import AT_MS, NOW, beat
+from tests.core.builders import NS, applied, epoch, fleet, leaving, namespace_of, overdue, start
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
 def failures(state):
-    return [event for event in space(state).events if event.kind is EventKind.STOP_FAILED]
+    return [event for event in namespace_of(state).events if event.kind is EventKind.STOP_FAILED]
 
 
 def test_a_release_is_overdue_only_once_its_owner_no_longer_lists_it():
     state = fleet(2, 2)
-    namespace = space(state)
+    namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
     start(state, "0", "e2")
     soft.track_handoffs(namespace, NOW)
-    soft.record_heartbeat(namespace, beat(stopping=("0",)))
+    soft.record_heartbeat(namespace, build_heartbeat(stopping=("0",)))
     assert plan_deadlines(namespace, soft, NOW + 100, AT_MS) == []
     assert next_deadline(namespace, soft, NOW + 100) is None
-    soft.record_heartbeat(namespace, beat(sequence=2))
+    soft.record_heartbeat(namespace, build_heartbeat(sequence=2))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)
     assert isinstance(command, c.MarkOverdue)
 
 
 def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
     state = fleet(2, 2)
-    namespace = space(state)
+    namespace = namespace_of(state)
     start(state, "0", "e2")
     soft = SoftState(namespace, NOW)
     soft.handoffs.open["0", epoch(state)] = (ShardState.RELEASING, NOW - 100)
@@ -45,10 +45,10 @@ def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
 
 def test_a_leaving_executor_hands_off_its_stopped_shards_and_then_follows_its_order():
     state = fleet(2, 8, policy=Policy(drain_in_flight=3))
-    namespace = space(state)
+    namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
     first, second, third, stopped = sorted(namespace.owned("e1"))
-    soft.record_heartbeat(namespace, beat(stopping=(third, second, first)))
+    soft.record_heartbeat(namespace, build_heartbeat(stopping=(third, second, first)))
     applied(state, leaving("e1"))
     (command,) = plan_required_moves(namespace, soft, NOW, AT_MS)
     assert [move.key for move in command.moves] == [stopped, third, second]
@@ -64,9 +64,12 @@ def test_an_overdue_stop_that_never_ends_is_counted_and_in_format_3_an_event():
             namespace=NS, claims=(claim,), at_ms=AT_MS, records_failures=records_failures
         )
         controller.record_outcome(command, applied(state, command), state, NOW)
-        events = [(one.shard, one.epoch, one.executor, one.cause) for one in failures(state)]
+        events = [
+            (failure.shard, failure.epoch, failure.executor, failure.cause)
+            for failure in failures(state)
+        ]
         assert events == [("0", claim.epoch, "e1", "late")] * records_failures
-        assert controller.soft_state(space(state), NOW).stats.failed_stops_total["late"] == 1
+        assert controller.soft_state(namespace_of(state), NOW).stats.failed_stops_total["late"] == 1
 
 
 def test_many_unfinished_stops_share_events_that_name_them_all():

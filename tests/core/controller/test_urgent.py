@@ -9,7 +9,7 @@ from tests.core.builders import balancer, cordon
 from tests.core.controller_world import World, settled
 
 
-def scaled_out(load=lambda _: 1.0, **policy):
+def scaled_out_world(load=lambda _: 1.0, **policy):
     world = settled(World(1, 24, policy=balancer(**policy), load=load)).run(30)
     world.add("new")
     return world
@@ -31,7 +31,7 @@ def one_heavy(key):
     ],
 )
 def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, counts):
-    world = scaled_out(load, by=by).run(20)
+    world = scaled_out_world(load, by=by).run(20)
     assert sorted(world.counts.values()) == counts
     elected_at = world.now
     world.elect()
@@ -39,53 +39,53 @@ def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, count
 
 
 def test_shards_without_counted_work_weigh_zero():
-    world = scaled_out(lambda key: 1.0 if int(key) < 16 else None).run(20)
+    world = scaled_out_world(lambda key: 1.0 if int(key) < 16 else None).run(20)
     assert world.soft.loads.smoothed("23") == 0.0
-    assert sum(int(key) < 16 for key in world.space.owned("new")) == 8
+    assert sum(int(key) < 16 for key in world.namespace.owned("new")) == 8
 
 
 @pytest.mark.parametrize("policy", [{"move_budget_ratio": 0.02}, {"budget_scope": BudgetScope.ALL}])
 def test_a_users_budget_caps_urgent_moves(policy):
-    assert scaled_out(**policy).run(25).counts["new"] == 2
+    assert scaled_out_world(**policy).run(25).counts["new"] == 2
 
 
 def test_a_new_leader_finishes_a_scale_out():
-    world = scaled_out()
+    world = scaled_out_world()
     world.run_until(lambda w: w.counts.get("new") == 4, 10)
     world.elect()
     assert world.run(HOT_S + 30).counts["new"] == 12
 
 
-def shifted(capacity, **policy):
+def world_after_load_shift(capacity, **policy):
     """After a steady period, the load of each shard on e1 triples."""
     loads = {}
     world = World(2, 12, policy=balancer(**policy), load=lambda key: loads.get(key, 1.0))
     for member in world.members.values():
         member.capacity = capacity
     settled(world).run(200)
-    loads.update(dict.fromkeys(world.space.owned("e1"), 3.0))
+    loads.update(dict.fromkeys(world.namespace.owned("e1"), 3.0))
     world.soft.balancer.tuning_from = world.now + 3600  # leaves only urgent moves
     return world, loads
 
 
 @pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
 def test_lasting_overload_is_relieved_by_recent_load(capacity, wait_s):
-    world, _ = shifted(capacity)
+    world, _ = world_after_load_shift(capacity)
     assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
     assert world.run(40).counts == {"e1": 4, "e2": 8}
 
 
 def test_spikes_do_not_add_up():
-    world, loads = shifted(15.0)
-    began = world.now
+    world, loads = world_after_load_shift(15.0)
+    started_at = world.now
     for load in [3.0, 1.0, 1.0] * 4:
         loads.update(dict.fromkeys(loads, load))
         world.run(SATURATED_S / 2)
-    assert world.moved(began) == []
+    assert world.moved(started_at) == []
 
 
 def test_a_shift_that_reverses_is_not_followed_again():
-    world, loads = shifted(25.0)
+    world, loads = world_after_load_shift(25.0)
     counts = []
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
@@ -94,22 +94,22 @@ def test_a_shift_that_reverses_is_not_followed_again():
 
 
 def test_nothing_moves_when_every_executor_is_cordoned():
-    world, _ = shifted(15.0)
+    world, _ = world_after_load_shift(15.0)
     for name in world.members:
-        world.order(cordon(name))
+        world.apply_command(cordon(name))
     assert world.run(2 * SATURATED_S).counts == {"e1": 6, "e2": 6}
 
 
 def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
     world = settled(World(1, 4)).run(10)
-    assert not world.soft.is_saturated(world.space, "e1")
+    assert not world.soft.is_saturated(world.namespace, "e1")
     for _ in range(10):
         world.soft.loads.observe_process("e1", ProcessSignals(event_loop_lag_s=1.0))
-    assert world.soft.is_saturated(world.space, "e1")
+    assert world.soft.is_saturated(world.namespace, "e1")
 
 
 def test_an_operator_can_start_a_rebalance():
-    world, _ = shifted(25.0)
+    world, _ = world_after_load_shift(25.0)
     world.run(60).soft.balancer.request_rebalance(world.now)
     assert world.run(10).counts == {"e1": 5, "e2": 7}
     assert world.soft.balancer.urgency.trigger is None

@@ -49,6 +49,7 @@ from tests.core.builders import (
     join,
     leaving,
     move,
+    namespace_of,
     overdue,
     park,
     pin,
@@ -56,7 +57,6 @@ from tests.core.builders import (
     release,
     retire,
     set_policy,
-    space,
     start,
     uncordon,
     undrain,
@@ -69,22 +69,22 @@ K = EventKind
 
 
 def all_events(state: ClusterState) -> list[Event]:
-    return list(space(state).events)
+    return list(namespace_of(state).events)
 
 
 def emitted_by(state: ClusterState, *entries: c.Entry) -> list[Event]:
     """Apply the commands and return their events."""
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     for entry in entries:
         applied(state, entry)
-    return list(space(state).events.after(seen))
+    return list(namespace_of(state).events.after(seen))
 
 
 def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
     return [(e.kind, e.shard, e.executor, e.target, e.cause, e.count) for e in events]
 
 
-# -- executors ---------------------------------------------------------------------------------
+# Executors.
 
 
 def test_join_event_has_host_and_incarnation() -> None:
@@ -137,15 +137,15 @@ def test_leaving_is_emitted_once() -> None:
 
 def test_eviction_emits_request_and_completion() -> None:
     state = fleet(2, 4)
-    order = replace(evict("e1"), by="ops", reason="sick", at_ms=7)
-    (event,) = emitted_by(state, order)
+    action = replace(evict("e1"), by="ops", reason="sick", at_ms=7)
+    (event,) = emitted_by(state, action)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
         K.EXECUTOR_EVICTED,
         "ops",
         "sick",
         7,
     )
-    assert emitted_by(state, order) == []
+    assert emitted_by(state, action) == []
     assert summary_of(emitted_by(state, close("e1", cause=CloseCause.EVICTED))) == [
         (K.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)
     ]
@@ -165,7 +165,7 @@ def test_lost_target_emits_handoff_abort() -> None:
     assert (K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
 
 
-# -- shards ------------------------------------------------------------------------------------
+# Shards.
 
 
 def test_placements_share_one_event() -> None:
@@ -207,9 +207,9 @@ def test_handoff_emits_start_and_finish() -> None:
 def test_abort_event_has_reason() -> None:
     state = fleet(2, 2, policy=WARM)
     start(state, "0", "e2")
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     abort(state, "0")
-    (event,) = space(state).events.after(seen)
+    (event,) = namespace_of(state).events.after(seen)
     assert (event.kind, event.executor, event.target) == (K.HANDOFF_ABORTED, "e1", "e2")
     assert event.detail
 
@@ -221,8 +221,8 @@ def test_closed_target_and_failed_warmup_emit_events() -> None:
     assert [e.kind for e in failed] == [K.START_FAILED, K.HANDOFF_ABORTED]
     start(state, "0", "e2")
     applied(state, cordon("e2"))
-    refusal = emitted_by(state, ack("e2", prepared=[("0", epoch(state))]))
-    assert summary_of(refusal) == [(K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
+    events = emitted_by(state, ack("e2", prepared=[("0", epoch(state))]))
+    assert summary_of(events) == [(K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
 
 
 def test_failed_start_event_names_executor() -> None:
@@ -234,11 +234,11 @@ def test_failed_start_event_names_executor() -> None:
 def test_overdue_release_emits_events() -> None:
     state = fleet(2, 2)
     start(state, "0", "e2")
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     overdue(state)
     overdue(state)
     finish(state)
-    assert summary_of(list(space(state).events.after(seen))) == [
+    assert summary_of(list(namespace_of(state).events.after(seen))) == [
         (K.HANDOFF_OVERDUE, "0", "e1", "e2", "balance", 1),
         (K.HANDOFF_FINISHED, "0", "e1", "e2", "balance", 1),
     ]
@@ -246,14 +246,14 @@ def test_overdue_release_emits_events() -> None:
 
 def test_move_event_has_operator_and_reason() -> None:
     state = fleet(2, 2)
-    order = replace(move("0", "e2"), by="ops", reason="hot")
-    events = emitted_by(state, order)
+    action = replace(move("0", "e2"), by="ops", reason="hot")
+    events = emitted_by(state, action)
     assert summary_of(events) == [
         (K.MOVE_ORDERED, "0", "e1", "e2", "", 1),
         (K.HANDOFF_STARTED, "0", "e1", "e2", "operator", 1),
     ]
     assert (events[0].by, events[0].reason) == ("ops", "hot")
-    assert emitted_by(state, order) == []
+    assert emitted_by(state, action) == []
 
 
 def test_moving_unassigned_shard_emits_placement() -> None:
@@ -272,9 +272,9 @@ def test_park_emits_request_and_completion() -> None:
         5,
     )
     assert emitted_by(state, parked) == []
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     release(state)
-    (stopped,) = space(state).events.after(seen)
+    (stopped,) = namespace_of(state).events.after(seen)
     assert (stopped.kind, stopped.target, stopped.detail) == (K.HANDOFF_FINISHED, None, "parked")
     (event,) = emitted_by(state, replace(unpark("0"), by="ops", reason="fixed"))
     assert (event.kind, event.by, event.reason) == (K.SHARD_UNPARKED, "ops", "fixed")
@@ -286,9 +286,9 @@ def test_retirement_is_emitted_once() -> None:
     (event,) = emitted_by(state, replace(retire("0"), by="ops"))
     assert (event.kind, event.shard, event.by) == (K.SHARD_RETIRED, "0", "ops")
     assert emitted_by(state, retire("0")) == []
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     release(state)
-    (gone,) = space(state).events.after(seen)
+    (gone,) = namespace_of(state).events.after(seen)
     assert (gone.kind, gone.shard, gone.detail) == (K.HANDOFF_FINISHED, "0", "retired")
 
 
@@ -308,7 +308,7 @@ def test_pin_events_have_operator_and_reason() -> None:
     assert emitted_by(state, unpin("0")) == []
 
 
-# -- operator actions --------------------------------------------------------------------------
+# Operator actions.
 
 
 @pytest.mark.parametrize(
@@ -354,7 +354,7 @@ def test_pause_emits_events() -> None:
     ]
 
 
-# -- commands without events -------------------------------------------------------------------
+# Commands without events.
 
 
 def test_refusals_and_dry_runs_leave_no_event() -> None:
@@ -374,7 +374,7 @@ def test_idempotent_retry_emits_no_second_event() -> None:
     assert emitted_by(state, once) == []
 
 
-# -- numbers and bounds ------------------------------------------------------------------------
+# Numbers and bounds.
 
 
 def test_ids_are_unique_and_increasing() -> None:
@@ -387,22 +387,22 @@ def test_ids_are_unique_and_increasing() -> None:
     applied(state, join("e1"))
     ids = [event.id for event in first + all_events(state)]
     assert ids == sorted(set(ids))
-    assert all(revision_of(event.id) <= space(state).revision for event in all_events(state))
+    assert all(revision_of(event.id) <= namespace_of(state).revision for event in all_events(state))
 
 
 def test_ids_fit_the_largest_commit() -> None:
     assert len(EventKind) * EVENTS_PER_KIND_MAX <= position_at(0) + 1
 
 
-def noted(kind: EventKind, number: int, **changes: object) -> Event:
+def build_event(kind: EventKind, number: int, **changes: object) -> Event:
     return Event(at_ms=AT_MS, kind=kind, shard=str(number), executor="e1", **changes)  # type: ignore[arg-type]
 
 
 def test_oversized_group_is_merged() -> None:
-    some = [noted(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
+    some = [build_event(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
     assert summarize(some) == some
-    one_more = noted(K.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
-    other = noted(K.START_FAILED, 1)
+    one_more = build_event(K.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
+    other = build_event(K.START_FAILED, 1)
     assert summarize([*some, other, one_more]) == [
         Event(at_ms=AT_MS, kind=K.HANDOFF_STARTED, executor="e1", count=EVENTS_PER_KIND_MAX + 1),
         other,
@@ -424,21 +424,21 @@ def test_bulk_move_emits_one_event() -> None:
 
 
 def held_by(state: ClusterState, executor: str) -> list[str]:
-    return sorted(space(state).owned(executor))
+    return sorted(namespace_of(state).owned(executor))
 
 
 def test_routine_events_do_not_displace_others() -> None:
     ring = EventRing()
-    ring.add(1, [noted(K.DRAIN_STARTED, 0)])
+    ring.add(1, [build_event(K.DRAIN_STARTED, 0)])
     for revision in range(2, EVENTS_MAX + 3):
-        ring.add(revision, [noted(K.HANDOFF_STARTED, revision)])
+        ring.add(revision, [build_event(K.HANDOFF_STARTED, revision)])
     assert len(ring) == EVENTS_MAX + 1
     kinds = [event.kind for event in ring]
     assert kinds[0] is K.DRAIN_STARTED
     assert revision_of(ring.forgotten) == 2
     assert ring.last_revision == EVENTS_MAX + 2
     for revision in range(EVENTS_MAX + 3, 2 * EVENTS_MAX + 3):
-        ring.add(revision, [noted(K.DRAIN_STARTED, revision)])
+        ring.add(revision, [build_event(K.DRAIN_STARTED, revision)])
     assert len(ring) == 2 * EVENTS_MAX
     assert revision_of(ring.forgotten) == 2
 
@@ -446,9 +446,9 @@ def test_routine_events_do_not_displace_others() -> None:
 def test_after_returns_later_commits() -> None:
     ring = EventRing()
     for revision in (5, 9):
-        ring.add(revision, [noted(K.SHARD_PARKED, 1), noted(K.HANDOFF_STARTED, 2)])
+        ring.add(revision, [build_event(K.SHARD_PARKED, 1), build_event(K.HANDOFF_STARTED, 2)])
     ids = [event.id for event in ring]
-    assert [revision_of(one) for one in ids] == [5, 5, 9, 9]
+    assert [revision_of(event_id) for event_id in ids] == [5, 5, 9, 9]
     assert [event.id for event in ring.after(ids[0])] == ids[1:]
     assert [event.id for event in ring.after(position_at(5))] == ids[2:]
     assert list(ring.after(position_at(9))) == []
@@ -456,7 +456,7 @@ def test_after_returns_later_commits() -> None:
 
 def test_long_texts_are_cut() -> None:
     state = fleet(1, 1)
-    txn = Transaction(space(state), 1)
+    txn = Transaction(namespace_of(state), 1)
     txn.emit(K.SHARD_PARKED, AT_MS, reason="x" * 5000, detail="y" * 5000)
     (event,) = txn.events
     assert (len(event.reason), len(event.detail)) == (TEXT_CHARS_MAX, TEXT_CHARS_MAX)
@@ -464,9 +464,9 @@ def test_long_texts_are_cut() -> None:
 
 def test_snapshot_keeps_events_and_drop_marker() -> None:
     state = fleet(2, 4)
-    ring = space(state).events
+    ring = namespace_of(state).events
     ring.forgotten = 3
-    restored = NamespaceState.from_image(space(state).image())
+    restored = NamespaceState.from_image(namespace_of(state).image())
     assert list(restored.events) == all_events(state)
     assert (restored.events.forgotten, restored.events.last_revision) == (3, ring.last_revision)
     assert len(restored.events) == len(ring) == 3

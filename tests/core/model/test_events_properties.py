@@ -4,8 +4,8 @@ from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind, position_at
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import space
-from tests.core.test_properties import WALKS, begun, walk
+from tests.core.builders import namespace_of
+from tests.core.test_properties import WALKS, initial_state, walk
 
 SILENT = (c.DeclareShards, c.SettleReserved, c.RestoreRecords, c.ImportShards, c.ReissueEpochs)
 """These need not emit an event, because there can be a million shards."""
@@ -16,48 +16,48 @@ REPORTS = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
 def facts(namespace: NamespaceState) -> dict[object, object]:
     """The parts of the state whose changes must emit an event."""
     info = namespace.info
-    found: dict[object, object] = {
+    snapshot: dict[object, object] = {
         "policy": info.policy,
         "pause": info.pause,
         "alarm": info.mass_failure,
     }
     for key, shard in namespace.shards.items():
-        place = (shard.state, shard.executor, shard.epoch, shard.target, shard.overdue)
+        location = (shard.state, shard.executor, shard.epoch, shard.target, shard.overdue)
         pin = (shard.pin, shard.pin_note, shard.pin_until_ms)
-        found["shard", key] = (*place, *pin, shard.fate, shard.strikes)
+        snapshot["shard", key] = (*location, *pin, shard.fate, shard.strikes)
     for name, record in namespace.executors.items():
         standing = (record.evicted, record.predecessor, record.given_up, record.profile.status)
-        found["executor", name] = (record.incarnation, *standing)
-    found |= {
+        snapshot["executor", name] = (record.incarnation, *standing)
+    snapshot |= {
         ("drain", target): (drain.id, drain.finished_ms, drain.until_ms)
         for target, drain in namespace.drains.items()
     }
-    found |= {
+    snapshot |= {
         ("cordon", target): (cordon.since_ms, cordon.until_ms)
         for target, cordon in namespace.cordons.items()
     }
-    return found
+    return snapshot
 
 
 def test_events_match_state_changes() -> None:
-    told: dict[EventKind, int] = {}
+    counts: dict[EventKind, int] = {}
     for seed in range(WALKS):
-        state: ClusterState = begun()
+        state: ClusterState = initial_state()
         for command in walk(seed, state):
-            before, at = facts(space(state)), space(state).revision
+            before, at = facts(namespace_of(state)), namespace_of(state).revision
             outcome = state.apply(command)
-            news = list(space(state).events.after(position_at(at)))
-            after = facts(space(state))
+            events = list(namespace_of(state).events.after(position_at(at)))
+            after = facts(namespace_of(state))
             changed = {
                 fact for fact in before.keys() | after if before.get(fact) != after.get(fact)
             }
             if not isinstance(command, (*SILENT, *REPORTS)) and not is_warm_up(command):
-                assert bool(news) == bool(changed), f"walk {seed}: {command}: {changed}, {news}"
+                assert bool(events) == bool(changed), f"walk {seed}: {command}: {changed}, {events}"
             if isinstance(outcome, c.Refused):
-                assert news == [], f"walk {seed}: {command}"
-            for event in news:
-                told[event.kind] = told.get(event.kind, 0) + 1
-    assert len(told) >= 25, sorted(told)
+                assert events == [], f"walk {seed}: {command}"
+            for event in events:
+                counts[event.kind] = counts.get(event.kind, 0) + 1
+    assert len(counts) >= 25, sorted(counts)
 
 
 def is_warm_up(command: c.Command) -> bool:
@@ -67,18 +67,18 @@ def is_warm_up(command: c.Command) -> bool:
 
 def test_every_new_owner_appears_in_an_event() -> None:
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state):
-            owners = {key: shard.executor for key, shard in space(state).shards.items()}
-            at = space(state).revision
+            owners = {key: shard.executor for key, shard in namespace_of(state).shards.items()}
+            at = namespace_of(state).revision
             state.apply(command)
             moved = {
                 key
-                for key, shard in space(state).shards.items()
+                for key, shard in namespace_of(state).shards.items()
                 if shard.executor != owners.get(key)
             }
-            news = list(space(state).events.after(position_at(at)))
-            named = {event.shard for event in news}
-            counted = sum(event.count for event in news if event.shard is None)
+            events = list(namespace_of(state).events.after(position_at(at)))
+            named = {event.shard for event in events}
+            counted = sum(event.count for event in events if event.shard is None)
             untold = moved - named
-            assert len(untold) <= counted, f"walk {seed}: {command} moved {untold} untold: {news}"
+            assert len(untold) <= counted, f"walk {seed}: {command} moved {untold} untold: {events}"

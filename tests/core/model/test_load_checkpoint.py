@@ -19,7 +19,7 @@ from coordinator.core.model.load_checkpoint import (
 )
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.loads.tracker import LOAD_MAX
-from tests.core.builders import NS, applied, fleet, space
+from tests.core.builders import NS, applied, fleet, namespace_of
 
 KEYS = st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=20)
 ENTRIES = st.lists(st.tuples(KEYS, st.floats(0.0, LOAD_MAX), st.floats(1e-4, 1.0)), max_size=30)
@@ -29,9 +29,9 @@ ENTRIES = st.lists(st.tuples(KEYS, st.floats(0.0, LOAD_MAX), st.floats(1e-4, 1.0
 def test_chunk_round_trip(
     entries: list[tuple[str, float, float]],
 ) -> None:
-    found = unpack_chunk(pack_chunk(entries))
-    assert [key for key, _, _ in found] == [key for key, _, _ in entries]
-    for (_, mean, weight), (_, read, known) in zip(entries, found, strict=True):
+    unpacked = unpack_chunk(pack_chunk(entries))
+    assert [key for key, _, _ in unpacked] == [key for key, _, _ in entries]
+    for (_, mean, weight), (_, read, known) in zip(entries, unpacked, strict=True):
         assert read == pytest.approx(mean, rel=1e-6, abs=1e-37)
         assert known == pytest.approx(weight, abs=1e-5)
         assert known > 0.0
@@ -46,8 +46,8 @@ def test_invalid_chunk_yields_no_entries(noise: bytes) -> None:
 
 
 def test_truncated_or_oversized_chunk_yields_no_entries() -> None:
-    whole = pack_chunk([("s", 1.0, 1.0)])
-    assert unpack_chunk(whole[:-1]) == []
+    content = pack_chunk([("s", 1.0, 1.0)])
+    assert unpack_chunk(content[:-1]) == []
     assert unpack_chunk(zlib.compress(bytes(8 * CHUNK_BYTES_MAX))) == []
 
 
@@ -67,25 +67,25 @@ def record(
 def test_checkpoint_is_replaced_by_last_chunk() -> None:
     state = fleet()
     record(state, 0, b"a", is_last=True)
-    assert space(state).saved_loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
+    assert namespace_of(state).saved_loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
     record(state, 0, b"b", sweep_ms=8)
     record(state, 1, b"c", sweep_ms=8)
-    assert space(state).saved_loads == SavedLoads(
+    assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"a",)), LoadCheckpoint(8, (b"b", b"c"))
     )
     record(state, 2, b"d", sweep_ms=8, is_last=True)
-    assert space(state).saved_loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
+    assert namespace_of(state).saved_loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
 
 
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
     state = fleet()
     record(state, 0)
-    before = space(state).saved_loads
+    before = namespace_of(state).saved_loads
     outcome = record(state, number, sweep_ms=sweep_ms)
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.CONFLICT
-    assert space(state).saved_loads is before
+    assert namespace_of(state).saved_loads is before
 
 
 def test_chunks_are_bounded_in_size_and_number() -> None:
@@ -102,6 +102,6 @@ def test_chunks_are_bounded_in_size_and_number() -> None:
 
 def test_checkpoint_takes_no_revision() -> None:
     state = fleet()
-    before = (state.next_revision, space(state).revision)
+    before = (state.next_revision, namespace_of(state).revision)
     applied(state, c.RecordLoads(namespace=NS, sweep_ms=1, number=0, chunk=b"x", is_last=True))
-    assert (state.next_revision, space(state).revision) == before
+    assert (state.next_revision, namespace_of(state).revision) == before

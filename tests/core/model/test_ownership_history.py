@@ -20,17 +20,17 @@ from tests.core.builders import (
     fleet,
     inherit,
     join,
+    namespace_of,
     release,
     retire,
     shard,
-    space,
     start,
 )
 from tests.store.encoding import decode_snapshot
 
 
-def at(state: ClusterState, moment_ms: int, key: str = "0") -> OwnerAtTime:
-    namespace = space(state)
+def owner_at(state: ClusterState, moment_ms: int, key: str = "0") -> OwnerAtTime:
+    namespace = namespace_of(state)
     return namespace.tenures.owner_at(shard(state, key), namespace.info, moment_ms)
 
 
@@ -75,7 +75,7 @@ def test_owner_at_returns_epoch_and_period() -> None:
         (30, "e2", second, 30, None),
         (9_999, "e2", second, 30, None),
     ):
-        assert at(state, AT_MS + moment) == OwnerAtTime(
+        assert owner_at(state, AT_MS + moment) == OwnerAtTime(
             is_known=True,
             executor=owner,
             epoch=number,
@@ -87,21 +87,21 @@ def test_owner_at_returns_epoch_and_period() -> None:
 
 def test_owner_is_unknown_before_namespace_creation() -> None:
     state = fleet(1, 1)
-    assert at(state, AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
+    assert owner_at(state, AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
 
 
 def test_handoff_and_restart_are_recorded() -> None:
     state = fleet(2, 2)
-    before = len(space(state).tenures)
+    before = len(namespace_of(state).tenures)
     start(state, "0", "e2")
-    assert len(space(state).tenures) == before
+    assert len(namespace_of(state).tenures) == before
     release(state)
-    assert len(space(state).tenures) == before + 1
+    assert len(namespace_of(state).tenures) == before + 1
     applied(state, join("e2", "e2-2"))
     applied(state, inherit("e2"))
-    kept = space(state).tenures.of("0")
-    assert [one.executor for one in kept] == ["e1", "e2", "e2"]
-    assert kept[-1].epoch == epoch(state) > kept[-2].epoch
+    history = namespace_of(state).tenures.of("0")
+    assert [record.executor for record in history] == ["e1", "e2", "e2"]
+    assert history[-1].epoch == epoch(state) > history[-2].epoch
 
 
 def test_retired_shard_has_no_owner_until_reassigned() -> None:
@@ -113,7 +113,7 @@ def test_retired_shard_has_no_owner_until_reassigned() -> None:
     release(state, "a")
     applied(state, declare("a"))
     second = give(state, "a", "e1", AT_MS + 1)
-    assert [one[1:3] for one in space(state).tenures.kept()] == [
+    assert [record[1:3] for record in namespace_of(state).tenures.kept()] == [
         ("e1", first),
         (None, 0),
         ("e1", second),
@@ -125,14 +125,14 @@ def test_dropped_history_is_reported_unknown(monkeypatch: pytest.MonkeyPatch) ->
     state = fleet(2, 3, are_placed=False)
     for number, moment in enumerate((10, 20, 30)):
         give(state, str(number), "e1", AT_MS + moment)
-    assert len(space(state).tenures) == 2
-    assert space(state).tenures.forgotten_ms == AT_MS + 10
+    assert len(namespace_of(state).tenures) == 2
+    assert namespace_of(state).tenures.forgotten_ms == AT_MS + 10
     # The shard's record has the current owner's start time.
-    still = at(state, AT_MS + 10)
+    still = owner_at(state, AT_MS + 10)
     assert (still.executor, still.since_ms) == ("e1", AT_MS + 10)
-    assert at(state, AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
+    assert owner_at(state, AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
     # Nothing is known before a shard's oldest stored change.
-    assert at(state, AT_MS + 19, "1") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 20)
+    assert owner_at(state, AT_MS + 19, "1") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 20)
 
 
 def test_unowned_shard_is_known_from_history_start(
@@ -142,9 +142,9 @@ def test_unowned_shard_is_known_from_history_start(
     state = fleet(2, 3, are_placed=False)
     for number in (0, 1):
         give(state, str(number), "e1", AT_MS + 10 + number)
-    nobody = at(state, AT_MS + 10, "2")
+    nobody = owner_at(state, AT_MS + 10, "2")
     assert (nobody.is_known, nobody.executor, nobody.since_ms) == (True, None, AT_MS + 10)
-    assert at(state, AT_MS + 9, "2") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
+    assert owner_at(state, AT_MS + 9, "2") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
 
 
 def test_history_is_bounded() -> None:
@@ -160,6 +160,6 @@ def test_snapshot_keeps_history(monkeypatch: pytest.MonkeyPatch) -> None:
     applied(state, close("e1"))
     restored = decode_snapshot(encode_snapshot(state.image()))
     assert restored.image() == state.image()
-    assert space(restored).tenures.kept() == space(state).tenures.kept()
-    assert space(restored).tenures.forgotten_ms is not None
+    assert namespace_of(restored).tenures.kept() == namespace_of(state).tenures.kept()
+    assert namespace_of(restored).tenures.forgotten_ms is not None
     assert shard(restored) == shard(state)

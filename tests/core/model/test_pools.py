@@ -12,12 +12,12 @@ DEFAULT = Pool(name="default", when_empty=WhenEmpty.ANYWHERE)
 @pytest.mark.parametrize("pools", [(EU, BIG), (DEFAULT, BIG, EU)])
 def test_the_most_specific_rule_wins_in_any_order(pools):
     assert list(pool_errors(pools)) == []
-    found = PoolMap(pools)
+    pool_map = PoolMap(pools)
     keys = {"eu/a": "eu", "eu/acme": "big", "eu/acme2": "eu", "eu/big/1": "big", "eu": "default"}
-    assert {key: found.of_key(key) for key in keys} == keys
-    assert found.of_executor("eu-2", (("size", "small"),)) == "eu"
-    assert found.of_executor("eu-2", (("rack", "1"), ("size", "big"))) == "big"
-    assert found.of_executor("us", ()) == "default"
+    assert {key: pool_map.of_key(key) for key in keys} == keys
+    assert pool_map.of_executor("eu-2", (("size", "small"),)) == "eu"
+    assert pool_map.of_executor("eu-2", (("rack", "1"), ("size", "big"))) == "big"
+    assert pool_map.of_executor("us", ()) == "default"
 
 
 @pytest.mark.parametrize(
@@ -42,5 +42,5 @@ def test_the_most_specific_rule_wins_in_any_order(pools):
 )
 def test_a_bad_rule_is_named(fields, error):
     pool = Pool(**{"name": "x", "keys": ("k",), "zones": ("us",)} | fields)
-    (found,) = pool_errors((EU, BIG, pool))
-    assert error in found
+    (message,) = pool_errors((EU, BIG, pool))
+    assert error in message

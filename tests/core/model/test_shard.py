@@ -17,7 +17,7 @@ from coordinator.core.model.shard import (
     values_of,
 )
 from coordinator.core.state.transaction import Transaction
-from tests.core.builders import fleet, space
+from tests.core.builders import fleet, namespace_of
 
 SAID = Marks(
     note="n",
@@ -57,10 +57,10 @@ def test_replace_applies_mark_fields_to_the_given_marks() -> None:
     assert (changed.epoch, changed.marks) == (8, replace(SAID, note="other"))
 
 
-def written(txn: Transaction) -> Shard:
-    (found,) = txn.shards.values()
-    assert found is not None
-    return found
+def written_shard(txn: Transaction) -> Shard:
+    (record,) = txn.shards.values()
+    assert record is not None
+    return record
 
 
 @pytest.mark.parametrize(
@@ -81,12 +81,12 @@ def written(txn: Transaction) -> Shard:
     ],
 )
 def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str, Any]) -> None:
-    txn = Transaction(space(fleet(3, 1)), next_epoch=1 << 50)
+    txn = Transaction(namespace_of(fleet(3, 1)), next_epoch=1 << 50)
     if is_granted:
         txn.grant(FULL, "e2", Cause.DRAIN, at_ms=9)
     else:
         txn.free(FULL, Cause.DRAIN)
-    assert written(txn) == FULL.replace(cause=Cause.DRAIN, marks=SAID, **changed)
+    assert written_shard(txn) == FULL.replace(cause=Cause.DRAIN, marks=SAID, **changed)
 
 
 def test_key_must_be_encodable_as_utf8() -> None:

@@ -81,29 +81,30 @@ def fleet(**loads: Sequence[float]) -> Fleet:
     )
 
 
-def carried_out(shards: Shards, moves: Sequence[Move], *, are_resting: bool = False) -> Shards:
-    """Apply the moves. With `are_resting`, moved shards get a cooldown."""
+def apply_moves(shards: Shards, moves: Sequence[Move], *, with_cooldown: bool = False) -> Shards:
+    """Apply the moves. With `with_cooldown`, moved shards get a cooldown."""
     after = {executor: list(listed) for executor, listed in shards.items()}
     for move in moves:
-        shard = next(one for one in after[move.source] if one.key == move.key)
+        shard = next(shard for shard in after[move.source] if shard.key == move.key)
         after[move.source].remove(shard)
-        hold = ShardHold.COOLDOWN if are_resting else shard.hold
+        hold = ShardHold.COOLDOWN if with_cooldown else shard.hold
         after.setdefault(move.target, []).append(replace(shard, hold=hold))
     return after
 
 
 def potential(shards: Shards, executors: Sequence[PlanExecutor]) -> float:
     """The sum over executors of squared distance from the fair load, by capacity."""
-    level = fsum(load_of(shards, one.name) for one in executors) / fsum(
+    level = fsum(load_of(shards, executor.name) for executor in executors) / fsum(
         s.capacity for s in executors
     )
     return fsum(
-        (load_of(shards, one.name) - level * one.capacity) ** 2 / one.capacity for one in executors
+        (load_of(shards, executor.name) - level * executor.capacity) ** 2 / executor.capacity
+        for executor in executors
     )
 
 
 def utilisations(shards: Shards, executors: Sequence[PlanExecutor]) -> list[float]:
-    return [load_of(shards, one.name) / one.capacity for one in executors]
+    return [load_of(shards, executor.name) / executor.capacity for executor in executors]
 
 
 def steps_of(moves: Sequence[Move]) -> list[list[Move]]:

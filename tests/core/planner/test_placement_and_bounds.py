@@ -16,7 +16,7 @@ from coordinator.core.planner import (
     place,
 )
 from coordinator.core.planner.limits import RampUse
-from tests.core.planner.fleets import Fleet, carried_out, fleet, level_idle, waterfill
+from tests.core.planner.fleets import Fleet, apply_moves, fleet, level_idle, waterfill
 
 
 def unassigned(*loads: float, banned: frozenset[str] = frozenset()) -> list[PlanShard]:
@@ -24,7 +24,7 @@ def unassigned(*loads: float, banned: frozenset[str] = frozenset()) -> list[Plan
 
 
 def placed(result: object) -> dict[str, str]:
-    return {one.key: one.target for one in result.placed}  # type: ignore[attr-defined]
+    return {placement.key: placement.target for placement in result.placed}  # type: ignore[attr-defined]
 
 
 ABC = [PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")]
@@ -32,7 +32,7 @@ ABC = [PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")]
 
 def test_unassigned_shards_go_heaviest_first_to_the_least_loaded() -> None:
     result = place(unassigned(1, 5, 3), ABC, {"a": 4.0, "b": 1.0}, {})
-    assert [(one.key, one.target, one.load) for one in result.placed] == [
+    assert [(placement.key, placement.target, placement.load) for placement in result.placed] == [
         ("s1", "c", 5),
         ("s2", "b", 3),
         ("s0", "a", 1),
@@ -106,20 +106,20 @@ def test_a_ramp_limits_what_a_newly_joined_executor_is_sent() -> None:
 
 def test_full_executors_are_not_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rechecking 1,000 full executors for each of 1,000 shards would take a second."""
-    asked = 0
+    calls = 0
     has_room = RampUse.has_room
 
     def counted(use: RampUse, executor: str, load: float) -> bool:
-        nonlocal asked
-        asked += 1
+        nonlocal calls
+        calls += 1
         return has_room(use, executor, load)
 
     monkeypatch.setattr(RampUse, "has_room", counted)
     executors = [PlanExecutor(f"e{number:03}") for number in range(100)]
     full = {spec.name: RampAllowance(count=0) for spec in executors[:99]}
-    found = place(unassigned(*[1.0] * 100), executors, {"e099": 1e9}, {}, full)
-    assert set(placed(found).values()) == {"e099"}
-    assert asked <= 200
+    result = place(unassigned(*[1.0] * 100), executors, {"e099": 1e9}, {}, full)
+    assert set(placed(result).values()) == {"e099"}
+    assert calls <= 200
 
 
 def test_placing_nothing_needs_no_executors() -> None:
@@ -134,12 +134,12 @@ def test_hashing_counts_an_executor_named_twice_once() -> None:
     assert hash_place(["k"], ["a", "a", "b"]) == hash_place(["k"], ["b", "a"])
 
 
-def counts(one: Fleet, **options: object) -> list[int]:
-    given = {"stop_gap": 0.1, "budget": 1000, **options}
-    moves = level_idle(one.executors, one.shards, **given)  # type: ignore[arg-type]
+def counts(layout: Fleet, **options: object) -> list[int]:
+    merged = {"stop_gap": 0.1, "budget": 1000, **options}
+    moves = level_idle(layout.executors, layout.shards, **merged)  # type: ignore[arg-type]
     assert all(move.reason is MoveReason.LEVEL_IDLE for move in moves)
-    after = carried_out(one.shards, moves)
-    return [len(after[spec.name]) for spec in one.executors]
+    after = apply_moves(layout.shards, moves)
+    return [len(after[spec.name]) for spec in layout.executors]
 
 
 def test_a_pile_of_idle_shards_is_brought_down_to_the_band() -> None:
@@ -150,8 +150,8 @@ def test_a_pile_of_idle_shards_is_brought_down_to_the_band() -> None:
 
 @pytest.mark.parametrize("pile", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
 def test_counts_within_the_band_are_left_alone(pile: tuple[int, int, int]) -> None:
-    one = fleet(**{name: [0.0] * count for name, count in zip("abc", pile, strict=True)})
-    assert counts(one) == list(pile)
+    layout = fleet(**{name: [0.0] * count for name, count in zip("abc", pile, strict=True)})
+    assert counts(layout) == list(pile)
 
 
 def test_loaded_shards_are_not_levelled_by_count() -> None:
@@ -167,8 +167,8 @@ def test_held_and_banned_idle_shards_stay() -> None:
 
 
 def test_an_executor_that_is_no_source_keeps_its_idle_shards() -> None:
-    one = fleet(a=[0.0] * 20, b=[])
-    fixed = Fleet((PlanExecutor("a", is_source=False), PlanExecutor("b")), one.shards)
+    layout = fleet(a=[0.0] * 20, b=[])
+    fixed = Fleet((PlanExecutor("a", is_source=False), PlanExecutor("b")), layout.shards)
     assert counts(fixed) == [20, 0]
 
 
@@ -190,8 +190,8 @@ def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
 
 def test_idle_levelling_never_lifts_an_executor_above_the_hottest() -> None:
     light = 1e-5
-    one = fleet(a=[light] * 60, b=[1.0], c=[1.0])
-    assert counts(one) == [60, 1, 1]
+    layout = fleet(a=[light] * 60, b=[1.0], c=[1.0])
+    assert counts(layout) == [60, 1, 1]
 
 
 def test_without_open_executors_nothing_is_levelled() -> None:
@@ -200,8 +200,8 @@ def test_without_open_executors_nothing_is_levelled() -> None:
 
 
 def test_a_large_executor_may_hold_a_larger_pile() -> None:
-    one = fleet(a=[0.0] * 20, b=[0.0] * 5)
-    assert counts(Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), one.shards)) == [20, 5]
+    layout = fleet(a=[0.0] * 20, b=[0.0] * 5)
+    assert counts(Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), layout.shards)) == [20, 5]
 
 
 def test_figures_name_the_hottest_and_coldest_by_utilisation() -> None:
@@ -235,7 +235,7 @@ def test_light_shards_can_be_level() -> None:
 def test_dominant_shards_are_found_one_after_the_other() -> None:
     # 9 is over 16/3; what it leaves, 7, makes 3.5 each, and 4 is over that.
     bound = waterfill({"x": 4.0, "y": 9.0, "z": 2.0, "w": 1.0}, 3)
-    assert [one.key for one in bound.dominant] == ["y", "x"]
+    assert [item.key for item in bound.dominant] == ["y", "x"]
     assert (bound.max, bound.level) == (9.0, 3.0)
     assert bound.spread == pytest.approx(fleet_stats({"y": 9, "x": 4, "r": 3}, {}).spread)
 
@@ -243,7 +243,7 @@ def test_dominant_shards_are_found_one_after_the_other() -> None:
 def test_fewer_shards_than_executors_leave_some_empty() -> None:
     bound = waterfill({"x": 1.0, "y": 1.0}, 4)
     assert (bound.max, bound.level) == (1.0, 0.0)
-    assert [one.key for one in bound.dominant] == ["x", "y"]
+    assert [item.key for item in bound.dominant] == ["x", "y"]
     assert bound.spread == pytest.approx(1.0)
 
 
@@ -267,17 +267,17 @@ def test_shards_without_load_are_bounded_by_nothing() -> None:
 
 def test_equal_capacities_scale_the_water_fill_bound() -> None:
     loads = {"x": 8.0, "y": 1.0, "z": 1.0}
-    one, four = best_possible(loads, [1.0] * 2), best_possible(loads, [4.0] * 2)
-    assert four.spread == one.spread == pytest.approx(0.6)
+    single, four = best_possible(loads, [1.0] * 2), best_possible(loads, [4.0] * 2)
+    assert four.spread == single.spread == pytest.approx(0.6)
     assert (four.max, four.level) == (2.0, 0.5)
-    assert four.dominant == one.dominant
+    assert four.dominant == single.dominant
 
 
 def test_under_mixed_capacities_a_heavy_shard_bounds_by_the_largest_executor() -> None:
     bound = best_possible({"x": 9.0, "y": 1.0, "z": 1.0}, [1.0, 3.0, 1.0])
     assert bound.max == 3.0
     assert bound.level == 1.0
-    assert [one.key for one in bound.dominant] == ["x"]
+    assert [item.key for item in bound.dominant] == ["x"]
     # Reached exactly: 9 on the large one, 1 on each small one.
     reached = fleet_stats({"p": 9, "q": 1, "r": 1}, {"p": 3})
     assert bound.spread == pytest.approx(reached.spread)
@@ -291,7 +291,7 @@ def test_under_mixed_capacities_light_shards_can_be_level() -> None:
 def test_under_mixed_capacities_a_single_shard_leaves_the_rest_empty() -> None:
     bound = best_possible({"x": 6.0}, [1.0, 3.0])
     assert (bound.max, bound.level) == (2.0, 0.0)
-    assert [one.key for one in bound.dominant] == ["x"]
+    assert [item.key for item in bound.dominant] == ["x"]
 
 
 def budget(ratio: float = 0.01, window_s: float = 60.0, **rest: float) -> MoveBudget:
@@ -319,29 +319,29 @@ def test_the_allowance_is_the_ratio_rounded_up_and_at_least_two(
 
 
 def test_what_is_spent_comes_back_evenly_over_the_window() -> None:
-    one = budget()
-    assert one.take(10, 1000, 0.0) == 10
-    assert one.available(1000, 5.9) == 0
-    assert one.available(1000, 6.0) == 1
-    assert one.available(1000, 30.0) == 5
-    assert one.available(1000, 60.0) == 10
-    assert one.available(1000, 6000.0) == 10
+    move_budget = budget()
+    assert move_budget.take(10, 1000, 0.0) == 10
+    assert move_budget.available(1000, 5.9) == 0
+    assert move_budget.available(1000, 6.0) == 1
+    assert move_budget.available(1000, 30.0) == 5
+    assert move_budget.available(1000, 60.0) == 10
+    assert move_budget.available(1000, 6000.0) == 10
 
 
 def test_no_more_is_taken_than_is_there() -> None:
-    one = budget()
-    assert one.take(25, 1000, 0.0) == 10
-    assert one.take(1, 1000, 0.0) == 0
-    assert one.take(-3, 1000, 0.0) == 0
+    move_budget = budget()
+    assert move_budget.take(25, 1000, 0.0) == 10
+    assert move_budget.take(1, 1000, 0.0) == 0
+    assert move_budget.take(-3, 1000, 0.0) == 0
 
 
 def test_moves_that_were_not_made_can_be_given_back() -> None:
-    one = budget()
-    one.take(10, 1000, 0.0)
-    one.give_back(4)
-    assert one.available(1000, 0.0) == 4
-    one.give_back(100)
-    assert one.available(1000, 0.0) == 10
+    move_budget = budget()
+    move_budget.take(10, 1000, 0.0)
+    move_budget.give_back(4)
+    assert move_budget.available(1000, 0.0) == 4
+    move_budget.give_back(100)
+    assert move_budget.available(1000, 0.0) == 10
 
 
 def test_a_new_leader_can_carry_on_from_what_was_spent() -> None:
@@ -349,22 +349,22 @@ def test_a_new_leader_can_carry_on_from_what_was_spent() -> None:
 
 
 def test_a_clock_that_runs_back_refills_nothing() -> None:
-    one = budget()
-    one.take(10, 1000, 0.0)
-    assert one.available(1000, -100.0) == 0
-    assert one.available(1000, 6.0) == 1
+    move_budget = budget()
+    move_budget.take(10, 1000, 0.0)
+    assert move_budget.available(1000, -100.0) == 0
+    assert move_budget.available(1000, 6.0) == 1
 
 
 def test_any_number_of_passes_in_a_window_spends_at_most_two_allowances() -> None:
-    one = budget()
-    taken = sum(one.take(10, 1000, at / 4) for at in range(241))
-    assert taken == 20
+    move_budget = budget()
+    total = sum(move_budget.take(10, 1000, at / 4) for at in range(241))
+    assert total == 20
 
 
 def test_fewer_shards_later_leave_no_negative_budget() -> None:
-    one = budget()
-    one.take(10, 1000, 0.0)
-    assert one.available(100, 0.0) == 0
+    move_budget = budget()
+    move_budget.take(10, 1000, 0.0)
+    assert move_budget.available(100, 0.0) == 0
 
 
 def test_a_ramp_is_not_full_before_its_guaranteed_shards() -> None:

@@ -15,7 +15,7 @@ from coordinator.core.planner import (
 )
 from tests.core.planner.fleets import (
     Fleet,
-    carried_out,
+    apply_moves,
     fleet,
     fleets,
     level_idle,
@@ -52,10 +52,14 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
         budget=budget,
         per_executor=limit,
     )
-    taking_part = [one for one in executors if one.is_open or (one.is_source and shards[one.name])]
+    taking_part = [
+        executor
+        for executor in executors
+        if executor.is_open or (executor.is_source and shards[executor.name])
+    ]
     for step in steps_of(plan.moves):
         before, heat = potential(shards, taking_part), utilisations(shards, taking_part)
-        shards = carried_out(shards, step)
+        shards = apply_moves(shards, step)
         after = utilisations(shards, taking_part)
         scale = 1.0 + max(heat)
         # A gap of zero allows steps that gain less than rounding can show.
@@ -127,7 +131,7 @@ def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(
     options = {"start_gap": gaps[0], "stop_gap": gaps[1], "budget": 1000}
     first = tune(any_fleet.executors, any_fleet.shards, **options)
     assume(first.moves)
-    shards = carried_out(any_fleet.shards, first.moves, are_resting=True)
+    shards = apply_moves(any_fleet.shards, first.moves, with_cooldown=True)
     assert tune(any_fleet.executors, shards, **options).moves == ()
 
 
@@ -141,7 +145,7 @@ def test_passes_without_cooldown_converge(
         plan = tune(any_fleet.executors, shards, start_gap=gaps[0], stop_gap=gaps[1], budget=budget)
         if not plan.moves:
             break
-        shards = carried_out(shards, plan.moves)
+        shards = apply_moves(shards, plan.moves)
     else:
         raise AssertionError("still moving after 40 passes")
     assert plan.stop is not StopReason.BUDGET
@@ -159,14 +163,14 @@ _DUST = st.lists(st.sampled_from([0.0, 2e-5, 5e-5, 9e-5, 2e-4]), max_size=12)
 def test_levelling_by_load_and_by_count_converge_together(
     executors: list[tuple[float, list[float]]], gap: float
 ) -> None:
-    one = fleet(**{f"e{at}": [heavy, *dust] for at, (heavy, dust) in enumerate(executors)})
-    shards = one.shards
+    layout = fleet(**{f"e{at}": [heavy, *dust] for at, (heavy, dust) in enumerate(executors)})
+    shards = layout.shards
     for _ in range(60):
-        moves = tune(one.executors, shards, start_gap=gap, stop_gap=gap, budget=50).moves
-        moves = moves or level_idle(one.executors, shards, stop_gap=gap, budget=50)
+        moves = tune(layout.executors, shards, start_gap=gap, stop_gap=gap, budget=50).moves
+        moves = moves or level_idle(layout.executors, shards, stop_gap=gap, budget=50)
         if not moves:
             break
-        shards = carried_out(shards, moves)
+        shards = apply_moves(shards, moves)
     else:
         raise AssertionError("still moving after 60 passes")
 
@@ -180,20 +184,24 @@ def test_figures_and_gains_agree_with_the_moves(
     plan = tune(
         executors, shards, start_gap=gaps[0], stop_gap=gaps[1], budget=100, per_executor=limit
     )
-    after = carried_out(shards, plan.moves)
-    taking_part = [one for one in executors if one.is_open or (one.is_source and shards[one.name])]
+    after = apply_moves(shards, plan.moves)
+    taking_part = [
+        executor
+        for executor in executors
+        if executor.is_open or (executor.is_source and shards[executor.name])
+    ]
     expected = fleet_stats(
-        {one.name: load_of(after, one.name) for one in taking_part},
-        {one.name: one.capacity for one in taking_part},
+        {item.name: load_of(after, item.name) for item in taking_part},
+        {item.name: item.capacity for item in taking_part},
     )
     scale = 1.0 + expected.total
     assert abs(plan.after.spread - expected.spread) <= ROUNDING * scale
     assert abs(plan.after.hottest_utilisation - expected.hottest_utilisation) <= ROUNDING * scale
     assert plan.after.spread <= plan.before.spread + ROUNDING
-    open_seats = [one for one in executors if one.is_open]
+    open_seats = [executor for executor in executors if executor.is_open]
     if plan.moves:
         mean = expected.total / len(open_seats)
-        unit = mean**2 * len(open_seats) / sum(one.capacity for one in open_seats)
+        unit = mean**2 * len(open_seats) / sum(executor.capacity for executor in open_seats)
         fall = potential(shards, taking_part) - potential(after, taking_part)
         assert abs(sum(move.gain for move in plan.moves) * unit - fall) <= ROUNDING * scale**2
 
@@ -246,10 +254,10 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
     result = place(unassigned, any_fleet.executors, any_fleet.loads, counts, ramps)
     is_open = {spec.name for spec in any_fleet.executors if spec.is_open}
     banned = {shard.key: shard.banned for shard in unassigned}
-    keys = [one.key for one in result.placed] + list(result.unplaced)
+    keys = [placement.key for placement in result.placed] + list(result.unplaced)
     assert sorted(keys) == sorted(banned)
-    assert all(one.target in is_open - banned[one.key] for one in result.placed)
-    ramped = [one.load for one in result.placed if one.target == names[0]]
+    assert all(placement.target in is_open - banned[placement.key] for placement in result.placed)
+    ramped = [placement.load for placement in result.placed if placement.target == names[0]]
     assert len(ramped) <= 2
     assert sum(ramped) <= 3.0
     for key in result.unplaced:
@@ -267,8 +275,8 @@ def test_placing_from_nothing_keeps_every_executor_within_one_shard_of_the_best(
     executors = [PlanExecutor(f"e{at}") for at in range(count)]
     unassigned = [PlanShard(f"s{at}", load) for at, load in enumerate(loads)]
     on = dict.fromkeys((spec.name for spec in executors), 0.0)
-    for one in place(unassigned, executors, {}, {}).placed:
-        on[one.target] += one.load
+    for placement in place(unassigned, executors, {}, {}).placed:
+        on[placement.target] += placement.load
     # Graham's bound for heaviest first: 4/3 of the best, which is at least the water-fill maximum
     # or, with one shard more than executors, the two lightest of them together.
     heaviest = sorted(loads, reverse=True)
@@ -288,10 +296,10 @@ def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
     moves = level_idle(executors, shards, stop_gap=0.1, budget=budget, per_executor=limit)
     assert len(moves) <= budget
     open_seats = [spec for spec in executors if spec.is_open]
-    held = {one.key for own in shards.values() for one in own if not one.is_movable}
+    held = {shard.key for own in shards.values() for shard in own if not shard.is_movable}
     assert not held & {move.key for move in moves}
     total = sum(load_of(shards, spec.name) for spec in executors)
     assert all(move.load <= total * 1e-4 for move in moves)
     if moves:
-        after = carried_out(shards, moves)
+        after = apply_moves(shards, moves)
         assert max(utilisations(after, open_seats)) <= max(utilisations(shards, open_seats))

@@ -16,33 +16,33 @@ from coordinator.core.planner import (
     StopReason,
     hash_place,
 )
-from tests.core.planner.fleets import Fleet, Shards, carried_out, fleet, hashed, snapshot, tune
+from tests.core.planner.fleets import Fleet, Shards, apply_moves, fleet, hashed, snapshot, tune
 
 
-def tuned(one: Fleet, **options: object) -> Plan:
+def plan_tuning(layout: Fleet, **options: object) -> Plan:
     """Plan with a tight gap and a large budget by default."""
-    given = {"start_gap": 0.1, "stop_gap": 0.1, "budget": 100, **options}
-    return tune(one.executors, one.shards, **given)  # type: ignore[arg-type]
+    merged = {"start_gap": 0.1, "stop_gap": 0.1, "budget": 100, **options}
+    return tune(layout.executors, layout.shards, **merged)  # type: ignore[arg-type]
 
 
-def moved(plan: Plan) -> list[tuple[str, str, str]]:
+def moves_of(plan: Plan) -> list[tuple[str, str, str]]:
     return [(move.key, move.source, move.target) for move in plan.moves]
 
 
-def with_executor(one: Fleet, executor: str, **changes: object) -> Fleet:
-    executors = (replace(s, **changes) if s.name == executor else s for s in one.executors)  # type: ignore[arg-type]
-    return Fleet(tuple(executors), one.shards)
+def with_executor(layout: Fleet, executor: str, **changes: object) -> Fleet:
+    executors = (replace(s, **changes) if s.name == executor else s for s in layout.executors)  # type: ignore[arg-type]
+    return Fleet(tuple(executors), layout.shards)
 
 
-def with_shards(one: Fleet, executor: str, **changes: object) -> Fleet:
+def with_shards(layout: Fleet, executor: str, **changes: object) -> Fleet:
     """Change all shards of one executor."""
-    own = [replace(shard, **changes) for shard in one.shards[executor]]  # type: ignore[arg-type]
-    return Fleet(one.executors, {**one.shards, executor: own})
+    own = [replace(shard, **changes) for shard in layout.shards[executor]]  # type: ignore[arg-type]
+    return Fleet(layout.executors, {**layout.shards, executor: own})
 
 
 def test_the_shard_that_levels_the_two_is_moved() -> None:
-    plan = tuned(fleet(a=[4, 3, 2, 1], b=[4]))
-    assert moved(plan) == [("a1", "a", "b")]
+    plan = plan_tuning(fleet(a=[4, 3, 2, 1], b=[4]))
+    assert moves_of(plan) == [("a1", "a", "b")]
     assert plan.stop is StopReason.LEVEL
     (move,) = plan.moves
     assert move.reason is MoveReason.RELIEVE
@@ -57,43 +57,43 @@ def test_the_shard_that_levels_the_two_is_moved() -> None:
 
 
 def test_a_level_fleet_is_left_alone() -> None:
-    plan = tuned(fleet(a=[2, 1], b=[3], c=[1, 1, 1]))
+    plan = plan_tuning(fleet(a=[2, 1], b=[3], c=[1, 1, 1]))
     assert plan.moves == ()
     assert plan.stop is StopReason.LEVEL
     assert plan.blocked is None
 
 
 def test_51_to_49_is_not_worth_a_move() -> None:
-    assert tuned(fleet(a=[1] * 51, b=[1] * 49)).moves == ()
+    assert plan_tuning(fleet(a=[1] * 51, b=[1] * 49)).moves == ()
 
 
 def test_a_gap_just_wider_than_the_stop_gap_is_closed_by_the_ideal_shard() -> None:
     # The load the ideal shard carries adds to its price: 10 % apart is not quite enough.
-    assert tuned(fleet(a=[0.952, 0.048], b=[0.904])).moves == ()
-    assert moved(tuned(fleet(a=[0.94, 0.06], b=[0.88]))) == [("a1", "a", "b")]
+    assert plan_tuning(fleet(a=[0.952, 0.048], b=[0.904])).moves == ()
+    assert moves_of(plan_tuning(fleet(a=[0.94, 0.06], b=[0.88]))) == [("a1", "a", "b")]
 
 
 def test_nothing_starts_below_the_start_gap_and_then_goes_on_to_the_stop_gap() -> None:
     mild = fleet(a=[1.0, 0.075], b=[0.925])
-    plan = tuned(mild, start_gap=0.2, stop_gap=0.05)
+    plan = plan_tuning(mild, start_gap=0.2, stop_gap=0.05)
     assert plan.moves == ()
     assert plan.stop is StopReason.BELOW_START_GAP
     assert plan.blocked is None
     steep = fleet(a=[1.0, 0.3], b=[0.7], c=[1.0, 0.075], d=[0.925])
-    both = tuned(steep, start_gap=0.2, stop_gap=0.05)
-    assert moved(both) == [("a1", "a", "b"), ("c1", "c", "d")]
-    assert tuned(steep, start_gap=0.2, stop_gap=0.2).stop is not StopReason.BELOW_START_GAP
+    both = plan_tuning(steep, start_gap=0.2, stop_gap=0.05)
+    assert moves_of(both) == [("a1", "a", "b"), ("c1", "c", "d")]
+    assert plan_tuning(steep, start_gap=0.2, stop_gap=0.2).stop is not StopReason.BELOW_START_GAP
 
 
 def test_a_start_gap_below_the_stop_gap_counts_as_the_stop_gap() -> None:
     mild = fleet(a=[1.0, 0.075], b=[0.925])
-    assert tuned(mild, start_gap=0.0, stop_gap=0.2).stop is StopReason.LEVEL
+    assert plan_tuning(mild, start_gap=0.0, stop_gap=0.2).stop is StopReason.LEVEL
 
 
 def test_a_newly_joined_empty_executor_is_filled_without_a_high_mark() -> None:
     names = "abcdefghijk"
     full = fleet(**{name: [1.0] * 12 for name in names}, z=[])
-    plan = tuned(full, start_gap=0.2, stop_gap=0.1)
+    plan = plan_tuning(full, start_gap=0.2, stop_gap=0.1)
     assert {move.target for move in plan.moves} == {"z"}
     assert len(plan.moves) == 11
     assert plan.after.spread == 0.0
@@ -102,7 +102,7 @@ def test_a_newly_joined_empty_executor_is_filled_without_a_high_mark() -> None:
 @pytest.mark.parametrize("shards", [12, 100, 1000])
 def test_an_empty_executor_is_filled_however_light_the_shards_are(shards: int) -> None:
     full = fleet(**{name: [1.0] * shards for name in "abcdefghijk"}, z=[])
-    plan = tuned(full, start_gap=0.2, stop_gap=0.1, budget=12 * shards)
+    plan = plan_tuning(full, start_gap=0.2, stop_gap=0.1, budget=12 * shards)
     assert {move.target for move in plan.moves} == {"z"}
     assert plan.after.spread < 0.03
     assert plan.after.max_over_mean < 1.02
@@ -110,21 +110,21 @@ def test_an_empty_executor_is_filled_however_light_the_shards_are(shards: int) -
 
 def test_a_few_heavy_shards_and_many_idle_ones_do_not_hide_that_the_rest_is_light() -> None:
     rest = {name: [9.0, *[0.01] * 1000, *[0.0] * 2000] for name in "abc"}
-    plan = tuned(fleet(**rest, d=[40.0], z=[]), start_gap=0.2, stop_gap=0.1, budget=3000)
+    plan = plan_tuning(fleet(**rest, d=[40.0], z=[]), start_gap=0.2, stop_gap=0.1, budget=3000)
     light = [move for move in plan.moves if move.load == 0.01]
     assert len(light) > 100
     assert {move.load for move in plan.moves} <= {0.01, 9.0}
 
 
 def test_light_shards_are_left_where_heavier_ones_make_up_the_load() -> None:
-    one = fleet(a=[3, 2, *[0.001] * 400], b=[4, 1])
-    assert tuned(one).moves == ()
-    assert tuned(one).stop is StopReason.LEVEL
+    layout = fleet(a=[3, 2, *[0.001] * 400], b=[4, 1])
+    assert plan_tuning(layout).moves == ()
+    assert plan_tuning(layout).stop is StopReason.LEVEL
 
 
 def test_big_shards_are_swapped_where_no_single_move_helps() -> None:
     big = fleet(a=[6, 5], b=[4, 3])
-    plan = tuned(big)
+    plan = plan_tuning(big)
     assert {move.reason for move in plan.moves} == {MoveReason.SWAP}
     there, back = plan.moves
     assert there.swap_with == back.key
@@ -137,17 +137,17 @@ def test_big_shards_are_swapped_where_no_single_move_helps() -> None:
 
 
 def test_a_swap_needs_two_moves_of_budget() -> None:
-    plan = tuned(fleet(a=[6, 5], b=[4, 3]), budget=1)
+    plan = plan_tuning(fleet(a=[6, 5], b=[4, 3]), budget=1)
     assert plan.moves == ()
     assert plan.stop is StopReason.BUDGET
     assert plan.blocked == BlockedExecutor("a", BlockedReason.BUDGET)
 
 
 def test_the_last_move_of_a_budget_goes_to_a_single_move_where_a_swap_would_be_better() -> None:
-    one = fleet(a=[6, 5, 0.2], b=[4, 3])
-    assert tuned(one, budget=2).moves[0].reason is MoveReason.SWAP
-    plan = tuned(one, budget=1)
-    assert moved(plan) == [("a2", "a", "b")]
+    layout = fleet(a=[6, 5, 0.2], b=[4, 3])
+    assert plan_tuning(layout, budget=2).moves[0].reason is MoveReason.SWAP
+    plan = plan_tuning(layout, budget=1)
+    assert moves_of(plan) == [("a2", "a", "b")]
     assert plan.stop is StopReason.BUDGET
 
 
@@ -161,54 +161,54 @@ def test_the_last_move_of_a_budget_goes_to_a_single_move_where_a_swap_would_be_b
 def test_a_swap_needs_both_executors_open_and_sources(
     changes: dict[str, bool], executor: str
 ) -> None:
-    assert tuned(with_executor(fleet(a=[6, 5], b=[4, 3]), executor, **changes)).moves == ()
+    assert plan_tuning(with_executor(fleet(a=[6, 5], b=[4, 3]), executor, **changes)).moves == ()
 
 
 def test_a_swap_respects_bans_on_both_sides() -> None:
     big = fleet(a=[6, 5], b=[4, 3])
     heavy_stays = with_shards(big, "a", banned=frozenset("b"))
     light_stays = with_shards(big, "b", banned=frozenset("a"))
-    assert tuned(heavy_stays).moves == ()
-    assert tuned(light_stays).moves == ()
-    assert tuned(heavy_stays).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
+    assert plan_tuning(heavy_stays).moves == ()
+    assert plan_tuning(light_stays).moves == ()
+    assert plan_tuning(heavy_stays).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
 
 
 def test_the_budget_ends_a_plan_after_exactly_that_many_moves() -> None:
     wide = fleet(a=[1.0] * 40, b=[], c=[])
-    plan = tuned(wide, budget=3)
+    plan = plan_tuning(wide, budget=3)
     assert len(plan.moves) == 3
     assert plan.stop is StopReason.BUDGET
     assert plan.blocked is None
-    assert plan.moves == tuned(wide, budget=100).moves[:3]
+    assert plan.moves == plan_tuning(wide, budget=100).moves[:3]
 
 
 @pytest.mark.parametrize("budget", [0, -1])
 def test_without_budget_the_plan_says_so(budget: int) -> None:
-    plan = tuned(fleet(a=[1.0] * 40, b=[]), budget=budget)
+    plan = plan_tuning(fleet(a=[1.0] * 40, b=[]), budget=budget)
     assert plan.moves == ()
     assert plan.stop is StopReason.BUDGET
     assert plan.blocked == BlockedExecutor("a", BlockedReason.BUDGET)
 
 
 def test_without_budget_a_level_fleet_is_still_level() -> None:
-    assert tuned(fleet(a=[1.0], b=[1.0]), budget=0).stop is StopReason.LEVEL
+    assert plan_tuning(fleet(a=[1.0], b=[1.0]), budget=0).stop is StopReason.LEVEL
 
 
 def test_executors_at_or_under_the_quiet_mark_are_left_alone() -> None:
     uneven = fleet(a=[0.3, 0.2], b=[0.1])
-    assert tuned(uneven, quiet_mark=0.5).stop is StopReason.QUIET
-    assert tuned(uneven, quiet_mark=0.5).blocked is None
-    assert moved(tuned(uneven, quiet_mark=0.4999)) == [("a1", "a", "b")]
+    assert plan_tuning(uneven, quiet_mark=0.5).stop is StopReason.QUIET
+    assert plan_tuning(uneven, quiet_mark=0.5).blocked is None
+    assert moves_of(plan_tuning(uneven, quiet_mark=0.4999)) == [("a1", "a", "b")]
 
 
 def test_the_quiet_ends_a_plan_that_began_above_it() -> None:
-    plan = tuned(fleet(a=[0.4, 0.3, 0.2], b=[0.1]), quiet_mark=0.65)
-    assert moved(plan) == [("a1", "a", "b")]
+    plan = plan_tuning(fleet(a=[0.4, 0.3, 0.2], b=[0.1]), quiet_mark=0.65)
+    assert moves_of(plan) == [("a1", "a", "b")]
     assert plan.stop is StopReason.QUIET
 
 
 def test_behind_a_stuck_hot_executor_quiet_ones_are_left_alone() -> None:
-    plan = tuned(fleet(a=[2.0], b=[0.3, 0.2], c=[0.1]), quiet_mark=0.5)
+    plan = plan_tuning(fleet(a=[2.0], b=[0.3, 0.2], c=[0.1]), quiet_mark=0.5)
     assert plan.stop is StopReason.NOTHING_WORTH_IT
     assert plan.moves == ()
 
@@ -225,7 +225,7 @@ def test_behind_a_stuck_hot_executor_quiet_ones_are_left_alone() -> None:
 def test_held_shards_count_as_load_stay_and_are_named_as_the_reason(
     hold: ShardHold, reason: BlockedReason
 ) -> None:
-    plan = tuned(with_shards(fleet(a=[3, 2, 1], b=[1]), "a", hold=hold))
+    plan = plan_tuning(with_shards(fleet(a=[3, 2, 1], b=[1]), "a", hold=hold))
     assert plan.moves == ()
     assert plan.stop is StopReason.NOTHING_WORTH_IT
     assert plan.before.hottest == "a"
@@ -233,29 +233,29 @@ def test_held_shards_count_as_load_stay_and_are_named_as_the_reason(
 
 
 def test_a_lone_shard_that_could_only_carry_the_heat_elsewhere_is_the_floor() -> None:
-    one = Fleet(
+    layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": [PlanShard("x", 1.0, ShardHold.COOLDOWN)], "b": []}
     )
-    assert tuned(one).blocked == BlockedExecutor("a", BlockedReason.FLOOR)
+    assert plan_tuning(layout).blocked == BlockedExecutor("a", BlockedReason.FLOOR)
 
 
 def test_of_two_rules_that_each_block_the_one_that_passes_by_itself_is_named() -> None:
     own = [PlanShard("a0", 6.0, ShardHold.PINNED), PlanShard("a1", 5.0, ShardHold.COOLDOWN)]
-    one = Fleet(
+    layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": own, "b": [PlanShard("b0", 4.0), PlanShard("b1", 3.0)]}
     )
-    assert tuned(one).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
+    assert plan_tuning(layout).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
 
 def test_a_counterweight_in_cooldown_blocks_a_swap() -> None:
     big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
-    assert tuned(big).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
+    assert plan_tuning(big).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
 
 def test_a_swap_held_up_on_both_sides_is_blamed_on_the_source() -> None:
     big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
     both = with_shards(big, "a", hold=ShardHold.PINNED)
-    assert tuned(both).blocked == BlockedExecutor("a", BlockedReason.PINNED)
+    assert plan_tuning(both).blocked == BlockedExecutor("a", BlockedReason.PINNED)
 
 
 def test_one_held_shard_that_would_have_helped_is_blamed() -> None:
@@ -264,7 +264,7 @@ def test_one_held_shard_that_would_have_helped_is_blamed() -> None:
         PlanShard("fit", 3.0, ShardHold.PINNED),
         PlanShard("small", 0.01, ShardHold.COOLDOWN),
     ]
-    plan = tuned(
+    plan = plan_tuning(
         Fleet(fleet(a=[], b=[]).executors, {"a": own, "b": [PlanShard("x", 4.0, ShardHold.PINNED)]})
     )
     assert plan.blocked == BlockedExecutor("a", BlockedReason.PINNED)
@@ -272,60 +272,64 @@ def test_one_held_shard_that_would_have_helped_is_blamed() -> None:
 
 def test_banned_executors_are_never_targets() -> None:
     banned = with_shards(fleet(a=[3, 2, 1], b=[1], c=[4]), "a", banned=frozenset("b"))
-    plan = tuned(banned)
+    plan = plan_tuning(banned)
     assert {move.target for move in plan.moves if move.source == "a"} == {"c"}
     everywhere = with_shards(banned, "a", banned=frozenset("bc"))
-    assert tuned(everywhere).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
+    assert plan_tuning(everywhere).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
 
 
 def test_a_banned_neighbour_of_the_ideal_is_looked_past() -> None:
-    one = fleet(a=[5, 4, 3, 2, 1], b=[8])
-    own = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in one.shards["a"]]
-    assert moved(tuned(Fleet(one.executors, {**one.shards, "a": own}))) == [("a2", "a", "b")]
+    layout = fleet(a=[5, 4, 3, 2, 1], b=[8])
+    own = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in layout.shards["a"]]
+    assert moves_of(plan_tuning(Fleet(layout.executors, {**layout.shards, "a": own}))) == [
+        ("a2", "a", "b")
+    ]
 
 
 def test_bans_are_looked_past_for_a_bounded_number_of_neighbours() -> None:
-    free, one = PlanShard("free", 1.0), fleet(a=[], b=[])
+    free, layout = PlanShard("free", 1.0), fleet(a=[], b=[])
     banned = [PlanShard(f"a{at:02d}", 2.0 + at, banned=frozenset("b")) for at in range(40)]
-    few = Fleet(one.executors, {"a": [free, *banned[:12]], "b": []})
-    assert moved(tuned(few)) == [("free", "a", "b")]
-    assert tuned(Fleet(one.executors, {"a": [free, *banned], "b": []})).moves == ()
+    few = Fleet(layout.executors, {"a": [free, *banned[:12]], "b": []})
+    assert moves_of(plan_tuning(few)) == [("free", "a", "b")]
+    assert plan_tuning(Fleet(layout.executors, {"a": [free, *banned], "b": []})).moves == ()
 
 
 def test_a_closed_executor_is_relieved_and_receives_nothing() -> None:
     cordoned = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "a", is_open=False)
-    assert all(move.source == "a" for move in tuned(cordoned).moves)
-    assert tuned(cordoned).moves
+    assert all(move.source == "a" for move in plan_tuning(cordoned).moves)
+    assert plan_tuning(cordoned).moves
     empty = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "c", is_open=False)
-    assert {move.target for move in tuned(empty).moves} == {"b"}
+    assert {move.target for move in plan_tuning(empty).moves} == {"b"}
 
 
 def test_an_executor_that_is_no_source_keeps_its_shards() -> None:
     suspect = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[4, 1, 1]), "a", is_source=False)
-    plan = tuned(suspect)
+    plan = plan_tuning(suspect)
     assert {move.source for move in plan.moves} == {"c"}
 
 
 def test_a_closed_executor_that_is_no_source_takes_no_part() -> None:
     suspect = with_executor(fleet(a=[90], b=[1, 1], c=[1, 1]), "a", is_source=False, is_open=False)
-    plan = tuned(suspect)
+    plan = plan_tuning(suspect)
     assert plan.stop is StopReason.LEVEL
     assert plan.before.hottest_utilisation == 2.0
 
 
 def test_shards_of_an_executor_outside_the_fleet_are_left_out() -> None:
-    one = fleet(a=[2, 2], b=[2, 2])
-    plan = tuned(Fleet(one.executors, {**one.shards, "unknown": [PlanShard("x", 50.0)]}))
+    layout = fleet(a=[2, 2], b=[2, 2])
+    plan = plan_tuning(
+        Fleet(layout.executors, {**layout.shards, "unknown": [PlanShard("x", 50.0)]})
+    )
     assert plan.stop is StopReason.LEVEL
     assert plan.before.total == 8.0
 
 
 def test_where_no_executor_is_open_the_plan_says_so() -> None:
     shut = with_executor(fleet(a=[3, 2]), "a", is_open=False)
-    plan = tuned(shut)
+    plan = plan_tuning(shut)
     assert plan.stop is StopReason.NO_EXECUTORS
     assert plan.blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
-    nobody = tuned(Fleet((), {}))
+    nobody = plan_tuning(Fleet((), {}))
     assert nobody.stop is StopReason.NO_EXECUTORS
     assert nobody.blocked is None
 
@@ -334,52 +338,52 @@ def test_where_nobody_may_be_relieved_nothing_is_blocked() -> None:
     fixed = with_executor(
         with_executor(fleet(a=[9], b=[1]), "a", is_source=False), "b", is_source=False
     )
-    plan = tuned(fixed)
+    plan = plan_tuning(fixed)
     assert plan.stop is StopReason.LEVEL
     assert plan.blocked is None
 
 
 def test_a_single_executor_is_level() -> None:
-    plan = tuned(fleet(a=[5, 5, 5]))
+    plan = plan_tuning(fleet(a=[5, 5, 5]))
     assert plan.stop is StopReason.LEVEL
     assert plan.after.max_over_mean == 1.0
 
 
 def test_a_fleet_without_load_is_level() -> None:
-    plan = tuned(fleet(a=[0, 0, 0], b=[]))
+    plan = plan_tuning(fleet(a=[0, 0, 0], b=[]))
     assert plan.stop is StopReason.LEVEL
     assert plan.before.max_over_mean == 1.0
     assert plan.before.spread == 0.0
 
 
 def test_a_dominant_shard_stays_and_is_named_and_the_rest_is_levelled_without_it() -> None:
-    plan = tuned(fleet(a=[20, 2], b=[3], c=[1]))
-    assert moved(plan) == [("a1", "a", "c")]
-    assert [(one.key, one.load) for one in plan.bound.dominant] == [("a0", 20.0)]
+    plan = plan_tuning(fleet(a=[20, 2], b=[3], c=[1]))
+    assert moves_of(plan) == [("a1", "a", "c")]
+    assert [(item.key, item.load) for item in plan.bound.dominant] == [("a0", 20.0)]
     assert plan.bound.level == 3.0
     assert plan.bound.max == 20.0
     assert plan.after.spread == pytest.approx(plan.bound.spread)
     assert plan.blocked is None
     after = Fleet(
         fleet(a=[], b=[], c=[]).executors,
-        carried_out(fleet(a=[20, 2], b=[3], c=[1]).shards, plan.moves),
+        apply_moves(fleet(a=[20, 2], b=[3], c=[1]).shards, plan.moves),
     )
-    assert tuned(after).blocked == BlockedExecutor("a", BlockedReason.FLOOR)
+    assert plan_tuning(after).blocked == BlockedExecutor("a", BlockedReason.FLOOR)
 
 
 def test_a_dominant_shard_is_moved_away_from_many_where_that_takes_fewer_moves() -> None:
     # By itself 3.4 gains most for its price; in the end all but the dominant one would have to go.
     many = fleet(a=[18.0, 3.4, 1.5, *[0.5] * 10], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
-    plan = tuned(many)
-    assert moved(plan)[0] == ("a0", "a", "d")
+    plan = plan_tuning(many)
+    assert moves_of(plan)[0] == ("a0", "a", "d")
     assert len(plan.moves) <= 4
     few = fleet(a=[18.0, 3.4, 1.5], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
-    assert moved(tuned(few)) == [("a1", "a", "d"), ("a2", "a", "d")]
+    assert moves_of(plan_tuning(few)) == [("a1", "a", "d"), ("a2", "a", "d")]
 
 
 def test_a_heavy_shard_is_moved_if_all_the_lighter_ones_together_gain_less() -> None:
-    plan = tuned(fleet(a=[18.0, *[0.1] * 30], b=[1.0], c=[6.0], d=[6.0]))
-    assert moved(plan)[0] == ("a0", "a", "b")
+    plan = plan_tuning(fleet(a=[18.0, *[0.1] * 30], b=[1.0], c=[6.0], d=[6.0]))
+    assert moves_of(plan)[0] == ("a0", "a", "b")
 
 
 def test_load_follows_capacity() -> None:
@@ -387,46 +391,46 @@ def test_load_follows_capacity() -> None:
         (PlanExecutor("small", 1.0), PlanExecutor("large", 4.0)),
         {"small": [PlanShard(f"s{at}", 1.0) for at in range(10)], "large": []},
     )
-    plan = tuned(uneven, stop_gap=0.01, start_gap=0.01)
+    plan = plan_tuning(uneven, stop_gap=0.01, start_gap=0.01)
     assert len(plan.moves) == 8
     assert plan.after.spread == pytest.approx(0.0)
     assert plan.after.hottest_utilisation == 2.0
 
 
 def test_a_shard_too_big_for_a_small_executor_stays_even_if_the_potential_would_fall() -> None:
-    one = Fleet(
+    layout = Fleet(
         (PlanExecutor("large", 10.0), PlanExecutor("small", 1.0)),
         {"large": [PlanShard(f"s{at}", 2.5) for at in range(8)], "small": []},
     )
-    assert tuned(one).moves == ()
-    assert tuned(one).blocked == BlockedExecutor("large", BlockedReason.FLOOR)
+    assert plan_tuning(layout).moves == ()
+    assert plan_tuning(layout).blocked == BlockedExecutor("large", BlockedReason.FLOOR)
 
 
 def test_shards_of_equal_load_are_told_apart_by_key_whatever_order_they_come_in() -> None:
-    one = fleet(a=[1] * 9, b=[])
-    turned = Fleet(one.executors[::-1], {name: own[::-1] for name, own in one.shards.items()})
-    assert tuned(turned) == tuned(one)
-    assert len(tuned(one).moves) == 4
+    layout = fleet(a=[1] * 9, b=[])
+    turned = Fleet(layout.executors[::-1], {name: own[::-1] for name, own in layout.shards.items()})
+    assert plan_tuning(turned) == plan_tuning(layout)
+    assert len(plan_tuning(layout).moves) == 4
 
 
 def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
     # Between 10 and 4, moving 2 gains exactly as much as moving 4.
     pair = fleet(a=[2, 4, 4], b=[4])
     dear = with_shards(pair, "b", hold=ShardHold.PINNED)
-    assert tuned(dear).moves[0].load == 2.0
+    assert plan_tuning(dear).moves[0].load == 2.0
 
 
 def test_at_no_load_cost_the_larger_gain_wins_whatever_it_carries() -> None:
     # 0.9 gains a little more than 0.6 and carries half as much again.
-    one = fleet(a=[0.9, 0.59, 0.51], b=[0.4])
-    assert tuned(one, load_cost=0.0).moves[0].load == 0.9
-    assert tuned(one, load_cost=5.0).moves[0].load == 0.59
+    layout = fleet(a=[0.9, 0.59, 0.51], b=[0.4])
+    assert plan_tuning(layout, load_cost=0.0).moves[0].load == 0.9
+    assert plan_tuning(layout, load_cost=5.0).moves[0].load == 0.59
 
 
 def test_the_handoff_limit_defers_a_move_without_changing_the_plan() -> None:
     wide = fleet(a=[1.0] * 8, b=[1.0] * 8, c=[], d=[1.0, 1.0, 1.0, 1.0])
-    free = tuned(wide)
-    limited = tuned(wide, per_executor=1)
+    free = plan_tuning(wide)
+    limited = plan_tuning(wide, per_executor=1)
     everything = sorted((move.key, move.target) for move in (*limited.moves, *limited.held_back))
     assert everything == sorted((move.key, move.target) for move in free.moves)
     assert limited.held_back
@@ -436,50 +440,53 @@ def test_the_handoff_limit_defers_a_move_without_changing_the_plan() -> None:
 
 def test_handoffs_in_flight_count_towards_the_limit() -> None:
     busy = with_executor(fleet(a=[1.0] * 8, b=[]), "b", in_flight=3)
-    assert len(tuned(busy, per_executor=4).moves) == 1
-    full = tuned(busy, per_executor=3)
+    assert len(plan_tuning(busy, per_executor=4).moves) == 1
+    full = plan_tuning(busy, per_executor=3)
     assert full.moves == ()
     assert full.blocked == BlockedExecutor("a", BlockedReason.BUDGET)
 
 
 def test_a_swap_needs_two_free_handoff_slots_on_both_sides() -> None:
     big = fleet(a=[6, 5], b=[4, 3])
-    assert tuned(big, per_executor=1).moves == ()
-    assert len(tuned(big, per_executor=2).moves) == 2
+    assert plan_tuning(big, per_executor=1).moves == ()
+    assert len(plan_tuning(big, per_executor=2).moves) == 2
 
 
 def test_a_swap_takes_two_handoff_slots_of_both_sides() -> None:
     big = fleet(a=[7, 7, 7], b=[5, 5, 5], c=[5, 5, 5])
-    free = tuned(big)
+    free = plan_tuning(big)
     hands = [name for move in free.moves for name in (move.source, move.target)]
     assert hands.count("a") == 4
-    limited = tuned(big, per_executor=3)
+    limited = plan_tuning(big, per_executor=3)
     hands = [name for move in limited.moves for name in (move.source, move.target)]
     assert hands.count("a") == 2
 
 
 def test_a_later_step_that_counts_on_one_held_back_is_held_back_too() -> None:
     # `c` is filled past its share only on paper: what it would pass on is not there yet.
-    one = fleet(a=[4, 4, 4, 4, 4], b=[], c=[1, 1, 1])
-    limited = tuned(with_executor(one, "b", in_flight=1), per_executor=1, stop_gap=0.01)
-    shards: Shards = carried_out(one.shards, limited.moves)
+    layout = fleet(a=[4, 4, 4, 4, 4], b=[], c=[1, 1, 1])
+    limited = plan_tuning(with_executor(layout, "b", in_flight=1), per_executor=1, stop_gap=0.01)
+    shards: Shards = apply_moves(layout.shards, limited.moves)
     assert sum(shard.load for shard in shards["c"]) <= 20.0
 
 
 def test_a_twelfth_executor_that_joins_eleven_is_filled_no_faster_than_its_ramp() -> None:
     joined = fleet(**{name: [1.0] * 12 for name in "abcdefghijk"}, z=[])
-    by_count = tuned(joined, ramps={"z": RampAllowance(count=3)})
+    by_count = plan_tuning(joined, ramps={"z": RampAllowance(count=3)})
     assert len(by_count.moves) == 3
     assert len(by_count.held_back) == 8
-    by_load = tuned(joined, ramps={"z": RampAllowance(load=11.0 * 0.25)})
+    by_load = plan_tuning(joined, ramps={"z": RampAllowance(load=11.0 * 0.25)})
     assert sum(move.load for move in by_load.moves) == 2.0
     assert by_load.moves == by_count.moves[:2]
-    assert len(tuned(joined, ramps={"a": RampAllowance(count=0), "z": RampAllowance()}).moves) == 11
+    assert (
+        len(plan_tuning(joined, ramps={"a": RampAllowance(count=0), "z": RampAllowance()}).moves)
+        == 11
+    )
 
 
 def test_a_descent_whose_steps_are_all_held_back_ends() -> None:
     wide = with_executor(fleet(a=[1.0] * 400, b=[]), "b", in_flight=1)
-    plan = tuned(wide, per_executor=1, budget=5)
+    plan = plan_tuning(wide, per_executor=1, budget=5)
     assert plan.moves == ()
     assert len(plan.held_back) == 20
     assert plan.stop is StopReason.BUDGET
@@ -487,9 +494,9 @@ def test_a_descent_whose_steps_are_all_held_back_ends() -> None:
 
 def test_an_executor_without_a_step_is_tried_again_when_the_cold_ones_have_changed() -> None:
     # `a` may not use any of the first `cold` targets; once they are warm, others are coldest.
-    one = fleet(a=[5, 2, 2, 2], b=[4, 2, 2, 2], c=[1], d=[2])
-    own = [replace(shard, banned=frozenset("c")) for shard in one.shards["a"]]
-    plan = tuned(Fleet(one.executors, {**one.shards, "a": own}), cold=1)
+    layout = fleet(a=[5, 2, 2, 2], b=[4, 2, 2, 2], c=[1], d=[2])
+    own = [replace(shard, banned=frozenset("c")) for shard in layout.shards["a"]]
+    plan = plan_tuning(Fleet(layout.executors, {**layout.shards, "a": own}), cold=1)
     assert plan.moves[0].source == "b"
     assert "a" in {move.source for move in plan.moves}
 
@@ -497,20 +504,22 @@ def test_an_executor_without_a_step_is_tried_again_when_the_cold_ones_have_chang
 @pytest.mark.parametrize("gap", [1e-9, 0.1])
 @pytest.mark.parametrize("load", [1e-300, 5e-324, 1e15])
 def test_loads_at_the_ends_of_the_scale_do_no_harm(load: float, gap: float) -> None:
-    plan = tuned(fleet(a=[load, load, load, load], b=[]), start_gap=gap, stop_gap=gap)
+    plan = plan_tuning(fleet(a=[load, load, load, load], b=[]), start_gap=gap, stop_gap=gap)
     assert len(plan.moves) <= 2
 
 
 FLIGHTS, NPM, MERGIFY = "flights_routes_week.csv.gz", "npm_packages_2000.csv.gz", "mergify_like.csv"
 
 
-def run(one: Fleet, start_gap: float, stop_gap: float, **options: object) -> tuple[Plan, int]:
+def run_passes(
+    layout: Fleet, start_gap: float, stop_gap: float, **options: object
+) -> tuple[Plan, int]:
     """Passes at 1 % of the shards until one makes no move: the last plan, and moves in all."""
-    count = sum(map(len, one.shards.values()))
-    shards, total = one.shards, 0
+    count = sum(map(len, layout.shards.values()))
+    shards, total = layout.shards, 0
     for _ in range(200):
-        plan = tuned(
-            Fleet(one.executors, shards),
+        plan = plan_tuning(
+            Fleet(layout.executors, shards),
             start_gap=start_gap,
             stop_gap=stop_gap,
             budget=max(2, -(-count // 100)),
@@ -519,7 +528,7 @@ def run(one: Fleet, start_gap: float, stop_gap: float, **options: object) -> tup
         if not plan.moves:
             return plan, total
         total += len(plan.moves)
-        shards = carried_out(shards, plan.moves)
+        shards = apply_moves(shards, plan.moves)
     raise AssertionError("never came to rest")
 
 
@@ -530,7 +539,7 @@ def test_from_hashing_real_loads_end_within_one_percent_and_half_a_point_of_the_
     name: str, executors: int
 ) -> None:
     gap = (2 * 2e-5) ** 0.5
-    plan, _ = run(hashed(snapshot(name), executors), gap, gap)
+    plan, _ = run_passes(hashed(snapshot(name), executors), gap, gap)
     assert plan.before.spread <= plan.bound.spread * 1.01 + 0.005
 
 
@@ -541,7 +550,7 @@ def test_from_hashing_real_loads_end_within_one_percent_and_half_a_point_of_the_
 def test_the_default_gaps_come_close_in_few_moves(
     name: str, executors: int, most_excess: float, most_moves: int
 ) -> None:
-    plan, moves = run(hashed(snapshot(name), executors), 0.2, 0.1)
+    plan, moves = run_passes(hashed(snapshot(name), executors), 0.2, 0.1)
     assert plan.before.spread <= plan.bound.spread + most_excess
     assert moves <= most_moves
 
@@ -552,23 +561,23 @@ MERGIFY_BY_PROCESSES = {8: (185, 71), 9: (124, 63), 10: (109, 57), 12: (111, 49)
 
 @pytest.mark.parametrize("processes", MERGIFY_BY_PROCESSES)
 def test_the_rebuilt_tenants_reach_the_quiet_mark_or_the_bound(processes: int) -> None:
-    one = hashed(snapshot(MERGIFY), processes)
+    layout = hashed(snapshot(MERGIFY), processes)
     hashed_worst, best = MERGIFY_BY_PROCESSES[processes]
     gap = (2 * 1e-3) ** 0.5
-    plan, _ = run(one, gap, gap)
-    quiet, moves = run(one, gap, gap, quiet_mark=65.0)
+    plan, _ = run_passes(layout, gap, gap)
+    quiet, moves = run_passes(layout, gap, gap, quiet_mark=65.0)
     assert round(plan.bound.max) == best
     assert plan.before.hottest_utilisation <= plan.bound.max * 1.03
     assert quiet.before.hottest_utilisation <= max(65.0, plan.bound.max * 1.03)
     assert moves <= 15
-    start = tuned(one, budget=0)
+    start = plan_tuning(layout, budget=0)
     assert round(start.before.hottest_utilisation) == hashed_worst
 
 
 def test_a_tighter_budget_comes_to_the_same_quality() -> None:
-    one = hashed(snapshot(FLIGHTS), 10)
-    slow, _ = run(one, 0.05, 0.05)
-    fast = tuned(one, start_gap=0.05, stop_gap=0.05, budget=1000)
+    layout = hashed(snapshot(FLIGHTS), 10)
+    slow, _ = run_passes(layout, 0.05, 0.05)
+    fast = plan_tuning(layout, start_gap=0.05, stop_gap=0.05, budget=1000)
     assert abs(slow.before.spread - fast.after.spread) < 0.01
 
 
@@ -577,5 +586,7 @@ def test_static_hashing_reads_the_digest_as_a_big_endian_integer() -> None:
         ["mail", "orders"], ["c", "b", "a"]
     )
     loads = snapshot(MERGIFY)
-    worst = [tuned(hashed(loads, n), budget=0).before.hottest_utilisation for n in range(8, 17)]
-    assert [round(one) for one in worst] == [185, 124, 109, 129, 111, 84, 83, 100, 139]
+    worst = [
+        plan_tuning(hashed(loads, n), budget=0).before.hottest_utilisation for n in range(8, 17)
+    ]
+    assert [round(value) for value in worst] == [185, 124, 109, 129, 111, 84, 83, 100, 139]

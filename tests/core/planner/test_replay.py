@@ -38,7 +38,7 @@ def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
     """Mean excess of the hottest executor over the best possible, and moves in all."""
     series = flights()
     where = hash_place(series, EXECUTORS)
-    book = LoadTracker(horizon_h, 1.0)
+    tracker = LoadTracker(horizon_h, 1.0)
     executors = [PlanExecutor(executor) for executor in EXECUTORS]
     moved_at: dict[str, int] = {}
     window = dict.fromkeys(series, 0.0)
@@ -49,7 +49,7 @@ def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
             owned[where[key]][key] = loads[hour]
             window[key] += loads[hour] - (loads[hour - WINDOW] if hour >= WINDOW else 0.0)
         for executor, loads_now in owned.items():
-            book.record_loads(executor, loads_now, loads_now.keys(), float(hour))
+            tracker.record_loads(executor, loads_now, loads_now.keys(), float(hour))
         if hour >= WINDOW:
             on = dict.fromkeys(EXECUTORS, 0.0)
             for key, load in window.items():
@@ -58,10 +58,10 @@ def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
         if not is_balanced:
             continue
         shards: dict[str, list[PlanShard]] = {executor: [] for executor in EXECUTORS}
-        for key, load in book.means().items():
+        for key, load in tracker.means().items():
             is_resting = hour - moved_at.get(key, -COOLDOWN_H) < COOLDOWN_H
             hold = ShardHold.COOLDOWN if is_resting else None
-            if not book.is_settled(key, WINDOW):
+            if not tracker.is_settled(key, WINDOW):
                 hold = ShardHold.UNMEASURED
             shards[where[key]].append(PlanShard(key, load, hold))
         plan = tune(executors, shards, start_gap=0.2, stop_gap=0.1, budget=3)
@@ -99,7 +99,7 @@ def test_loads_that_swing_about_their_mean_are_settled_once_and_then_left_alone(
     keys = [f"s{at}" for at in range(len(loads))]
     where = {key: names[at % executors] for at, key in enumerate(keys)}
     horizon, cooldown = 4.0 * period, float(period)  # a quarter of the horizon, as by default
-    book = LoadTracker(horizon, 1.0)
+    tracker = LoadTracker(horizon, 1.0)
     moved_at: dict[str, list[int]] = {key: [] for key in keys}
     steps = 30 * period
     for step in range(steps):
@@ -108,11 +108,11 @@ def test_loads_that_swing_about_their_mean_are_settled_once_and_then_left_alone(
             up = (step + begin) % period < (period + 1) // 2
             report[where[key]][key] = load * (1.0 + (amplitude if up else -amplitude))
         for name, held in report.items():
-            book.record_loads(name, held, held.keys(), float(step))
+            tracker.record_loads(name, held, held.keys(), float(step))
         shards: dict[str, list[PlanShard]] = {name: [] for name in names}
         for key in keys:
             rests = any(step - at < cooldown for at in moved_at[key][-1:])
-            load = book.smoothed(key) or 0.0
+            load = tracker.smoothed(key) or 0.0
             shards[where[key]].append(PlanShard(key, load, ShardHold.COOLDOWN if rests else None))
         if step >= 2 * period:  # as a new leader, it listens first
             plan = tune(

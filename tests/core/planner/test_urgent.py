@@ -15,7 +15,7 @@ from coordinator.core.planner import (
     StopReason,
     plan_pass,
 )
-from tests.core.planner.fleets import Fleet, carried_out, fleet, fleets, steps_of, utilisations
+from tests.core.planner.fleets import Fleet, apply_moves, fleet, fleets, steps_of, utilisations
 
 SOME = settings(max_examples=100, deadline=None)
 GAPS = st.sampled_from([0.0, 0.1])
@@ -33,17 +33,20 @@ def converged(start, **changes):
         moves = plan(start, start_gap=0.0, **changes).moves
         if not moves:
             return start
-        start = Fleet(start.executors, carried_out(start.shards, moves))
+        start = Fleet(start.executors, apply_moves(start.shards, moves))
     pytest.fail(f"still moving: {moves}")
 
 
 def with_executors(start, names, **changes):
-    executors = (replace(one, **changes) if one.name in names else one for one in start.executors)
+    executors = (
+        replace(executor, **changes) if executor.name in names else executor
+        for executor in start.executors
+    )
     return Fleet(tuple(executors), start.shards)
 
 
 def with_shards(start, name, **changes):
-    changed = [replace(one, **changes) for one in start.shards[name]]
+    changed = [replace(shard, **changes) for shard in start.shards[name]]
     return Fleet(start.executors, start.shards | {name: changed})
 
 
@@ -54,8 +57,8 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
     moves = plan(
         start, start_gap=gap, stop_gap=gap, budget=budget, per_executor=limit, ramps=ramps
     ).moves
-    executors = {one.name: one for one in start.executors}
-    by_key = {one.key: one for own in start.shards.values() for one in own}
+    executors = {executor.name: executor for executor in start.executors}
+    by_key = {shard.key: shard for own in start.shards.values() for shard in own}
     assert len({move.key for move in moves}) == len(moves) <= budget
     assert sum(move.target == "d" for move in moves) <= 1
     for name, count in Counter(end for m in moves for end in (m.source, m.target)).items():
@@ -68,7 +71,7 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
     shards = start.shards
     for step in steps_of(moves):
         hottest = max(utilisations(shards, start.executors))
-        shards = carried_out(shards, step)
+        shards = apply_moves(shards, step)
         assert max(utilisations(shards, start.executors)) <= hottest * (1 + 1e-9)
 
 
@@ -77,7 +80,7 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
 def test_repeated_plans_converge(start, gap, budget, limit):
     start = with_executors(start, start.shards, in_flight=0)  # handoffs complete between plans
     end = converged(start, stop_gap=gap, budget=budget, per_executor=limit)
-    before, after = (max(utilisations(one.shards, one.executors)) for one in (start, end))
+    before, after = (max(utilisations(layout.shards, layout.executors)) for layout in (start, end))
     assert after <= before * (1 + 1e-9)
 
 

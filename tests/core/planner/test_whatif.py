@@ -38,8 +38,8 @@ from tests.core.planner.fleets import Fleet, fleet, fleets, hashed, snapshot, wa
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100)
 
 
-def scenario_of(one: Fleet) -> Scenario:
-    return Scenario(one.executors, Holdings.of(one.shards))
+def scenario_of(layout: Fleet) -> Scenario:
+    return Scenario(layout.executors, Holdings.of(layout.shards))
 
 
 def keys_of(scenario: Scenario) -> list[str]:
@@ -73,9 +73,11 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
 
 
 def test_a_smaller_fleet_loses_those_that_hold_least_and_all_that_are_on_their_way_out() -> None:
-    one = fleet(a=[5], b=[1], c=[4], d=[9])
-    closed = tuple(PlanExecutor("d", is_open=False) if s.name == "d" else s for s in one.executors)
-    changed = resized(Scenario(closed, Holdings.of(one.shards)), 2)
+    layout = fleet(a=[5], b=[1], c=[4], d=[9])
+    closed = tuple(
+        PlanExecutor("d", is_open=False) if s.name == "d" else s for s in layout.executors
+    )
+    changed = resized(Scenario(closed, Holdings.of(layout.shards)), 2)
     # What lay on d is on b, which thereby holds more than c.
     assert [spec.name for spec in changed.executors] == ["a", "b"]
 
@@ -107,16 +109,20 @@ def test_what_holds_a_shard_for_a_while_does_not_matter_and_a_pin_does() -> None
 
 
 def test_the_table_answers_would_eight_have_been_enough() -> None:
-    one = hashed(snapshot("mergify_like.csv"), 12)
-    table = {row.executors: row for row in simulate_sizes(scenario_of(one), range(8, 13), OPTIONS)}
+    layout = hashed(snapshot("mergify_like.csv"), 12)
+    table = {
+        row.executors: row for row in simulate_sizes(scenario_of(layout), range(8, 13), OPTIONS)
+    }
     for executors, row in table.items():
         after = row.plan.after
-        assert after.mean == pytest.approx(one.executors and scenario_of(one).load / executors)
+        assert after.mean == pytest.approx(
+            layout.executors and scenario_of(layout).load / executors
+        )
         assert row.plan.bound.max <= after.hottest_utilisation + 1e-9
         assert after.hottest_utilisation < row.hash_baseline.modulo.hottest_utilisation
     assert table[12].displaced == 0
     assert table[8].displaced > 0
-    needed = executors_needed(scenario_of(one), 75.0)
+    needed = executors_needed(scenario_of(layout), 75.0)
     assert needed is not None
     assert needed <= 8
     assert table[8].plan.after.hottest_utilisation <= 80.0
@@ -138,11 +144,11 @@ def test_so_many_executors_are_needed_and_one_less_is_never_enough(
 
 def test_a_scenario_result_is_the_planners_own_plan() -> None:
     scenario = scenario_of(fleet(a=[3, 2, 2], b=[1]))
-    found = simulate_scenario(scenario, without_limits(OPTIONS, scenario.shards))
-    assert found.plan == plan_pass(
+    result = simulate_scenario(scenario, without_limits(OPTIONS, scenario.shards))
+    assert result.plan == plan_pass(
         scenario.executors, scenario.holdings, without_limits(OPTIONS, scenario.shards)
     )
-    assert found.executors == 2
+    assert result.executors == 2
 
 
 # -- rejections
@@ -250,17 +256,17 @@ def test_without_load_or_room_there_is_nothing_to_reject() -> None:
     assert list_rejections(closed, holdings, OPTIONS, plan_pass(closed, holdings, OPTIONS)) == []
     idle = (PlanExecutor("a"), PlanExecutor("b"))
     still = Holdings({"b": ShardLoads.of(["s"], [0.0])})
-    found = list_rejections(idle, still, OPTIONS, plan_pass(idle, still, OPTIONS))
-    assert [one.rule for one in found] == [RejectionRule.NOT_COLDER]
-    assert found[0].worth == 0.0
+    rejections = list_rejections(idle, still, OPTIONS, plan_pass(idle, still, OPTIONS))
+    assert [rejection.rule for rejection in rejections] == [RejectionRule.NOT_COLDER]
+    assert rejections[0].worth == 0.0
 
 
 def test_alone_a_hot_executor_has_nobody_to_give_to() -> None:
-    one = fleet(a=[3, 1])
-    holdings = Holdings.of(one.shards)
+    layout = fleet(a=[3, 1])
+    holdings = Holdings.of(layout.shards)
     assert (
         list_rejections(
-            one.executors, holdings, OPTIONS, plan_pass(one.executors, holdings, OPTIONS)
+            layout.executors, holdings, OPTIONS, plan_pass(layout.executors, holdings, OPTIONS)
         )
         == []
     )
@@ -271,10 +277,10 @@ def test_what_a_plan_passed_over_is_bounded_and_never_what_it_moves(one: Fleet) 
     holdings = Holdings.of(one.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=3, per_executor=1)
     plan = plan_pass(one.executors, holdings, options)
-    found = list_rejections(one.executors, holdings, options, plan)
-    assert len(found) <= REJECTED_MAX
-    assert not {move.key for move in plan.moves} & {verdict.key for verdict in found}
-    for verdict in found:
+    rejections = list_rejections(one.executors, holdings, options, plan)
+    assert len(rejections) <= REJECTED_MAX
+    assert not {move.key for move in plan.moves} & {verdict.key for verdict in rejections}
+    for verdict in rejections:
         assert verdict.source != verdict.target
         if verdict.rule is RejectionRule.OUTSCORED:
             assert verdict.worth > 1.0
@@ -283,12 +289,12 @@ def test_what_a_plan_passed_over_is_bounded_and_never_what_it_moves(one: Fleet) 
 
 
 def test_what_is_held_back_is_reported_as_a_limit() -> None:
-    one = fleet(a=[3, 3, 3, 3], b=[], c=[])
-    holdings = Holdings.of(one.shards)
+    layout = fleet(a=[3, 3, 3, 3], b=[], c=[])
+    holdings = Holdings.of(layout.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=9, per_executor=1)
-    plan = plan_pass(one.executors, holdings, options)
+    plan = plan_pass(layout.executors, holdings, options)
     assert RejectionRule.LIMIT in {
-        verdict.rule for verdict in list_rejections(one.executors, holdings, options, plan)
+        verdict.rule for verdict in list_rejections(layout.executors, holdings, options, plan)
     }
 
 
@@ -298,15 +304,15 @@ def test_what_is_held_back_is_reported_as_a_limit() -> None:
 def test_the_hash_baseline_is_the_routers_own_hash_and_a_ring_lies_between() -> None:
     loads = snapshot("mergify_like.csv")
     names = [f"e{at}" for at in range(10)]
-    found = compute_hash_baseline(
+    result = compute_hash_baseline(
         [ShardLoads.of(list(loads), list(loads.values()))], dict.fromkeys(names, 1.0)
     )
     by_hash = dict.fromkeys(names, 0.0)
     for key, executor in hash_place(loads, names).items():
         by_hash[executor] += loads[key]
-    assert found.modulo.hottest_utilisation == pytest.approx(max(by_hash.values()))
-    assert found.ring.total == found.modulo.total == pytest.approx(sum(loads.values()))
-    assert found.ring != found.modulo
+    assert result.modulo.hottest_utilisation == pytest.approx(max(by_hash.values()))
+    assert result.ring.total == result.modulo.total == pytest.approx(sum(loads.values()))
+    assert result.ring != result.modulo
 
 
 def test_a_ring_keeps_most_shards_when_one_executor_comes() -> None:
@@ -340,11 +346,11 @@ def test_a_ring_has_no_end() -> None:
     for key in keys:
         at = bisect_right([mark for mark, _ in points], blake2s(key.encode()).digest())
         shares[points[at % len(points)][1]] += 1
-    found = compute_hash_baseline(
+    result = compute_hash_baseline(
         [ShardLoads.of(keys, [1.0] * len(keys))], dict.fromkeys("ab", 1.0)
     ).ring
-    assert found.hottest_utilisation == max(shares.values())
-    assert found.coldest_utilisation == min(shares.values())
+    assert result.hottest_utilisation == max(shares.values())
+    assert result.coldest_utilisation == min(shares.values())
 
 
 def test_without_executors_there_is_nothing_to_hash_to() -> None:

@@ -14,26 +14,26 @@ from coordinator.core.planner import BlockedReason, Move, MoveReason, RejectionR
 from coordinator.core.queries.explain import EVENTS_MAX, TARGETS_MAX, Explanation, explain
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import NS, drain, move, park, pin, retire, set_policy
-from tests.core.controller_world import World, quick, settled
-from tests.core.tracking.test_decisions import skewed
+from tests.core.controller_world import World, quick_policy, settled
+from tests.core.tracking.test_decisions import skewed_world
 
 
 def soft_state_of(world: World) -> SoftState:
     assert world.controller is not None
-    return world.controller.soft_state(world.space, world.now)
+    return world.controller.soft_state(world.namespace, world.now)
 
 
 def explanation_of(world: World, key: str) -> Explanation:
-    shard = world.space.shards[key]
-    return explain(world.space, soft_state_of(world), shard, world.now, round(world.now * 1000))
+    shard = world.namespace.shards[key]
+    return explain(world.namespace, soft_state_of(world), shard, world.now, round(world.now * 1000))
 
 
 def owner_of(world: World, key: str) -> str:
-    return world.space.shards[key].executor or ""
+    return world.namespace.shards[key].executor or ""
 
 
-def calm(executors: int = 3, shards: int = 12) -> World:
-    return settled(World(executors, shards, policy=quick(Policy())))
+def settled_world(executors: int = 3, shards: int = 12) -> World:
+    return settled(World(executors, shards, policy=quick_policy(Policy())))
 
 
 def test_every_rule_reason_stop_and_cause_has_a_message() -> None:
@@ -53,13 +53,13 @@ def test_swaps_and_idle_shards_are_explained() -> None:
 
 
 def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
-    world = skewed()
-    began = world.now
+    world = skewed_world()
+    started_at = world.now
     world.run(60)
-    moved = set(world.moved(began))
+    moved = set(world.moved(started_at))
     assert moved
     for key in moved:
-        shard = world.space.shards[key]
+        shard = world.namespace.shards[key]
         if shard.state is not ShardState.OWNED or shard.cause is not Cause.BALANCE:
             continue
         explanation = explanation_of(world, key)
@@ -72,8 +72,8 @@ def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
 
 
 def test_a_new_leader_explains_the_moves_of_the_former_one_by_their_events() -> None:
-    world = skewed().run(60)
-    key = next(k for k, s in world.space.shards.items() if s.cause is Cause.BALANCE)
+    world = skewed_world().run(60)
+    key = next(k for k, s in world.namespace.shards.items() if s.cause is Cause.BALANCE)
     world.elect()
     world.run(1.0)
     explanation = explanation_of(world, key)
@@ -83,38 +83,38 @@ def test_a_new_leader_explains_the_moves_of_the_former_one_by_their_events() -> 
 
 
 def test_a_shard_that_was_moved_cools_down_and_says_for_how_long() -> None:
-    def rested(one: World) -> list[str]:
-        until = soft_state_of(one).balancer.cooldown_until
-        return [k for k, at in until.items() if at > one.now and k not in one.space.in_flight]
+    def past_cooldown(w: World) -> list[str]:
+        until = soft_state_of(w).balancer.cooldown_until
+        return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
 
-    world = skewed()
-    world.run_until(lambda one: bool(rested(one)), 60.0)
-    cooling = rested(world)
+    world = skewed_world()
+    world.run_until(lambda w: bool(past_cooldown(w)), 60.0)
+    cooling = past_cooldown(world)
     assert "is in cooldown for" in explanation_of(world, cooling[0]).stays
 
 
 def test_a_level_fleet_says_of_each_shard_why_it_is_on_none_of_the_others() -> None:
-    world = calm(4, 12).run(30)
+    world = settled_world(4, 12).run(30)
     explanation = explanation_of(world, "0")
-    assert {one.executor for one in explanation.elsewhere} == set(world.counts) - {
-        world.space.shards["0"].executor
+    assert {item.executor for item in explanation.elsewhere} == set(world.counts) - {
+        world.namespace.shards["0"].executor
     }
-    assert all(one.words for one in explanation.elsewhere)
+    assert all(item.words for item in explanation.elsewhere)
     assert "its best move was rejected" in explanation.stays
 
 
 def test_of_many_executors_only_the_coldest_are_listed() -> None:
-    world = calm(TARGETS_MAX + 4, 40).run(30)
+    world = settled_world(TARGETS_MAX + 4, 40).run(30)
     assert len(explanation_of(world, "0").elsewhere) == TARGETS_MAX
 
 
 def test_an_operators_move_is_explained_by_the_operator() -> None:
-    world = calm()
-    source = world.space.shards["0"].executor
+    world = settled_world()
+    source = world.namespace.shards["0"].executor
     target = next(name for name in world.counts if name != source)
-    world.order(replace(move("0", target), reason="it is too loud there"))
+    world.apply_command(replace(move("0", target), reason="it is too loud there"))
     assert explanation_of(world, "0").stays == f"it is moving to {target}, for operator"
-    world.run_until(lambda one: one.space.shards["0"].executor == target, 10.0)
+    world.run_until(lambda w: w.namespace.shards["0"].executor == target, 10.0)
     explanation = explanation_of(world, "0")
     assert explanation.here == f"an operator moved it here from {source}: it is too loud there"
     assert len(explanation.events) <= EVENTS_MAX
@@ -122,31 +122,31 @@ def test_an_operators_move_is_explained_by_the_operator() -> None:
 
 
 def test_pins_parks_drains_and_losses_are_explained() -> None:
-    world = calm()
-    owner = world.space.shards["0"].executor or ""
-    world.order(pin("0", owner))
+    world = settled_world()
+    owner = world.namespace.shards["0"].executor or ""
+    world.apply_command(pin("0", owner))
     assert "pinned" in explanation_of(world, "0").stays
-    other = next(key for key in world.space.owned(owner) if key != "0")
-    world.order(park(other))
+    other = next(key for key in world.namespace.owned(owner) if key != "0")
+    world.apply_command(park(other))
     assert "undrains" in explanation_of(world, other).stays
     world.run(10)
     assert explanation_of(world, other).here.startswith("it is parked")
-    third = next(key for key in world.space.owned(owner) if key != "0")
-    world.order(drain(owner))
+    third = next(key for key in world.namespace.owned(owner) if key != "0")
+    world.apply_command(drain(owner))
     assert (
         explanation_of(world, third).stays
         == f"{owner} is draining or leaving, so the shard will be moved"
     )
     world.run(20)
-    here, now = explanation_of(world, third).here, world.space.shards[third].executor
+    here, now = explanation_of(world, third).here, world.namespace.shards[third].executor
     assert f"because {owner} was drained" in here
     assert here.endswith(f"{now} was the least loaded available executor")
 
 
 def test_a_drain_is_explained_with_the_reason_of_who_ordered_it_also_when_it_is_long() -> None:
-    world = calm()
-    owner = world.space.shards["0"].executor or ""
-    world.order(replace(drain(owner), reason="kernel " * 100))
+    world = settled_world()
+    owner = world.namespace.shards["0"].executor or ""
+    world.apply_command(replace(drain(owner), reason="kernel " * 100))
     world.run(20)
     here = explanation_of(world, "0").here
     assert f"because {owner} was drained: kernel kernel" in here
@@ -154,10 +154,10 @@ def test_a_drain_is_explained_with_the_reason_of_who_ordered_it_also_when_it_is_
 
 
 def test_a_shard_that_was_brought_to_its_pin_says_where_it_was() -> None:
-    world = calm()
-    source = world.space.shards["0"].executor or ""
+    world = settled_world()
+    source = world.namespace.shards["0"].executor or ""
     target = next(name for name in world.counts if name != source)
-    world.order(pin("0", target))
+    world.apply_command(pin("0", target))
     world.run(10)
     assert explanation_of(world, "0").here == (
         f"it was moved to the executor that it is pinned to: it was on {source}"
@@ -165,63 +165,69 @@ def test_a_shard_that_was_brought_to_its_pin_says_where_it_was() -> None:
 
 
 def test_a_shard_that_was_placed_by_its_name_says_so() -> None:
-    by_name = replace(quick(Policy()), initial_placement=InitialPlacement.HASH)
+    by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
     world = settled(World(3, 12, policy=by_name))
-    owner = world.space.shards["0"].executor
+    owner = world.namespace.shards["0"].executor
     assert explanation_of(world, "0").here == f"it had no owner, and its key hashes to {owner}"
 
 
 def test_a_lost_executors_shards_say_so() -> None:
-    world = calm()
-    mine = list(world.space.owned("e1"))
+    world = settled_world()
+    owned = list(world.namespace.owned("e1"))
     world.members["e1"].die(world.now)
     world.run(30)
-    assert "e1 was lost" in explanation_of(world, mine[0]).here
+    assert "e1 was lost" in explanation_of(world, owned[0]).here
 
 
 def test_a_lost_executor_stays_in_the_history_of_its_shards_wherever_they_go_on_to() -> None:
-    world = calm()
-    mine = sorted(world.space.owned("e1"))
+    world = settled_world()
+    owned = sorted(world.namespace.owned("e1"))
     world.members["e1"].die(world.now)
-    world.run_until(lambda one: not one.space.owned("e1"), 30.0)
-    for key in mine:
-        heir = world.space.shards[key].executor or ""
+    world.run_until(lambda w: not w.namespace.owned("e1"), 30.0)
+    for key in owned:
+        heir = world.namespace.shards[key].executor or ""
         target = next(name for name in ("e2", "e3") if name != heir)
-        world.order(move(key, target))
-        world.run_until(lambda one, key=key, to=target: one.space.shards[key].executor == to, 10.0)
+        world.apply_command(move(key, target))
+        world.run_until(lambda w, key=key, to=target: w.namespace.shards[key].executor == to, 10.0)
         (end,) = (
-            one for one in explanation_of(world, key).events if one.kind is EventKind.EXECUTOR_LOST
+            event
+            for event in explanation_of(world, key).events
+            if event.kind is EventKind.EXECUTOR_LOST
         )
         assert (end.shard, end.executor, end.target) == (key, "e1", heir)
         assert end.detail == "e1 was lost: its lease expired"
-    other = next(key for key in world.space.shards if key not in mine)
-    assert EventKind.EXECUTOR_LOST not in {one.kind for one in explanation_of(world, other).events}
+    other = next(key for key in world.namespace.shards if key not in owned)
+    assert EventKind.EXECUTOR_LOST not in {
+        event.kind for event in explanation_of(world, other).events
+    }
 
 
 def test_an_executor_that_ended_without_a_shard_is_none_of_its_history() -> None:
-    world = calm()
+    world = settled_world()
     source = owner_of(world, "0")
     target = next(name for name in world.counts if name != source)
-    world.order(move("0", target))
-    world.run_until(lambda one: owner_of(one, "0") == target, 10.0)
+    world.apply_command(move("0", target))
+    world.run_until(lambda w: owner_of(w, "0") == target, 10.0)
     world.members[source].die(world.now)
-    world.run_until(lambda one: not one.space.owned(source), 30.0)
-    assert EventKind.EXECUTOR_LOST not in {one.kind for one in explanation_of(world, "0").events}
+    world.run_until(lambda w: not w.namespace.owned(source), 30.0)
+    assert EventKind.EXECUTOR_LOST not in {
+        event.kind for event in explanation_of(world, "0").events
+    }
 
 
 def test_a_paused_balancer_is_the_reason_why_nothing_moves() -> None:
-    world = calm().run(10)
-    world.order(c.PauseBalancer(namespace=NS, reason="exam", by="ops", at_ms=0))
+    world = settled_world().run(10)
+    world.apply_command(c.PauseBalancer(namespace=NS, reason="exam", by="ops", at_ms=0))
     assert explanation_of(world, "0").stays == f"balancing is skipped: {messages.SKIPS['paused']}"
 
 
 def test_alone_a_shard_has_nowhere_to_go() -> None:
-    world = calm(1, 3).run(20)
+    world = settled_world(1, 3).run(20)
     assert explanation_of(world, "0").stays == "no other executor can receive it"
 
 
 def test_a_vacant_shard_says_that_its_start_failed() -> None:
-    world = World(1, 1, policy=quick(Policy()))
+    world = World(1, 1, policy=quick_policy(Policy()))
     [(name, member)] = world.members.items()
     member.fails_on.add("0")
     explanation = explanation_of(world.run(30), "0")
@@ -230,50 +236,52 @@ def test_a_vacant_shard_says_that_its_start_failed() -> None:
 
 
 def test_a_shard_without_an_owner_waits_and_one_that_is_kept_says_for_whom() -> None:
-    world = World(0, 2, policy=quick(Policy())).run(2)
+    world = World(0, 2, policy=quick_policy(Policy())).run(2)
     assert explanation_of(world, "0").here == "it is waiting to be assigned"
     assert (
         explanation_of(world, "0").stays
         == "it will be assigned as soon as an executor is available"
     )
-    kept = calm(2, 4)
-    mine = list(kept.space.owned("e1"))
-    kept.members["e1"].say_leaving(20)
-    kept.run(1)
-    assert kept.space.executors["e1"].profile.status is ExecutorStatus.LEAVING
-    kept.leave("e1")
-    assert explanation_of(kept, mine[0]).here.startswith(
+    calm_world = settled_world(2, 4)
+    owned = list(calm_world.namespace.owned("e1"))
+    calm_world.members["e1"].announce_leaving(20)
+    calm_world.run(1)
+    assert calm_world.namespace.executors["e1"].profile.status is ExecutorStatus.LEAVING
+    calm_world.leave("e1")
+    assert explanation_of(calm_world, owned[0]).here.startswith(
         "e1 is restarting, and the shard is reserved"
     )
 
 
 def test_a_shard_that_is_to_be_forgotten_says_so() -> None:
-    world = settled(World(2, 4, policy=quick(Policy()), kind=NamespaceKind.OPEN))
-    world.order(retire("0"))
+    world = settled(World(2, 4, policy=quick_policy(Policy()), kind=NamespaceKind.OPEN))
+    world.apply_command(retire("0"))
     assert explanation_of(world, "0").stays == "it will be deleted when its owner has stopped it"
 
 
 def test_an_unmeasured_shard_is_explained() -> None:
-    world = settled(World(2, 4, policy=quick(Policy()), load=lambda _: None)).run(10)
-    world.order(set_policy(quick(by=BalanceBy.LOAD)))
-    assert {one.rule for one in explanation_of(world, "0").elsewhere} == {RejectionRule.UNMEASURED}
+    world = settled(World(2, 4, policy=quick_policy(Policy()), load=lambda _: None)).run(10)
+    world.apply_command(set_policy(quick_policy(by=BalanceBy.LOAD)))
+    assert {item.rule for item in explanation_of(world, "0").elsewhere} == {
+        RejectionRule.UNMEASURED
+    }
 
 
-# -- a whole story -----------------------------------------------------------------------------
+# A whole story.
 
 
 def test_each_shard_of_a_fleet_that_lives_through_everything_says_why_it_is_where_it_is() -> None:
     """Placed by name, balanced, drained, a host lost, one restarted: as in the demo."""
-    by_name = replace(quick(Policy()), initial_placement=InitialPlacement.HASH)
+    by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
     world = settled(World(5, 60, policy=by_name, load=lambda key: 1.0 + int(key) % 7))
     world.run(40)
-    world.order(drain("e1"))
+    world.apply_command(drain("e1"))
     world.run(20)
     world.members["e2"].die(world.now)
     world.run(30)
     world.members["e3"].restart(is_proven_dead=True)
     world.run(20)
-    heard = {
+    expected = {
         Cause.PLACED: "its key hashes to",
         Cause.BALANCE: "to balance the load",
         Cause.DRAIN: "e1 was drained",
@@ -281,11 +289,11 @@ def test_each_shard_of_a_fleet_that_lives_through_everything_says_why_it_is_wher
         Cause.RESTART: "restarted and got its shards back",
     }
     seen = set()
-    for key, shard in world.space.shards.items():
+    for key, shard in world.namespace.shards.items():
         explanation = explanation_of(world, key)
         seen.add(shard.cause)
         is_left = shard.cause is Cause.PLACED and shard.previous is not None
-        assert ("without an owner by" if is_left else heard[shard.cause]) in explanation.here
+        assert ("without an owner by" if is_left else expected[shard.cause]) in explanation.here
         assert explanation.stays
         assert explanation.elsewhere
         if shard.cause is Cause.BALANCE:
@@ -297,4 +305,4 @@ def test_each_shard_of_a_fleet_that_lives_through_everything_says_why_it_is_wher
 def test_assignment_starts_at_the_announced_time(is_recovering, wait_s):
     world = World(2, 4, is_recovering=is_recovering).run(1.5)
     assert explanation_of(world, "0").stays == f"assignment starts in {wait_s} s"
-    assert wait_s - 1 < world.run_until(lambda _: world.space.has_owners, 20) <= wait_s
+    assert wait_s - 1 < world.run_until(lambda _: world.namespace.has_owners, 20) <= wait_s

@@ -15,8 +15,8 @@ from tests.core.builders import (
     empty,
     fleet,
     move,
+    namespace_of,
     pin,
-    space,
     start,
 )
 
@@ -25,9 +25,9 @@ NOW = 100.0
 
 def soft_state_of(state: ClusterState, **loads: float) -> SoftState:
     """A soft state in which each executor has reported the given load for each shard."""
-    soft = Controller(state, 0.0).soft_state(space(state), 0.0)
-    for executor, record in space(state).executors.items():
-        owned = list(space(state).owned(executor))
+    soft = Controller(state, 0.0).soft_state(namespace_of(state), 0.0)
+    for executor, record in namespace_of(state).executors.items():
+        owned = list(namespace_of(state).owned(executor))
         soft.leases.renew(executor, record.incarnation, 10.0, NOW)
         for at in (NOW - 2.0, NOW):
             soft.loads.record_loads(
@@ -36,22 +36,22 @@ def soft_state_of(state: ClusterState, **loads: float) -> SoftState:
     return soft
 
 
-def room(state: ClusterState, *gone: str, **loads: float) -> Headroom:
+def headroom_of(state: ClusterState, *gone: str, **loads: float) -> Headroom:
     soft = soft_state_of(state, **loads)
-    soft.reports.declared_capacity.update(space(state).executors)
-    return headroom_without(space(state), soft, set(gone), NOW)
+    soft.reports.declared_capacity.update(namespace_of(state).executors)
+    return headroom_without(namespace_of(state), soft, set(gone), NOW)
 
 
 def test_an_undeclared_capacity_gives_no_verdict() -> None:
     state = fleet(3, 6)
     result = headroom_without(
-        space(state), soft_state_of(state, e1=0.45, e2=0.3, e3=0.3), {"e1"}, NOW
+        namespace_of(state), soft_state_of(state, e1=0.45, e2=0.3, e3=0.3), {"e1"}, NOW
     )
     assert (result.mark, result.overload) == (None, "")
 
 
 def test_drained_load_goes_to_the_remaining_executors() -> None:
-    result = room(fleet(3, 6), "e1", e1=0.2, e2=0.1, e3=0.1)
+    result = headroom_of(fleet(3, 6), "e1", e1=0.2, e2=0.1, e3=0.1)
     assert (result.shards, result.executors, result.capacity, result.pinned) == (2, 2, 2.0, 0)
     assert result.load == pytest.approx(0.4)
     assert result.mean_before == pytest.approx(0.8 / 3)
@@ -61,38 +61,38 @@ def test_drained_load_goes_to_the_remaining_executors() -> None:
 
 def test_overload_means_exceeding_the_high_mark_or_capacity() -> None:
     loads = {"e1": 0.45, "e2": 0.3, "e3": 0.3}
-    assert room(fleet(3, 6), "e1", **loads).overload == (
+    assert headroom_of(fleet(3, 6), "e1", **loads).overload == (
         "its 2 shards would bring the 2 remaining executors from 70% to 105% of their"
         " capacity, above 100%"
     )
     marked = fleet(3, 6, policy=balancer(high_mark=1.2))
-    assert room(marked, "e1", **loads).overload == ""
+    assert headroom_of(marked, "e1", **loads).overload == ""
     low = fleet(3, 6, policy=balancer(high_mark=0.5))
-    assert room(low, "e1", e1=0.2, e2=0.2, e3=0.2).overload.endswith("above 50%")
+    assert headroom_of(low, "e1", e1=0.2, e2=0.2, e3=0.2).overload.endswith("above 50%")
 
 
 def test_loads_in_another_unit_have_no_limit_without_a_mark() -> None:
-    result = room(fleet(2, 4), "e1", e1=300.0, e2=20.0)
+    result = headroom_of(fleet(2, 4), "e1", e1=300.0, e2=20.0)
     assert (result.mark, result.overload) == (None, "")
     marked = fleet(2, 4, policy=balancer(high_mark=500.0))
-    assert "above 50000%" in room(marked, "e1", e1=300.0, e2=20.0).overload
+    assert "above 50000%" in headroom_of(marked, "e1", e1=300.0, e2=20.0).overload
 
 
 def test_the_last_executor_can_be_drained_only_if_empty() -> None:
-    alone = room(fleet(1, 2), "e1")
+    alone = headroom_of(fleet(1, 2), "e1")
     assert (alone.executors, alone.mean_after) == (0, 0.0)
     assert alone.overload == "no other executor can take its 2 shards"
-    assert room(fleet(2, 0), "e1", "e2").overload == ""
-    nobody = room(empty(2), "e1")
+    assert headroom_of(fleet(2, 0), "e1", "e2").overload == ""
+    nobody = headroom_of(empty(2), "e1")
     assert (nobody.shards, nobody.mean_before, nobody.overload) == (0, 0.0, "")
 
 
 def test_unavailable_executors_add_no_capacity() -> None:
     state = fleet(3, 6)
     applied(state, cordon("e2"))
-    assert room(state, "e1").executors == 1
+    assert headroom_of(state, "e1").executors == 1
     applied(state, drain("e3"))
-    assert room(state, "e1").overload == "no other executor can take its 2 shards"
+    assert headroom_of(state, "e1").overload == "no other executor can take its 2 shards"
 
 
 def test_consecutive_drains_do_not_share_spare_capacity() -> None:
@@ -100,23 +100,23 @@ def test_consecutive_drains_do_not_share_spare_capacity() -> None:
     loads = {"e1": 0.3, "e2": 0.3, "e3": 0.3, "e4": 0.3}
     result = []
     for name in ("e1", "e2", "e3"):
-        result.append(room(state, name, **loads))
+        result.append(headroom_of(state, name, **loads))
         applied(state, drain(name))  # nothing has moved yet when the next one is ordered
-    assert [one.mean_after for one in result] == pytest.approx([0.4, 0.6, 1.2])
-    assert [bool(one.overload) for one in result] == [False, False, True]
+    assert [item.mean_after for item in result] == pytest.approx([0.4, 0.6, 1.2])
+    assert [bool(item.overload) for item in result] == [False, False, True]
 
 
 def test_a_cordoned_executor_keeps_its_load() -> None:
     state = fleet(3, 3)
     applied(state, cordon("e3"))
-    assert room(state, "e1", e1=0.3, e2=0.3, e3=0.3).mean_after == pytest.approx(0.6)
+    assert headroom_of(state, "e1", e1=0.3, e2=0.3, e3=0.3).mean_after == pytest.approx(0.6)
 
 
 def test_a_moving_shard_counts_toward_its_target() -> None:
     state = fleet(2, 4)
     start(state, "0", "e2")
-    assert room(state, "e1").shards == 1
-    assert room(state, "e2").shards == 3
+    assert headroom_of(state, "e1").shards == 1
+    assert headroom_of(state, "e2").shards == 3
 
 
 def test_only_pins_to_the_drained_executor_count() -> None:
@@ -124,4 +124,4 @@ def test_only_pins_to_the_drained_executor_count() -> None:
     applied(state, pin("0", "e1"))
     applied(state, pin("2", "e2"))
     applied(state, move("1", "e1"))
-    assert room(state, "e1").pinned == 1
+    assert headroom_of(state, "e1").pinned == 1

@@ -15,11 +15,11 @@ from coordinator.core.queries.holds import list_holds, remedy, why_no_rebalance
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from tests.client.cli_run import commands
 from tests.core.builders import pin
-from tests.core.controller_world import WALL_MS, World, quick, settled
+from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 
 
 def soft_state_of(world):
-    return world.controller.soft_state(world.space, world.now)
+    return world.controller.soft_state(world.namespace, world.now)
 
 
 def times(world):
@@ -28,7 +28,9 @@ def times(world):
 
 def holds(world):
     soft = soft_state_of(world)
-    result = list_holds(world.space, soft, build_fleet(world.space, soft, world.now), *times(world))
+    result = list_holds(
+        world.namespace, soft, build_fleet(world.namespace, soft, world.now), *times(world)
+    )
     for hold in result:
         check_remedy(hold.reason)
     return {f"{hold.kind}/{hold.reason}": hold for hold in result}
@@ -37,7 +39,7 @@ def holds(world):
 def check_remedy(reason):
     for line in re.findall(r"`shardctl (?:-n jobs )?(.*?)`", remedy("jobs", reason)):
         group, verb, *rest = shlex.split(line)
-        options = {name for one in commands()[f"{group} {verb}"].params for name in one.opts}
+        options = {name for param in commands()[f"{group} {verb}"].params for name in param.opts}
         assert {word for word in rest if word.startswith("--")} <= options
 
 
@@ -59,8 +61,10 @@ def kill(world, count):
     return world
 
 
-def explained(world, key):
-    return explain(world.space, soft_state_of(world), world.space.shards[key], *times(world))
+def explanation_of(world, key):
+    return explain(
+        world.namespace, soft_state_of(world), world.namespace.shards[key], *times(world)
+    )
 
 
 @pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS, "quiet"}))
@@ -71,20 +75,20 @@ def test_remedies_name_real_commands(reason):
 def test_a_healthy_fleet_has_no_hold():
     world = fleet()
     assert holds(world) == {}
-    assert why_no_rebalance(world.space, soft_state_of(world), *times(world)) == ""
+    assert why_no_rebalance(world.namespace, soft_state_of(world), *times(world)) == ""
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_an_operators_choice_needs_no_attention(mode):
-    world = fleet(policy=quick(mode=mode)).run(70)
+    world = fleet(policy=quick_policy(mode=mode)).run(70)
     assert not holds(world)[f"skipped/{mode}"].needs_attention
-    assert why_no_rebalance(world.space, soft_state_of(world), *times(world)) == mode
+    assert why_no_rebalance(world.namespace, soft_state_of(world), *times(world)) == mode
 
 
 @pytest.mark.parametrize("heavy", [1.0, 2.0])
 def test_listening_needs_attention_only_on_an_uneven_fleet(heavy):
     world = fleet(capacity=20.0).run(CHANGE_WINDOW_S)
-    keys = set(world.space.owned("e1"))
+    keys = set(world.namespace.owned("e1"))
     world.load = lambda key: heavy if key in keys else 1.0
     world.elect()
     assert not wait_for(world, "skipped/listening").needs_attention
@@ -101,22 +105,22 @@ def test_stale_loads_need_attention_after_a_minute():
 def test_lasting_overload_keeps_means_that_match_recent_loads():
     world = fleet(capacity=20.0)
     for key in world.owners:
-        world.order(pin(key, "e1"))
+        world.apply_command(pin(key, "e1"))
     world.run(240)
-    assert world.controller.soft_state(world.space, world.now).loads.measured_s("0") > 230
+    assert world.controller.soft_state(world.namespace, world.now).loads.measured_s("0") > 230
     assert "blocked/pinned" in holds(world)
 
 
 def test_pins_block_a_pass():
-    world = fleet(policy=quick(), capacity=20.0)
+    world = fleet(policy=quick_policy(), capacity=20.0)
     for key in world.owners:
-        world.order(pin(key, "e1"))
+        world.apply_command(pin(key, "e1"))
     assert wait_for(world, "blocked/pinned").needs_attention
 
 
 @pytest.mark.parametrize(("capacity", "is_hold"), [(20.0, True), (1000.0, False)])
 def test_a_dominant_shard_is_no_hold_on_an_almost_idle_executor(capacity, is_hold):
-    world = fleet(policy=quick(), capacity=capacity)
+    world = fleet(policy=quick_policy(), capacity=capacity)
     world.load = lambda key: 10.0 if key == "0" else 0.1
     world.run(120)
     assert list(holds(world)) == ["blocked/floor" if is_hold else "skipped/quiet"]
@@ -126,7 +130,7 @@ def test_failover_happens_at_the_announced_time():
     world = kill(fleet(6), 3)
     left_s = wait_for(world, "failover/waiting").retry_in_s
     assert holds(world.run(left_s - 2))["failover/waiting"].retry_in_s == pytest.approx(2)
-    assert not world.run(4).space.executors.keys() & {"e1", "e2", "e3"}
+    assert not world.run(4).namespace.executors.keys() & {"e1", "e2", "e3"}
     assert "failover/waiting" not in holds(world)
 
 
@@ -161,7 +165,7 @@ def test_an_automatic_park_announces_its_retry():
     wait_for(world, "parked/poison")
     hold = holds(world.run(2))["parked/poison"]
     assert ": 7. Next retry in" in hold.message
-    assert "retried automatically" in explained(world, "7").stays
+    assert "retried automatically" in explanation_of(world, "7").stays
     for member in world.members.values():
         member.fails_on = set()
     assert "parked/poison" not in holds(world.run(hold.retry_in_s + 2))
@@ -184,23 +188,23 @@ def test_an_undeclared_capacity_is_never_full():
 
 @pytest.mark.parametrize("by", [BalanceBy.AUTO, BalanceBy.COUNT])
 def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
-    world = fleet(policy=quick(by=by, mode=BalancerMode.OFF))
-    keys = set(world.space.owned("e1"))
+    world = fleet(policy=quick_policy(by=by, mode=BalancerMode.OFF))
+    keys = set(world.namespace.owned("e1"))
     world.load = lambda key: 30.0 if key in keys else 1.0
-    world.run_until(lambda _: soft_state_of(world).is_saturated(world.space, "e1"), 60)
+    world.run_until(lambda _: soft_state_of(world).is_saturated(world.namespace, "e1"), 60)
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
     assert holds(world).keys() - {"skipped/off"} == expected
 
 
 def test_explanations_and_effects_use_counts_without_loads():
-    world = fleet(1, capacity=1.0, load=lambda _: None, policy=quick())
+    world = fleet(1, capacity=1.0, load=lambda _: None, policy=quick_policy())
     world.add("e2")
     world.run(1)
     soft_state_of(world).balancer.request_rebalance(world.now)
-    key = next(iter(world.space.owned("e1")))
-    assert "urgent rebalance" in explained(world, key).stays
+    key = next(iter(world.namespace.owned("e1")))
+    assert "urgent rebalance" in explanation_of(world, key).stays
     world.run(120)
-    assert explained(world, key).elsewhere[0].rule is RejectionRule.NOT_COLDER
+    assert explanation_of(world, key).elsewhere[0].rule is RejectionRule.NOT_COLDER
     assert (
         soft_state_of(world).balancer.decisions.all()[0].realised.figures.hottest_utilisation == 6
     )

@@ -20,11 +20,11 @@ from tests.core.builders import (
     fleet,
     join,
     leaving,
+    namespace_of,
     owners,
     refused,
     release,
     set_policy,
-    space,
     start,
     uncordon,
     undrain,
@@ -32,44 +32,44 @@ from tests.core.builders import (
 
 
 def status(state: ClusterState, executor: str) -> str:
-    return space(state).status_of(space(state).executors[executor])
+    return namespace_of(state).status_of(namespace_of(state).executors[executor])
 
 
-# -- policy ------------------------------------------------------------------------------------
+# Policy.
 
 
 def test_policy_update_checks_version() -> None:
     state = empty()
     applied(state, set_policy(Policy(drain_in_flight=1), version=1))
-    assert space(state).info.policy_version == 2
+    assert namespace_of(state).info.policy_version == 2
     stale = refused(state, set_policy(Policy(drain_in_flight=2), version=1))
     assert stale.reason is Reason.PRECONDITION_FAILED
     applied(state, set_policy(Policy(drain_in_flight=2)))
-    assert space(state).info.policy.drain_in_flight == 2
+    assert namespace_of(state).info.policy.drain_in_flight == 2
 
 
 def test_identical_policy_changes_nothing() -> None:
     state = empty()
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, set_policy(Policy()))
-    assert (space(state).revision, space(state).info.policy_version) == (revision, 1)
+    assert (namespace_of(state).revision, namespace_of(state).info.policy_version) == (revision, 1)
 
 
 def test_lease_bound_stays_until_settled() -> None:
     state = empty(policy=Policy(lease_ttl_s=10))
     applied(state, set_policy(Policy(lease_ttl_s=20)))
     applied(state, set_policy(Policy(lease_ttl_s=5)))
-    assert space(state).info.lease_bound_s == 20
+    assert namespace_of(state).info.lease_bound_s == 20
     stale = refused(state, c.SettleLease(namespace=NS, policy_version=2))
     assert stale.reason is Reason.PRECONDITION_FAILED
     applied(state, c.SettleLease(namespace=NS, policy_version=3))
-    assert space(state).info.lease_bound_s == 5
-    revision = space(state).revision
+    assert namespace_of(state).info.lease_bound_s == 5
+    revision = namespace_of(state).revision
     applied(state, c.SettleLease(namespace=NS, policy_version=3))
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
-# -- drains and cordons ------------------------------------------------------------------------
+# Drains and cordons.
 
 
 def test_second_drain_keeps_first_id() -> None:
@@ -128,9 +128,9 @@ def test_empty_host_can_be_drained_or_cordoned() -> None:
     assert assign(state, ("0", "e1"), ("0", "e2")).count == 0
 
 
-@pytest.mark.parametrize("order", [drain("e9"), cordon("e9")])
-def test_unknown_executor_cannot_be_drained_or_cordoned(order: c.Command) -> None:
-    assert refused(fleet(1, 0), order).reason is Reason.EXECUTOR_NOT_FOUND
+@pytest.mark.parametrize("action", [drain("e9"), cordon("e9")])
+def test_unknown_executor_cannot_be_drained_or_cordoned(action: c.Command) -> None:
+    assert refused(fleet(1, 0), action).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> None:
@@ -143,7 +143,9 @@ def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> 
         assert status(state, "e1") == "draining"
         release(state, key)
     assert status(state, "e1") == "drained"
-    moved = {kind: one.moved for (kind, _), one in space(state).drains.items()}
+    moved = {
+        kind: drain_record.moved for (kind, _), drain_record in namespace_of(state).drains.items()
+    }
     assert moved == {TargetKind.EXECUTOR: 2, TargetKind.HOST: 2}
 
 
@@ -168,11 +170,11 @@ def test_drains_and_cordons_are_bounded() -> None:
     for number in range(TARGETS_MAX):
         state.apply(drain(f"x{number}", TargetKind.HOST))
         state.apply(cordon(f"x{number}", TargetKind.HOST))
-    for order in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
-        assert refused(state, order).reason is Reason.QUOTA_EXCEEDED
+    for action in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
+        assert refused(state, action).reason is Reason.QUOTA_EXCEEDED
 
 
-# -- pausing -----------------------------------------------------------------------------------
+# Pausing.
 
 
 def test_a_second_pause_replaces_the_first_and_a_resume_ends_it() -> None:
@@ -182,7 +184,7 @@ def test_a_second_pause_replaces_the_first_and_a_resume_ends_it() -> None:
             state,
             c.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=until_ms),
         )
-    assert space(state).info.pause == Pause(reason="r", by="ops", since_ms=1, until_ms=5)
+    assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=1, until_ms=5)
     assert applied(state, c.ResumeBalancer(namespace=NS)).count == 1
-    assert space(state).info.pause is None
+    assert namespace_of(state).info.pause is None
     assert applied(state, c.ResumeBalancer(namespace=NS)).count == 0

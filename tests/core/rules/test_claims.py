@@ -39,13 +39,13 @@ from tests.core.builders import (
     join,
     leaving,
     move,
+    namespace_of,
     owners,
     park,
     refused,
     retire,
     set_policy,
     shard,
-    space,
     unpark,
 )
 
@@ -53,7 +53,7 @@ OLD = 7
 """An epoch of the previous cluster."""
 
 
-def recovering(
+def recovering_state(
     executors: int = 2, shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED
 ) -> ClusterState:
     """A namespace with an open claim window, executors, and no owners."""
@@ -63,19 +63,19 @@ def recovering(
     return state
 
 
-def survivor(executors: int = 2, shards: int = 2) -> ClusterState:
+def stale_survivor_state(executors: int = 2, shards: int = 2) -> ClusterState:
     """Reopen the claim window on a stale table."""
     state = fleet(executors, shards)
     image = state.image()
-    former = image.namespaces[0].info
-    info = replace(former, window=ClaimWindow(lease_s=10.0, epoch_floor=state.next_epoch))
+    old_info = image.namespaces[0].info
+    info = replace(old_info, window=ClaimWindow(lease_s=10.0, epoch_floor=state.next_epoch))
     return ClusterState.from_image(
         replace(image, namespaces=(replace(image.namespaces[0], info=info),))
     )
 
 
 def kinds(state: ClusterState) -> list[EventKind]:
-    return [event.kind for event in space(state).events]
+    return [event.kind for event in namespace_of(state).events]
 
 
 def later_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
@@ -90,25 +90,25 @@ def later_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
     )
 
 
-# -- a window ------------------------------------------------------------------------------------
+# A window.
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_new_namespace_opens_window_of_one_lease(kind: NamespaceKind) -> None:
     state = empty(2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True)
-    assert space(state).info.window == ClaimWindow(lease_s=30, epoch_floor=EPOCH_BASE)
+    assert namespace_of(state).info.window == ClaimWindow(lease_s=30, epoch_floor=EPOCH_BASE)
 
 
 def test_policy_change_does_not_extend_window() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, set_policy(Policy(lease_ttl_s=300)))
-    window = space(state).info.window
+    window = namespace_of(state).info.window
     assert window is not None
     assert window.lease_s == Policy().lease_ttl_s
 
 
 def test_window_blocks_placements_and_moves() -> None:
-    state = recovering(shards=2)
+    state = recovering_state(shards=2)
     assert assign(state, ("0", "e1")).count == 0
     assert refused(state, move("0", "e1")).reason is Reason.RECOVERING
     applied(state, claim("e1", ("0", OLD)))
@@ -121,49 +121,49 @@ def test_window_blocks_placements_and_moves() -> None:
 
 
 def test_close_window_is_idempotent_and_checks_namespace() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
-    created = space(state).info.created_revision
+    created = namespace_of(state).info.created_revision
     other = c.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
     assert refused(state, other).reason is Reason.CONFLICT
     close_window(state)
-    assert space(state).info.window is None
-    revision = space(state).revision
+    assert namespace_of(state).info.window is None
+    revision = namespace_of(state).revision
     close_window(state)
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
     assert kinds(state).count(EventKind.CLAIMS_CLOSED) == 1
 
 
 def test_claims_after_window_are_refused() -> None:
-    state = recovering()
+    state = recovering_state()
     close_window(state)
     assert refused(state, claim("e1", ("0", OLD))).reason is Reason.CONFLICT
 
 
-# -- one claim -----------------------------------------------------------------------------------
+# One claim.
 
 
 def test_held_shard_gets_new_epoch() -> None:
-    state = recovering()
+    state = recovering_state()
     assert applied(state, claim("e1", ("0", OLD), ("2", OLD + 1))).count == 2
     assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
     assert (epoch(state), shard(state).claimed_epoch) == (EPOCH_BASE, OLD)
     assert shard(state).cause is Cause.CLAIM
     assert kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
-    assert list(space(state).events)[-1].count == 2
+    assert list(namespace_of(state).events)[-1].count == 2
 
 
 def test_repeated_claim_changes_nothing() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     assert applied(state, claim("e1", ("0", OLD))).count == 0
     assert applied(state, claim("e1", ("0", OLD - 1))).count == 0
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
 def test_counter_exceeds_claimed_epochs() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", 5_000), ("1", OLD)))
     assert epoch(state, "0") == 5_001
     assert epoch(state, "1") == 5_002
@@ -171,7 +171,7 @@ def test_counter_exceeds_claimed_epochs() -> None:
 
 
 def test_future_epoch_is_refused() -> None:
-    state = recovering()
+    state = recovering_state()
     ceiling = epoch_ceiling(AT_MS)
     assert ceiling == AT_MS // 1000 + EPOCH_SLACK_S << EPOCH_SHIFT_BITS
     assert applied(state, claim("e1", ("0", ceiling + 1))).count == 0
@@ -198,17 +198,17 @@ def test_invalid_key_is_refused(key: str) -> None:
     state = empty(is_recovering=True)
     applied(state, join("e1"))
     assert applied(state, claim("e1", (key, 1), ("é", 1))).count == 1
-    assert list(space(state).shards) == ["é"]
+    assert list(namespace_of(state).shards) == ["é"]
 
 
 def test_fixed_namespace_refuses_unknown_keys() -> None:
-    state = recovering(shards=2)
+    state = recovering_state(shards=2)
     assert applied(state, claim("e1", ("1", OLD), ("2", OLD))).count == 1
-    assert list(space(state).shards) == ["0", "1"]
+    assert list(namespace_of(state).shards) == ["0", "1"]
 
 
 def test_unregistered_claimant_is_refused() -> None:
-    state = recovering()
+    state = recovering_state()
     assert refused(state, claim("e9", ("0", OLD))).reason is Reason.INCARNATION_CLOSED
     assert refused(state, claim("e1", ("0", OLD), incarnation="x")).cause == "expired"
     applied(state, evict("e1"))
@@ -216,7 +216,7 @@ def test_unregistered_claimant_is_refused() -> None:
 
 
 def test_waiting_successor_cannot_claim() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, join("e1", "e1-2"))
     assert applied(state, claim("e1", ("1", OLD), incarnation="e1-2")).count == 0
@@ -224,31 +224,31 @@ def test_waiting_successor_cannot_claim() -> None:
     assert owners(state) == {"0": "e1", "1": None, "2": None}
 
 
-# -- claims to stopped shards ------------------------------------------------------------------
+# Claims to stopped shards.
 
 
 def test_stopped_shard_returns_to_last_holder() -> None:
-    state = recovering()
+    state = recovering_state()
     assert applied(state, claim("e1", ("0", OLD), is_held=False)).count == 1
     assert owners(state)["0"] == "e1"
 
 
 @pytest.mark.parametrize(
-    "order",
+    "action",
     [leaving("e1"), drain("e1"), cordon("h1", TargetKind.HOST)],
     ids=["leaving", "drained", "cordoned"],
 )
 def test_ineligible_executor_adopts_only_running_shards(
-    order: c.Command,
+    action: c.Command,
 ) -> None:
-    state = recovering()
-    applied(state, order)
+    state = recovering_state()
+    applied(state, action)
     assert applied(state, claim("e1", ("0", OLD), is_held=False)).count == 0
     assert applied(state, claim("e1", ("0", OLD))).count == 1
 
 
 def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     assert applied(state, claim("e2", ("0", OLD + 1), is_held=False)).count == 0
     assert (owners(state)["0"], epoch(state)) == ("e1", EPOCH_BASE)
@@ -256,29 +256,29 @@ def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
     assert (owners(state)["0"], epoch(state)) == ("e1", 9_001)
 
 
-# -- two claims ----------------------------------------------------------------------------------
+# Two claims.
 
 
 @pytest.mark.parametrize("first", ["e1", "e2"])
 def test_higher_epoch_wins_in_any_order(first: str) -> None:
-    state = recovering()
+    state = recovering_state()
     epochs = {"e1": OLD, "e2": OLD + 1}
     for name in (first, "e2" if first == "e1" else "e1"):
         applied(state, claim(name, ("0", epochs[name])))
     assert owners(state)["0"] == "e2"
-    (conflict,) = [e for e in space(state).events if e.kind is EventKind.CLAIM_CONFLICT]
+    (conflict,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIM_CONFLICT]
     assert (conflict.executor, conflict.target, conflict.shard) == ("e1", "e2", "0")
 
 
 def test_first_of_equal_claims_wins() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, claim("e2", ("0", OLD)))
     assert owners(state)["0"] == "e1"
 
 
 def test_restart_does_not_strengthen_claim() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, join("e1", "e1-2", dead="e1-1"))
     assert (owners(state)["0"], shard(state).claimed_epoch) == ("e1", OLD)
@@ -287,7 +287,7 @@ def test_restart_does_not_strengthen_claim() -> None:
 
 
 def test_unassigned_shard_keeps_claimed_epoch() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, close("e1"))
     assert applied(state, claim("e2", ("0", OLD - 1))).count == 0
@@ -296,7 +296,7 @@ def test_unassigned_shard_keeps_claimed_epoch() -> None:
 
 
 def test_claimed_epoch_is_cleared_outside_window() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     close_window(state)
     applied(state, close("e1", ("0", "e2")))
@@ -304,11 +304,11 @@ def test_claimed_epoch_is_cleared_outside_window() -> None:
     assert effective_epoch(None, shard(state)) == epoch(state)
 
 
-# -- operator actions in a window --------------------------------------------------------------
+# Operator actions in a window.
 
 
 def test_claimed_parked_shard_is_released() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, park("0"))
     applied(state, claim("e1", ("0", OLD)))
     assert (shard(state).state, shard(state).executor) == (ShardState.RELEASING, "e1")
@@ -318,7 +318,7 @@ def test_claimed_parked_shard_is_released() -> None:
 
 
 def test_claim_does_not_cancel_retirement() -> None:
-    state = recovering(kind=NamespaceKind.OPEN)
+    state = recovering_state(kind=NamespaceKind.OPEN)
     applied(state, claim("e1", ("0", OLD)))
     applied(state, retire("0"))
     applied(state, claim("e1", ("0", OLD + 1)))
@@ -326,23 +326,23 @@ def test_claim_does_not_cancel_retirement() -> None:
 
 
 def test_claim_recreates_retired_shard() -> None:
-    state = recovering(kind=NamespaceKind.OPEN)
+    state = recovering_state(kind=NamespaceKind.OPEN)
     applied(state, retire("0"))
     applied(state, claim("e1", ("0", OLD)))
     assert owners(state)["0"] == "e1"
 
 
-# -- surviving incarnations --------------------------------------------------------------------
+# Surviving incarnations.
 
 
 def test_surviving_incarnation_can_join() -> None:
-    state = recovering(executors=0)
+    state = recovering_state(executors=0)
     assert applied(state, later_join("e1", OLD)).created
     assert not applied(state, later_join("e1", OLD)).created
 
 
 def test_unknown_incarnation_is_closed_after_window() -> None:
-    state = recovering(executors=0)
+    state = recovering_state(executors=0)
     close_window(state)
     assert refused(state, later_join("e1", OLD)).cause == "expired"
     applied(state, join("e1", "e1-2"))
@@ -350,32 +350,32 @@ def test_unknown_incarnation_is_closed_after_window() -> None:
 
 
 def test_survivor_does_not_supersede_new_process() -> None:
-    state = recovering()
+    state = recovering_state()
     assert refused(state, later_join("e1", 9_000)).cause == "superseded"
 
 
 def test_survivor_with_higher_epochs_gets_the_name() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     assert refused(state, later_join("e1", OLD)).cause == "superseded"
     assert refused(state, later_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
     applied(state, later_join("e1", OLD + 1))
-    assert space(state).executors["e1"].predecessor is None
+    assert namespace_of(state).executors["e1"].predecessor is None
     assert owners(state)["0"] == "e1"
 
 
 def test_claim_does_not_supersede_waiting_successor() -> None:
-    state = recovering()
+    state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, join("e1", "e1-2"))
     assert refused(state, later_join("e1", OLD + 1, number=3)).cause == "superseded"
 
 
-# -- stale tables ------------------------------------------------------------------------------
+# Stale tables.
 
 
 def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
-    state = survivor()
+    state = stale_survivor_state()
     at = epoch(state)
     assert owners(state) == {"0": "e1", "1": "e2"}
     applied(state, claim("e2", ("0", at + 500)))
@@ -383,21 +383,21 @@ def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
 
 
 def test_stale_table_beats_lower_claims_and_accepts_equal_ones() -> None:
-    state = survivor()
-    before = {key: one.epoch for key, one in space(state).shards.items()}
+    state = stale_survivor_state()
+    before = {key: record.epoch for key, record in namespace_of(state).shards.items()}
     applied(state, claim("e2", ("0", before["0"] - 1)))
     assert applied(state, claim("e1", ("0", before["0"]))).count == 0
-    assert {key: one.epoch for key, one in space(state).shards.items()} == before
+    assert {key: record.epoch for key, record in namespace_of(state).shards.items()} == before
     assert owners(state) == {"0": "e1", "1": "e2"}
 
 
 def test_higher_stopped_claim_overrides_stale_table() -> None:
-    state = survivor()
+    state = stale_survivor_state()
     applied(state, claim("e2", ("0", epoch(state) + 500), is_held=False))
     assert owners(state)["0"] == "e2"
 
 
-# -- namespaces deleted while in use -----------------------------------------------------------
+# Namespaces deleted while in use.
 
 
 def window_of_its_successor(state: ClusterState) -> float:
@@ -405,8 +405,8 @@ def window_of_its_successor(state: ClusterState) -> float:
     twin = ClusterState.from_image(state.image())
     applied(state, create(policy=Policy(lease_ttl_s=1)))
     applied(twin, create(policy=Policy(lease_ttl_s=1)))
-    window = space(state).info.window
-    assert window == space(twin).info.window
+    window = namespace_of(state).info.window
+    assert window == namespace_of(twin).info.window
     assert window is not None
     return window.lease_s
 

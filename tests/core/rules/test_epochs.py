@@ -3,7 +3,7 @@
 from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling, recovery_base
-from tests.core.builders import NS, applied, epoch, fleet, owners, refused, space, start
+from tests.core.builders import NS, applied, epoch, fleet, namespace_of, owners, refused, start
 
 FLOOR = 1 << 30
 
@@ -17,7 +17,7 @@ def test_the_floor_only_rises_and_is_recorded_once():
     for above in (FLOOR, FLOOR, 5):
         applied(state, c.RaiseEpochFloor(above=above, at_ms=1, by="ops"))
         assert state.next_epoch == FLOOR + 1
-    events = [e for e in space(state).events if e.kind is EventKind.EPOCH_FLOOR_RAISED]
+    events = [e for e in namespace_of(state).events if e.kind is EventKind.EPOCH_FLOOR_RAISED]
     assert [(e.by, e.detail) for e in events] == [("ops", f"above {FLOOR}")]
 
 

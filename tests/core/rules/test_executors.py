@@ -23,18 +23,18 @@ from tests.core.builders import (
     inherit,
     join,
     move,
+    namespace_of,
     owners,
     park,
     refused,
     release,
     shard,
-    space,
     start,
     update,
 )
 
 
-def restarted(*, warmup: bool = False) -> ClusterState:
+def restarted_state(*, warmup: bool = False) -> ClusterState:
     """e1 owns 0 and 1, e2 owns nothing, and e1-2 waits for e1-1."""
     state = fleet(2, 2, are_placed=False, policy=WARM) if warmup else fleet(2, 2, are_placed=False)
     for key in ("0", "1"):
@@ -43,7 +43,7 @@ def restarted(*, warmup: bool = False) -> ClusterState:
     return state
 
 
-# -- joining -----------------------------------------------------------------------------------
+# Joining.
 
 
 def test_a_new_name_joins_and_owns_nothing() -> None:
@@ -54,15 +54,15 @@ def test_a_new_name_joins_and_owns_nothing() -> None:
 
 def test_join_is_idempotent() -> None:
     state = fleet(1, 2)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     assert not applied(state, join("e1")).created
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
 def test_repeated_join_updates_profile() -> None:
     state = fleet(1, 0)
     applied(state, join("e1", capacity=4.0))
-    assert space(state).executors["e1"].profile.capacity == 4.0
+    assert namespace_of(state).executors["e1"].profile.capacity == 4.0
 
 
 def test_executor_count_is_bounded() -> None:
@@ -78,23 +78,23 @@ def test_executor_count_is_bounded() -> None:
 def test_closed_incarnation_cannot_rejoin() -> None:
     state = fleet(1, 1)
     applied(state, close("e1", cause=CloseCause.LEFT))
-    answer = refused(state, join("e1"))
-    assert (answer.reason, answer.cause) == (Reason.INCARNATION_CLOSED, "left")
+    outcome = refused(state, join("e1"))
+    assert (outcome.reason, outcome.cause) == (Reason.INCARNATION_CLOSED, "left")
 
 
-# -- supersession ------------------------------------------------------------------------------
+# Supersession.
 
 
 def test_successor_waits_for_predecessor() -> None:
-    state = restarted()
-    assert space(state).closed["e1", "e1-1"] is CloseCause.SUPERSEDED
+    state = restarted_state()
+    assert namespace_of(state).closed["e1", "e1-1"] is CloseCause.SUPERSEDED
     assert held(state, "e1", "e1-1") == held(state, "e1", "e1-2") == {}
     assert owners(state) == {"0": "e1", "1": "e1"}
     assert refused(state, ack("e1", "e1-1")).cause == "superseded"
 
 
 def test_inheritance_issues_new_epochs_in_place() -> None:
-    state = restarted()
+    state = restarted_state()
     before = epoch(state, "0"), epoch(state, "1")
     assert applied(state, inherit("e1")).count == 2
     assert held(state, "e1", "e1-2") == {"0": "run", "1": "run"}
@@ -116,9 +116,9 @@ def test_wrong_dead_predecessor_is_ignored() -> None:
 
 
 def test_third_incarnation_waits_for_first() -> None:
-    state = restarted()
+    state = restarted_state()
     applied(state, join("e1", "e1-3", dead="e1-2"))
-    assert space(state).executors["e1"].predecessor == "e1-1"
+    assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     assert refused(state, inherit("e1", "e1-2")).reason is Reason.CONFLICT
     applied(state, inherit("e1", "e1-1"))
     assert held(state, "e1", "e1-3") == {"0": "run", "1": "run"}
@@ -127,21 +127,21 @@ def test_third_incarnation_waits_for_first() -> None:
 def test_restart_without_shards_does_not_wait() -> None:
     state = fleet(2, 2, are_placed=False)
     applied(state, join("e1", "e1-2"))
-    assert space(state).executors["e1"].predecessor is None
+    assert namespace_of(state).executors["e1"].predecessor is None
 
 
 def test_predecessor_cannot_rejoin_after_close_record_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 1)
-    state = restarted()
+    state = restarted_state()
     applied(state, close("e2"))
-    assert ("e1", "e1-1") not in space(state).closed
+    assert ("e1", "e1-1") not in namespace_of(state).closed
     assert refused(state, join("e1", "e1-1")).cause == "superseded"
 
 
 def test_inheritance_completes_outgoing_handoff() -> None:
-    state = restarted()
+    state = restarted_state()
     assert start(state, "0", "e2") == 1
     applied(state, inherit("e1"))
     assert owners(state) == {"0": "e2", "1": "e1"}
@@ -149,7 +149,7 @@ def test_inheritance_completes_outgoing_handoff() -> None:
 
 
 def test_a_warm_up_elsewhere_is_dropped_when_the_owner_restarts() -> None:
-    state = restarted(warmup=True)
+    state = restarted_state(warmup=True)
     assert start(state, "0", "e2") == 1
     applied(state, inherit("e1"))
     assert owners(state) == {"0": "e1", "1": "e1"}
@@ -157,30 +157,30 @@ def test_a_warm_up_elsewhere_is_dropped_when_the_owner_restarts() -> None:
 
 
 def test_a_shard_parked_meanwhile_stays_parked_when_the_owner_restarts() -> None:
-    state = restarted()
+    state = restarted_state()
     applied(state, park("0"))
     applied(state, inherit("e1"))
     assert shard(state, "0").state is ShardState.PARKED
 
 
 def test_successor_cannot_acknowledge_for_predecessor() -> None:
-    state = restarted()
+    state = restarted_state()
     start(state, "0", "e2")
     claim = [("0", epoch(state, "0"))]
     assert applied(state, ack("e1", "e1-2", released=claim, failed=claim)).count == 0
     assert shard(state, "0").state is ShardState.RELEASING
 
 
-# -- profile updates ---------------------------------------------------------------------------
+# Profile updates.
 
 
 def test_profile_update_is_idempotent() -> None:
     state = fleet(1, 0)
     applied(state, update("e1", zone="b"))
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, update("e1", zone="b"))
-    assert space(state).executors["e1"].profile.zone == "b"
-    assert space(state).revision == revision
+    assert namespace_of(state).executors["e1"].profile.zone == "b"
+    assert namespace_of(state).revision == revision
 
 
 @pytest.mark.parametrize(
@@ -195,9 +195,9 @@ def test_profile_update_is_idempotent() -> None:
 def test_closed_incarnation_gets_close_cause(ending: Command, cause: str) -> None:
     state = fleet(2, 2)
     applied(state, ending)
-    for word in (update("e1", zone="b"), ack("e1", released=[("0", epoch(state))])):
-        answer = refused(state, word)
-        assert (answer.reason, answer.cause) == (Reason.INCARNATION_CLOSED, cause)
+    for command in (update("e1", zone="b"), ack("e1", released=[("0", epoch(state))])):
+        outcome = refused(state, command)
+        assert (outcome.reason, outcome.cause) == (Reason.INCARNATION_CLOSED, cause)
 
 
 def test_unknown_incarnation_is_reported_expired() -> None:
@@ -206,7 +206,7 @@ def test_unknown_incarnation_is_reported_expired() -> None:
     assert refused(state, ack("e9")).cause == "expired"
 
 
-# -- eviction ----------------------------------------------------------------------------------
+# Eviction.
 
 
 def test_evicted_executor_owns_shards_until_lease_expires() -> None:
@@ -222,22 +222,22 @@ def test_evicted_executor_owns_shards_until_lease_expires() -> None:
 def test_eviction_is_idempotent_and_needs_known_executor() -> None:
     state = fleet(1, 0)
     applied(state, evict("e1"))
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, evict("e1"))
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
     assert refused(state, evict("e9")).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_eviction_spares_newer_incarnation() -> None:
     state = fleet(1, 0)
-    seen = space(state).executors["e1"].incarnation
+    incarnation = namespace_of(state).executors["e1"].incarnation
     applied(state, join("e1", "e1-2"))
-    late = refused(state, evict("e1", seen))
+    late = refused(state, evict("e1", incarnation))
     assert late.reason is Reason.CONFLICT
     assert "e1-2" in late.detail
-    assert not space(state).executors["e1"].evicted
+    assert not namespace_of(state).executors["e1"].evicted
     applied(state, evict("e1", "e1-2"))
-    assert space(state).executors["e1"].evicted
+    assert namespace_of(state).executors["e1"].evicted
 
 
 def test_evicted_incarnation_cannot_rejoin_after_close_record_is_dropped(
@@ -247,7 +247,7 @@ def test_evicted_incarnation_cannot_rejoin_after_close_record_is_dropped(
     state = fleet(2, 2)
     applied(state, evict("e1"))
     applied(state, evict("e2"))
-    assert ("e1", "e1-1") not in space(state).closed
+    assert ("e1", "e1-1") not in namespace_of(state).closed
     assert refused(state, join("e1")).cause == "evicted"
 
 
@@ -255,43 +255,43 @@ def test_successor_of_evicted_incarnation_waits() -> None:
     state = fleet(1, 1)
     applied(state, evict("e1"))
     applied(state, join("e1", "e1-2"))
-    assert space(state).closed["e1", "e1-1"] is CloseCause.EVICTED
+    assert namespace_of(state).closed["e1", "e1-1"] is CloseCause.EVICTED
     assert held(state, "e1", "e1-2") == {}
     applied(state, inherit("e1"))
     assert held(state, "e1", "e1-2") == {"0": "run"}
 
 
 def test_evicted_successor_frees_inherited_shards() -> None:
-    state = restarted()
+    state = restarted_state()
     start(state, "1", "e2")
     applied(state, evict("e1"))
     applied(state, inherit("e1"))
     assert owners(state) == {"0": None, "1": "e2"}
-    assert "e1" not in space(state).executors
+    assert "e1" not in namespace_of(state).executors
     assert refused(state, join("e1", "e1-2")).cause == "evicted"
 
 
-# -- closing -----------------------------------------------------------------------------------
+# Closing.
 
 
 def test_loss_moves_only_the_lost_shards() -> None:
     state = fleet(3, 6)
     before = owners(state)
-    mine = [key for key, owner in before.items() if owner == "e1"]
-    assert applied(state, close("e1", *((key, "e2") for key in mine))).count == 2
+    owned = [key for key, owner in before.items() if owner == "e1"]
+    assert applied(state, close("e1", *((key, "e2") for key in owned))).count == 2
     after = owners(state)
-    assert {key for key in after if after[key] != before[key]} == set(mine)
-    assert all(after[key] == "e2" for key in mine)
-    assert shard(state, mine[0]).cause is Cause.LOST
-    assert shard(state, mine[0]).previous == "e1"
+    assert {key for key in after if after[key] != before[key]} == set(owned)
+    assert all(after[key] == "e2" for key in owned)
+    assert shard(state, owned[0]).cause is Cause.LOST
+    assert shard(state, owned[0]).previous == "e1"
 
 
 def test_shards_without_placement_are_freed() -> None:
     state = fleet(2, 4)
-    mine = [key for key, owner in owners(state).items() if owner == "e1"]
-    applied(state, close("e1", (mine[0], "e2")))
-    assert owners(state)[mine[0]] == "e2"
-    assert sorted(space(state).placeable) == [mine[1]]
+    owned = [key for key, owner in owners(state).items() if owner == "e1"]
+    applied(state, close("e1", (owned[0], "e2")))
+    assert owners(state)[owned[0]] == "e2"
+    assert sorted(namespace_of(state).placeable) == [owned[1]]
 
 
 def test_placement_on_ineligible_executor_frees_shard() -> None:
@@ -346,7 +346,7 @@ def test_leave_is_recorded_as_move_cause() -> None:
 
 
 def test_close_needs_current_incarnation_without_predecessor() -> None:
-    state = restarted()
+    state = restarted_state()
     assert refused(state, close("e1", incarnation="e1-1")).reason is Reason.CONFLICT
     assert refused(state, close("e1", incarnation="e1-2")).reason is Reason.CONFLICT
     assert refused(state, close("e9")).reason is Reason.CONFLICT
@@ -357,13 +357,17 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     state = fleet(1, 0)
     for number in range(2, 8):
         applied(state, join("e1", f"e1-{number}"))
-    assert [incarnation for _, incarnation in space(state).closed] == ["e1-4", "e1-5", "e1-6"]
+    assert [incarnation for _, incarnation in namespace_of(state).closed] == [
+        "e1-4",
+        "e1-5",
+        "e1-6",
+    ]
 
 
 def test_draining_successor_still_inherits() -> None:
-    for order in (drain("e1"), update("e1", "e1-2", status=ExecutorStatus.LEAVING)):
-        state = restarted()
-        applied(state, order)
+    for action in (drain("e1"), update("e1", "e1-2", status=ExecutorStatus.LEAVING)):
+        state = restarted_state()
+        applied(state, action)
         applied(state, inherit("e1"))
         assert held(state, "e1", "e1-2") == {"0": "run", "1": "run"}
 
@@ -374,4 +378,4 @@ def test_release_to_waiting_successor_frees_shard() -> None:
     start(state, key, "e2")
     applied(state, join("e2", "e2-2"))
     assert release(state, key) == 1
-    assert sorted(space(state).placeable) == [key]
+    assert sorted(namespace_of(state).placeable) == [key]

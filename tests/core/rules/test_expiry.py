@@ -21,10 +21,10 @@ from tests.core.builders import (
     empty,
     fleet,
     join,
+    namespace_of,
     pin,
     release,
     shard,
-    space,
     start,
     undrain,
 )
@@ -35,11 +35,11 @@ HOST = TargetKind.HOST
 
 def step(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
     """Apply the leader's expiry commands and return their events."""
-    before = len(list(space(state).events))
-    for command in plan_action_expiry(space(state), at_ms):
+    before = len(list(namespace_of(state).events))
+    for command in plan_action_expiry(namespace_of(state), at_ms):
         applied(state, command)
-    assert plan_action_expiry(space(state), at_ms) == []
-    return list(space(state).events)[before:]
+    assert plan_action_expiry(namespace_of(state), at_ms) == []
+    return list(namespace_of(state).events)[before:]
 
 
 def test_drain_finishes_once_when_empty() -> None:
@@ -51,8 +51,8 @@ def test_drain_finishes_once_when_empty() -> None:
     release(state)
     (event,) = step(state, AT_MS + 7)
     assert (event.kind, event.executor, event.count) == (EventKind.DRAIN_FINISHED, "e1", 1)
-    assert event.detail == space(state).drains[TargetKind.EXECUTOR, "e1"].id
-    assert space(state).drains[TargetKind.EXECUTOR, "e1"].finished_ms == AT_MS + 7
+    assert event.detail == namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id
+    assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].finished_ms == AT_MS + 7
     assert step(state) == []
 
 
@@ -69,7 +69,7 @@ def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
     assert (event.kind, event.host, event.executor) == (EventKind.DRAIN_FINISHED, "h1", None)
 
 
-def c_claim(state: ClusterState, key: str):
+def claim_of(state: ClusterState, key: str):
     from coordinator.core.model.types import Claim
 
     return Claim(key, shard(state, key).epoch)
@@ -79,7 +79,7 @@ def test_drain_of_removed_executor_finishes() -> None:
     state = fleet(2, 2)
     applied(state, drain("e1"))
     applied(state, close("e1", ("0", "e2")))
-    assert [one.kind for one in step(state)] == [EventKind.DRAIN_FINISHED]
+    assert [event.kind for event in step(state)] == [EventKind.DRAIN_FINISHED]
 
 
 def test_finish_skips_busy_targets() -> None:
@@ -99,28 +99,35 @@ def test_actions_expire_on_time() -> None:
     applied(state, replace(pin("0", "e1", "cache"), until_ms=ENDS))
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS, until_ms=ENDS))
     assert step(state, ENDS - 1) == []
-    told = {one.kind: one for one in step(state, ENDS)}
-    assert list(told) == [
+    by_kind = {event.kind: event for event in step(state, ENDS)}
+    assert list(by_kind) == [
         EventKind.DRAIN_ENDED,
         EventKind.CORDON_ENDED,
         EventKind.SHARD_UNPINNED,
         EventKind.BALANCER_RESUMED,
     ]
-    assert {(one.cause, one.by) for one in told.values()} == {("expired", "")}
-    assert told[EventKind.SHARD_UNPINNED].reason == "cache"
-    assert (told[EventKind.CORDON_ENDED].host, told[EventKind.DRAIN_ENDED].executor) == ("h2", "e1")
-    assert not [*space(state).drains, *space(state).cordons, *space(state).pinned]
-    assert space(state).info.pause is None
-    assert not space(state).expiring
+    assert {(event.cause, event.by) for event in by_kind.values()} == {("expired", "")}
+    assert by_kind[EventKind.SHARD_UNPINNED].reason == "cache"
+    assert (by_kind[EventKind.CORDON_ENDED].host, by_kind[EventKind.DRAIN_ENDED].executor) == (
+        "h2",
+        "e1",
+    )
+    assert not [
+        *namespace_of(state).drains,
+        *namespace_of(state).cordons,
+        *namespace_of(state).pinned,
+    ]
+    assert namespace_of(state).info.pause is None
+    assert not namespace_of(state).expiring
 
 
 def test_actions_without_expiry_remain() -> None:
     state = fleet(2, 2)
-    for order in (drain("e1"), cordon("e2"), pin("0", "e1")):
-        applied(state, order)
+    for action in (drain("e1"), cordon("e2"), pin("0", "e1")):
+        applied(state, action)
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS))
     assert applied(state, c.ExpireActions(namespace=NS, at_ms=2**50)).count == 0
-    assert [one.kind for one in step(state, 2**50)] == []
+    assert [event.kind for event in step(state, 2**50)] == []
 
 
 def test_replaced_pin_uses_new_expiry() -> None:
@@ -158,15 +165,15 @@ def test_only_named_pins_that_have_expired_are_removed() -> None:
         applied(state, replace(pin(key, "e1"), until_ms=until_ms))
     named = ("1", "1", "2", "3", "4", "missing")
     assert applied(state, c.ExpireActions(namespace=NS, at_ms=ENDS, pins=named)).count == 1
-    assert sorted(space(state).pinned) == ["0", "2", "3"]
+    assert sorted(namespace_of(state).pinned) == ["0", "2", "3"]
 
 
 def test_planned_expiry_gives_the_same_state_after_a_snapshot() -> None:
     state = fleet(2, 8)
-    for key in sorted(space(state).shards):
+    for key in sorted(namespace_of(state).shards):
         applied(state, replace(pin(key, "e1"), until_ms=ENDS))
     reloaded = ClusterState.from_image(state.image())
-    for command in plan_action_expiry(space(state), ENDS):
+    for command in plan_action_expiry(namespace_of(state), ENDS):
         assert applied(state, command) == applied(reloaded, command)
-    assert not space(state).pinned
+    assert not namespace_of(state).pinned
     assert state.image() == reloaded.image()

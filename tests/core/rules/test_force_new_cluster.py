@@ -13,17 +13,17 @@ from tests.core.builders import (
     close_window,
     epoch,
     fleet,
-    go,
     join,
+    leave_for_restart,
+    namespace_of,
     refused,
-    space,
 )
 
 BASE = 1 << 40
 FIXED = NamespaceKind.FIXED
 
 
-def forced(executors: int = 2, shards: int = 2) -> ClusterState:
+def forced_state(executors: int = 2, shards: int = 2) -> ClusterState:
     state = fleet(executors, shards)
     applied(
         state,
@@ -48,14 +48,14 @@ def ttl(seconds: float) -> Policy:
 
 
 def test_every_namespace_opens_a_window_and_keeps_its_table() -> None:
-    before = space(fleet(2, 2))
-    state = forced()
-    window = space(state).info.window
+    before = namespace_of(fleet(2, 2))
+    state = forced_state()
+    window = namespace_of(state).info.window
     assert window is not None
     assert (window.lease_s, window.epoch_floor) == (before.info.lease_bound_s, BASE)
-    assert space(state).image().shards == before.image().shards
-    assert space(state).revision > before.revision
-    (opened,) = [e for e in space(state).events if e.kind is EventKind.CLAIMS_OPENED]
+    assert namespace_of(state).image().shards == before.image().shards
+    assert namespace_of(state).revision > before.revision
+    (opened,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIMS_OPENED]
     assert (opened.detail, opened.at_ms) == ("cluster cluster is lost", 9)
     move = c.MoveShard(namespace=NS, key="0", target="e2", at_ms=1)
     assert refused(state, move).reason is Reason.RECOVERING
@@ -77,53 +77,53 @@ def test_open_window_keeps_longest_lease() -> None:
     applied(
         state, c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=BASE, at_ms=9)
     )
-    window = space(state).info.window
+    window = namespace_of(state).info.window
     assert window is not None
     assert window.lease_s == 30.0
 
 
 def test_move_by_lost_members_is_adopted() -> None:
-    state = forced()
+    state = forced_state()
     known = epoch(state, "0")
-    (owner, other) = ("e1", "e2") if "0" in space(state).owned("e1") else ("e2", "e1")
+    (owner, other) = ("e1", "e2") if "0" in namespace_of(state).owned("e1") else ("e2", "e1")
     applied(state, claim(other, "0", known + 7))
-    shard = space(state).shards["0"]
+    shard = namespace_of(state).shards["0"]
     assert (shard.executor, shard.cause, shard.previous) == (other, Cause.CLAIM, owner)
     assert shard.epoch >= BASE
 
 
 def test_an_older_claim_changes_nothing() -> None:
-    state = forced()
-    before = space(state).image().shards
-    (other,) = [e for e in ("e1", "e2") if "0" not in space(state).owned(e)]
+    state = forced_state()
+    before = namespace_of(state).image().shards
+    (other,) = [e for e in ("e1", "e2") if "0" not in namespace_of(state).owned(e)]
     applied(state, claim(other, "0", epoch(state, "0") - 1))
-    assert space(state).image().shards == before
+    assert namespace_of(state).image().shards == before
 
 
 def test_reservations_are_cancelled() -> None:
     state = fleet(2, 2)
-    go(state, "e1")
+    leave_for_restart(state, "e1")
     force = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=BASE, at_ms=9)
     applied(state, force)
-    assert not space(state).reservations
+    assert not namespace_of(state).reservations
     applied(state, join("e1", "e1-2"))
-    assert not space(state).owned("e1")
-    (key,) = space(state).placeable
+    assert not namespace_of(state).owned("e1")
+    (key,) = namespace_of(state).placeable
     applied(state, claim("e2", key, epoch(state, key) + 7))
-    assert space(state).shards[key].executor == "e2"
+    assert namespace_of(state).shards[key].executor == "e2"
 
 
 def test_leave_during_window_reserves_nothing() -> None:
-    state = forced()
-    go(state, "e1")
-    assert not space(state).reservations
-    assert space(state).placeable
+    state = forced_state()
+    leave_for_restart(state, "e1")
+    assert not namespace_of(state).reservations
+    assert namespace_of(state).placeable
     close_window(state)
-    go(state, "e2")
-    assert list(space(state).reservations) == ["e2"]
+    leave_for_restart(state, "e2")
+    assert list(namespace_of(state).reservations) == ["e2"]
 
 
 def test_window_closes_normally() -> None:
-    state = forced()
+    state = forced_state()
     close_window(state)
-    assert space(state).info.window is None
+    assert namespace_of(state).info.window is None

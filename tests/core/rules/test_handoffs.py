@@ -24,6 +24,7 @@ from tests.core.builders import (
     fleet,
     held,
     move,
+    namespace_of,
     overdue,
     owners,
     park,
@@ -33,13 +34,12 @@ from tests.core.builders import (
     retire,
     set_policy,
     shard,
-    space,
     start,
     unpark,
 )
 
 
-def handing_over(*, warmup: bool = False) -> ClusterState:
+def state_in_handoff(*, warmup: bool = False) -> ClusterState:
     """Shard 0 goes from e1 to e2; e3 stands by."""
     state = fleet(3, 1, policy=WARM if warmup else PLAIN)
     assert owners(state) == {"0": "e1"}
@@ -47,7 +47,7 @@ def handing_over(*, warmup: bool = False) -> ClusterState:
     return state
 
 
-# -- assignment --------------------------------------------------------------------------------
+# Assignment.
 
 
 def test_assignment_issues_increasing_epochs() -> None:
@@ -71,22 +71,22 @@ def test_stale_placement_is_skipped() -> None:
 
 def test_empty_assignment_takes_no_revision() -> None:
     state = fleet(1, 1)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     assert assign(state, ("0", "e1")).count == 0
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
-# -- the ordinary handoff ----------------------------------------------------------------------
+# The ordinary handoff.
 
 
 def test_without_warm_up_the_owner_is_asked_to_stop_and_the_target_waits() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     assert held(state, "e1") == {"0": "release"}
     assert held(state, "e2") == {}
 
 
 def test_with_warm_up_the_owner_serves_on_until_the_target_is_ready() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     assert (held(state, "e1"), held(state, "e2")) == ({"0": "run"}, {"0": "prepare"})
     assert applied(state, ack("e2", prepared=[("0", epoch(state))])).count == 1
     assert (held(state, "e1"), held(state, "e2")) == ({"0": "release"}, {"0": "prepare"})
@@ -95,7 +95,7 @@ def test_with_warm_up_the_owner_serves_on_until_the_target_is_ready() -> None:
 
 
 def test_the_acknowledged_stop_gives_the_shard_to_the_target_under_a_new_epoch() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     before = epoch(state)
     assert release(state) == 1
     after = shard(state)
@@ -113,10 +113,10 @@ def test_a_move_begins_only_for_the_epoch_it_was_planned_for() -> None:
     assert shard(state).state is ShardState.OWNED
 
 
-@pytest.mark.parametrize("order", [cordon("e2"), drain("e2"), evict("e2")])
-def test_move_to_ineligible_executor_is_skipped(order: c.Command) -> None:
+@pytest.mark.parametrize("action", [cordon("e2"), drain("e2"), evict("e2")])
+def test_move_to_ineligible_executor_is_skipped(action: c.Command) -> None:
     state = fleet(2, 1)
-    applied(state, order)
+    applied(state, action)
     assert start(state, "0", "e2") == 0
     assert start(state, "0", "e1") == 0
 
@@ -131,7 +131,7 @@ def test_pin_blocks_only_balancing_moves_away() -> None:
 
 
 def test_target_closed_during_warmup_gets_nothing() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     before = epoch(state)
     applied(state, cordon("e2"))
     applied(state, ack("e2", prepared=[("0", before)]))
@@ -140,15 +140,15 @@ def test_target_closed_during_warmup_gets_nothing() -> None:
 
 
 def test_target_closed_during_release_frees_shard() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     applied(state, cordon("e2"))
     release(state)
-    assert sorted(space(state).placeable) == ["0"]
+    assert sorted(namespace_of(state).placeable) == ["0"]
     assert shard(state).previous == "e1"
 
 
 def test_policy_change_does_not_affect_open_handoff() -> None:
-    warm, cold = handing_over(warmup=True), handing_over()
+    warm, cold = state_in_handoff(warmup=True), state_in_handoff()
     applied(warm, ack("e2", prepared=[("0", epoch(warm))]))
     for state, policy in ((warm, PLAIN), (cold, WARM)):
         before = held(state, "e1"), held(state, "e2")
@@ -159,22 +159,22 @@ def test_policy_change_does_not_affect_open_handoff() -> None:
     assert held(warm, "e2") == {}
 
 
-# -- ignored acknowledgements ------------------------------------------------------------------
+# Ignored acknowledgements.
 
 
 def test_an_acknowledgement_repeated_or_late_changes_nothing() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     old = epoch(state)
     release(state)
-    image = space(state).image()
+    image = namespace_of(state).image()
     assert applied(state, ack("e1", released=[("0", old)])).count == 0
     assert applied(state, ack("e2", prepared=[("0", old)])).count == 0
     assert applied(state, ack("e1", failed=[("0", old)])).count == 0
-    assert space(state).image() == image
+    assert namespace_of(state).image() == image
 
 
 def test_only_owner_can_release() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     claim = [("0", epoch(state))]
     assert applied(state, ack("e2", released=claim)).count == 0
     assert applied(state, ack("e3", released=claim, prepared=claim, failed=claim)).count == 0
@@ -184,13 +184,13 @@ def test_only_owner_can_release() -> None:
 def test_unrequested_release_is_ignored() -> None:
     state = fleet(1, 1)
     assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
     assert shard(state).state is ShardState.PREPARING
 
 
 def test_a_warm_up_acknowledged_twice_or_by_another_does_not_count() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     claim = [("0", epoch(state))]
     assert applied(state, ack("e3", prepared=claim)).count == 0
     assert applied(state, ack("e2", prepared=[*claim, *claim])).count == 1
@@ -203,7 +203,7 @@ def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
     assert applied(state, ack("e1", released=claim, prepared=claim, failed=claim)).count == 0
 
 
-# -- failures ----------------------------------------------------------------------------------
+# Failures.
 
 
 def test_a_failed_start_sets_the_shard_free_and_remembers_where_it_failed() -> None:
@@ -215,7 +215,7 @@ def test_a_failed_start_sets_the_shard_free_and_remembers_where_it_failed() -> N
 
 
 def test_failed_warmup_keeps_owner() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     before = epoch(state)
     assert applied(state, ack("e2", failed=[("0", before)])).count == 1
     assert held(state, "e1") == {"0": "run"}
@@ -224,26 +224,26 @@ def test_failed_warmup_keeps_owner() -> None:
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_owner_start_failure_completes_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
-    state = handing_over(warmup=warmup)
+    state = state_in_handoff(warmup=warmup)
     assert applied(state, ack("e1", failed=[("0", epoch(state))])).count == 1
     assert owners(state) == {"0": "e2"}
 
 
 def test_target_failure_before_grant_is_ignored() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     assert applied(state, ack("e2", failed=[("0", epoch(state))])).count == 0
     assert shard(state).state is ShardState.RELEASING
 
 
-# -- ends without an acknowledgement -----------------------------------------------------------
+# Ends without an acknowledgement.
 
 
 def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     before = epoch(state)
     assert abort(state) == 1
     assert (held(state, "e1"), epoch(state)) == ({"0": "run"}, before)
-    state = handing_over()
+    state = state_in_handoff()
     before = epoch(state)
     assert abort(state) == 1
     assert held(state, "e1") == {"0": "run"}
@@ -252,7 +252,7 @@ def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one()
 
 
 def test_abort_checks_epoch() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     claims = (Claim("0", epoch(state) - 1), Claim("9", 1))
     outcome = applied(state, c.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS))
     assert outcome.count == 0
@@ -268,10 +268,10 @@ def test_release_for_park_cannot_be_aborted() -> None:
 
 
 def test_a_hung_stop_ends_only_after_it_was_marked_overdue() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     assert finish(state) == 0
     assert overdue(state) == 1
-    assert space(state).overdue_of("e1") == ["0"]
+    assert namespace_of(state).overdue_of("e1") == ["0"]
     assert overdue(state) == 0
     assert finish(state) == 1
     assert owners(state) == {"0": "e2"}
@@ -279,23 +279,23 @@ def test_a_hung_stop_ends_only_after_it_was_marked_overdue() -> None:
 
 
 def test_warmup_cannot_become_overdue() -> None:
-    state = handing_over(warmup=True)
+    state = state_in_handoff(warmup=True)
     assert overdue(state) == 0
 
 
 def test_an_overdue_stop_can_still_be_acknowledged_or_aborted() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     overdue(state)
     assert release(state) == 1
     assert owners(state) == {"0": "e2"}
-    state = handing_over()
+    state = state_in_handoff()
     overdue(state)
     assert abort(state) == 1
     assert (owners(state), shard(state).overdue) == ({"0": "e1"}, False)
 
 
 def test_a_hung_stop_that_is_parked_meanwhile_stays_overdue_and_ends_parked() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     overdue(state)
     applied(state, park("0"))
     assert shard(state).overdue
@@ -303,12 +303,12 @@ def test_a_hung_stop_that_is_parked_meanwhile_stays_overdue_and_ends_parked() ->
     assert shard(state).state is ShardState.PARKED
 
 
-# -- operator actions during a handoff ---------------------------------------------------------
+# Operator actions during a handoff.
 
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_park_cancels_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
-    state = handing_over(warmup=warmup)
+    state = state_in_handoff(warmup=warmup)
     applied(state, park("0"))
     assert (held(state, "e1"), held(state, "e2")) == ({"0": "release"}, {})
     release(state)
@@ -317,24 +317,24 @@ def test_park_cancels_handoff(warmup: bool) -> None:  # noqa: FBT001 - a paramet
 
 
 def test_unpark_during_release_frees_shard() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     applied(state, park("0"))
     assert applied(state, unpark("0")).count == 1
     assert held(state, "e1") == {"0": "release"}
     release(state)
-    assert sorted(space(state).placeable) == ["0"]
+    assert sorted(namespace_of(state).placeable) == ["0"]
 
 
 def test_handoff_ends_despite_drained_target() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     applied(state, drain("e2"))
-    assert space(state).status_of(space(state).executors["e2"]) == "draining"
+    assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "draining"
     release(state)
-    assert sorted(space(state).placeable) == ["0"]
-    assert space(state).status_of(space(state).executors["e2"]) == "drained"
+    assert sorted(namespace_of(state).placeable) == ["0"]
+    assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "drained"
 
 
-# -- an operator's move ------------------------------------------------------------------------
+# An operator's move.
 
 
 def test_an_operator_moves_an_owned_shard_by_handoff_and_a_vacant_one_at_once() -> None:
@@ -346,18 +346,18 @@ def test_an_operator_moves_an_owned_shard_by_handoff_and_a_vacant_one_at_once() 
 
 
 def test_move_to_owner_or_target_changes_nothing() -> None:
-    state = handing_over()
-    image = space(state).image()
+    state = state_in_handoff()
+    image = namespace_of(state).image()
     applied(state, move("0", "e2"))
-    assert space(state).image() == image
+    assert namespace_of(state).image() == image
     release(state)
-    image = space(state).image()
+    image = namespace_of(state).image()
     applied(state, move("0", "e2"))
-    assert space(state).image() == image
+    assert namespace_of(state).image() == image
 
 
 def test_move_refusals() -> None:
-    state = handing_over()
+    state = state_in_handoff()
     assert refused(state, move("9", "e1")).reason is Reason.SHARD_NOT_FOUND
     assert refused(state, move("0", "e9")).reason is Reason.EXECUTOR_NOT_FOUND
     assert "being moved" in refused(state, move("0", "e3")).detail

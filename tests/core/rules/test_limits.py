@@ -11,7 +11,7 @@ from coordinator.core.planner import run_to_completion
 from coordinator.core.rules.limits import pin_conflicts
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
 from tests.core import builders as b
-from tests.core.builders import applied, owners, refused, space
+from tests.core.builders import applied, namespace_of, owners, refused
 
 TWO = Policy(max_shards_per_executor=2)
 EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
@@ -65,9 +65,11 @@ def test_a_policy_that_contradicts_a_pin_is_refused():
         applied(state, b.pin(key, executor))
     applied(state, b.close("e2"))
     assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(EU)).detail
-    one = Policy(max_shards_per_executor=1)
-    assert "pinned to 'e1'" in refused(state, b.set_policy(one)).detail
-    assert dict(pin_conflicts(space(state), replace(EU, max_shards_per_executor=1))).keys() == {"0"}
+    policy = Policy(max_shards_per_executor=1)
+    assert "pinned to 'e1'" in refused(state, b.set_policy(policy)).detail
+    assert dict(
+        pin_conflicts(namespace_of(state), replace(EU, max_shards_per_executor=1))
+    ).keys() == {"0"}
     applied(state, b.set_policy(TWO))
 
 
@@ -75,7 +77,7 @@ def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
     state = b.fleet(2, 4, policy=TWO)
     for executor in ("e1", "e1", "late"):
         applied(state, import_pin("0", executor))
-        assert space(state).shards["0"].pin == executor
+        assert namespace_of(state).shards["0"].pin == executor
 
 
 def test_a_pin_that_is_outside_its_pool_already_does_not_block_other_rules():
@@ -101,9 +103,9 @@ def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
 def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
     state = b.fleet(1, 5)
     if is_announced:
-        b.go(state, "e1")
+        b.leave_for_restart(state, "e1")
     applied(state, b.join("e1", "e1-2", dead="e1-1", max_shards=2))
-    assert (len(space(state).owned("e1")), len(space(state).placeable)) == (2, 3)
+    assert (len(namespace_of(state).owned("e1")), len(namespace_of(state).placeable)) == (2, 3)
 
 
 @pytest.mark.parametrize("is_held", [False, True])
@@ -122,12 +124,12 @@ def test_memory_follows_a_shard_and_survives_a_snapshot():
     applied(state, sizes(("0", 30)))
     b.start(state, "0", "e2")
     restored = run_to_completion(read_snapshot(encode_snapshot(state.view())))
-    assert space(restored).memory.totals == {"e1": (1, 30), "e2": (2, 37)}
+    assert namespace_of(restored).memory.totals == {"e1": (1, 30), "e2": (2, 37)}
     applied(state, b.park("0"))
     b.release(state, "0")
-    assert space(state).memory.by_key == {"1": 7}
-    image = replace(space(state).image(), memory={"missing": 1})
-    assert not space(state).from_image(image).memory.by_key
+    assert namespace_of(state).memory.by_key == {"1": 7}
+    image = replace(namespace_of(state).image(), memory={"missing": 1})
+    assert not namespace_of(state).from_image(image).memory.by_key
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind, position_at
 from coordinator.core.model.types import Incarnation, MassFailure
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import AT_MS, NS, applied, fleet, join, refused, space
+from tests.core.builders import AT_MS, NS, applied, fleet, join, namespace_of, refused
 
 RAISE = c.RaiseMassFailure(namespace=NS, silent=3, total=4, executors=("e1", "e2"), at_ms=AT_MS)
 END = c.EndMassFailure(namespace=NS, at_ms=AT_MS + 2)
@@ -23,26 +23,26 @@ def proceed(*executors: str, number: int = 1) -> c.ProceedMassFailure:
 
 
 def alarm(state: ClusterState) -> MassFailure | None:
-    return space(state).info.mass_failure
+    return namespace_of(state).info.mass_failure
 
 
 def given_up(state: ClusterState) -> list[str]:
-    return [record.id for record in space(state).executors.values() if record.given_up]
+    return [record.id for record in namespace_of(state).executors.values() if record.given_up]
 
 
 def kinds(state: ClusterState, since: int) -> list[EventKind]:
-    return [event.kind for event in space(state).events.after(position_at(since))]
+    return [event.kind for event in namespace_of(state).events.after(position_at(since))]
 
 
 def test_alarm_is_raised_once_with_counts_and_names() -> None:
     state = fleet(4, 4)
     assert applied(state, RAISE).created
     assert alarm(state) == MassFailure(since_ms=AT_MS, silent=3, total=4, executors=("e1", "e2"))
-    at = space(state).revision
+    at = namespace_of(state).revision
     later = replace(RAISE, silent=4, at_ms=AT_MS + 9)
     assert applied(state, later) == c.Applied(resource=NS)
-    assert space(state).revision == at
-    (event,) = (e for e in space(state).events if e.kind is EventKind.MASS_FAILURE_RAISED)
+    assert namespace_of(state).revision == at
+    (event,) = (e for e in namespace_of(state).events if e.kind is EventKind.MASS_FAILURE_RAISED)
     assert event.detail == "3 of 4 executors are silent"
 
 
@@ -60,9 +60,9 @@ def test_proceed_marks_only_listed_incarnations() -> None:
         "rack 4",
         AT_MS + 1,
     )
-    at = space(state).revision
+    at = namespace_of(state).revision
     assert applied(state, proceed("e1")) == c.Applied(resource=NS)
-    assert space(state).revision == at
+    assert namespace_of(state).revision == at
     assert applied(state, proceed("e3")).count == 1
     assert given_up(state) == ["e1", "e3"]
 
@@ -88,7 +88,7 @@ def test_new_alarm_keeps_given_up_flags() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
-    at = space(state).revision
+    at = namespace_of(state).revision
     assert applied(state, replace(RAISE, at_ms=AT_MS + 5)).created
     now = alarm(state)
     assert now is not None
@@ -102,7 +102,7 @@ def test_end_clears_given_up_flags() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
-    at = space(state).revision
+    at = namespace_of(state).revision
     applied(state, END)
     assert alarm(state) is None
     assert given_up(state) == []

@@ -17,18 +17,18 @@ from tests.core.builders import (
     fleet,
     join,
     move,
+    namespace_of,
     owners,
     park,
     refused,
     shard,
-    space,
     unpark,
 )
 
 
 def crash(state: ClusterState, name: str, *placements: tuple[str, str], **fields: Any) -> None:
     """The executor's incarnation ends as a crash."""
-    record = space(state).executors[name]
+    record = namespace_of(state).executors[name]
     ended = close(name, *placements, incarnation=record.incarnation)
     applied(state, replace(ended, **{"is_crash": True, **fields}))
 
@@ -38,7 +38,7 @@ def give(state: ClusterState, key: str, executor: str) -> None:
 
 
 def strikes(state: ClusterState, key: str = "0") -> list[str]:
-    return [one.executor for one in shard(state, key).strikes]
+    return [strike.executor for strike in shard(state, key).strikes]
 
 
 def poison(key: str = "0", strikes: int = 1) -> c.ParkPoison:
@@ -50,7 +50,7 @@ def forget(*keys: str) -> c.ForgetStrikes:
 
 
 def kinds(state: ClusterState) -> list[EventKind]:
-    return [event.kind for event in space(state).events]
+    return [event.kind for event in namespace_of(state).events]
 
 
 def test_crash_strikes_only_owned_shards() -> None:
@@ -60,13 +60,13 @@ def test_crash_strikes_only_owned_shards() -> None:
     assert {key: strikes(state, key) for key in owners(state)} == {
         key: ["e1"] if key in there else [] for key in owners(state)
     }
-    assert sorted(space(state).strikes) == there
+    assert sorted(namespace_of(state).strikes) == there
 
 
 def test_clean_close_adds_no_strike() -> None:
     state = fleet(2, 4)
     crash(state, "e1", is_crash=False, withhold_at=1)
-    assert not space(state).strikes
+    assert not namespace_of(state).strikes
 
 
 def test_strike_after_restart_in_place_is_not_fresh() -> None:
@@ -76,14 +76,14 @@ def test_strike_after_restart_in_place_is_not_fresh() -> None:
             state,
             replace(join("e1", f"e1-{number}"), predecessor_dead=f"e1-{number - 1}", is_crash=True),
         )
-    assert [one.is_fresh for one in shard(state).strikes] == [True, False]
+    assert [strike.is_fresh for strike in shard(state).strikes] == [True, False]
     assert shard(state).executor == "e1"
 
 
 def test_a_successor_that_waited_inherits_with_a_strike() -> None:
     state = fleet(1, 2)
     applied(state, join("e1", "e1-2"))
-    assert not space(state).strikes
+    assert not namespace_of(state).strikes
     applied(
         state,
         c.InheritShards(
@@ -108,9 +108,9 @@ def test_suspects_are_freed_instead_of_inherited() -> None:
 
 def test_placements_of_suspects_are_ignored() -> None:
     state = fleet(2, 2)
-    mine = next(key for key, owner in owners(state).items() if owner == "e1")
-    crash(state, "e1", (mine, "e2"), withhold_at=1)
-    assert shard(state, mine).state is ShardState.VACANT
+    owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
+    crash(state, "e1", (owned_key, "e2"), withhold_at=1)
+    assert shard(state, owned_key).state is ShardState.VACANT
 
 
 def test_a_failed_start_is_a_strike() -> None:
@@ -123,20 +123,20 @@ def test_a_failed_start_is_a_strike() -> None:
 
 
 def test_strikes_are_bounded_and_the_oldest_go_first() -> None:
-    one = Shard(key="x")
+    record = Shard(key="x")
     for number in range(STRIKES_MAX + 5):
-        one = add_strike(one, Strike(kind=StrikeKind.CRASH, executor=str(number), at_ms=0))
-    assert [s.executor for s in one.strikes] == [str(n) for n in range(5, STRIKES_MAX + 5)]
+        record = add_strike(record, Strike(kind=StrikeKind.CRASH, executor=str(number), at_ms=0))
+    assert [s.executor for s in record.strikes] == [str(n) for n in range(5, STRIKES_MAX + 5)]
 
 
 def test_park_keeps_strikes_and_emits_event() -> None:
     state = fleet(2, 4)
-    mine = next(key for key, owner in owners(state).items() if owner == "e1")
+    owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    applied(state, poison(mine))
-    parked = shard(state, mine)
+    applied(state, poison(owned_key))
+    parked = shard(state, owned_key)
     assert (parked.state, parked.note, len(parked.strikes)) == (ShardState.PARKED, "why", 1)
-    event = list(space(state).events)[-1]
+    event = list(namespace_of(state).events)[-1]
     assert (event.kind, event.cause, event.executor, event.detail) == (
         EventKind.SHARD_PARKED,
         "poison",
@@ -147,22 +147,22 @@ def test_park_keeps_strikes_and_emits_event() -> None:
 
 def test_stale_park_is_refused() -> None:
     state = fleet(2, 4)
-    mine = next(key for key, owner in owners(state).items() if owner == "e1")
+    owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     assert refused(state, poison("nope")).reason is c.Reason.SHARD_NOT_FOUND
     crash(state, "e1")
-    assert refused(state, poison(mine, strikes=2)).reason is c.Reason.CONFLICT
-    give(state, mine, "e2")
-    assert refused(state, poison(mine)).reason is c.Reason.CONFLICT
+    assert refused(state, poison(owned_key, strikes=2)).reason is c.Reason.CONFLICT
+    give(state, owned_key, "e2")
+    assert refused(state, poison(owned_key)).reason is c.Reason.CONFLICT
 
 
 def test_unpark_clears_strikes() -> None:
     state = fleet(2, 4)
-    mine = next(key for key, owner in owners(state).items() if owner == "e1")
+    owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    applied(state, poison(mine))
-    applied(state, unpark(mine))
-    assert shard(state, mine).state is ShardState.VACANT
-    assert not shard(state, mine).strikes
+    applied(state, poison(owned_key))
+    applied(state, unpark(owned_key))
+    assert shard(state, owned_key).state is ShardState.VACANT
+    assert not shard(state, owned_key).strikes
 
 
 def test_forget_skips_parked_shards() -> None:
@@ -173,16 +173,16 @@ def test_forget_skips_parked_shards() -> None:
     assert applied(state, forget(first, second, third, "nope")).count == 2
     assert [strikes(state, key) for key in (first, second, third)] == [[], [], ["e1"]]
     assert kinds(state)[-1] is EventKind.STRIKES_FORGOTTEN
-    before = space(state).revision
+    before = namespace_of(state).revision
     assert applied(state, forget(first)).count == 0
-    assert space(state).revision == before
+    assert namespace_of(state).revision == before
 
 
 def test_strikes_survive_moves() -> None:
     state = fleet(3, 3)
-    mine = next(key for key, owner in owners(state).items() if owner == "e1")
+    owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    give(state, mine, "e2")
+    give(state, owned_key, "e2")
     crash(state, "e2")
-    assert strikes(state, mine) == ["e1", "e2"]
-    assert shard(state, mine).cause is Cause.LOST
+    assert strikes(state, owned_key) == ["e1", "e2"]
+    assert shard(state, owned_key).cause is Cause.LOST

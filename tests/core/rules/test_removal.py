@@ -18,18 +18,18 @@ from tests.core.builders import (
     close,
     evict,
     fleet,
-    go,
     held,
     inherit,
     join,
+    leave_for_restart,
+    namespace_of,
     owners,
     park,
     refused,
-    space,
     start,
 )
-from tests.core.test_properties import WALKS, begun, overlap, walk
-from tests.core.tracking.test_soft_state import beat
+from tests.core.heartbeats import build_heartbeat
+from tests.core.test_properties import WALKS, find_overlap, initial_state, walk
 
 SHARDS = 7
 NOW = 1000.0
@@ -40,7 +40,7 @@ def two_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 2)
 
 
-def loaded() -> ClusterState:
+def loaded_state() -> ClusterState:
     """Two executors; `e1` owns all."""
     state = fleet(1, SHARDS)
     applied(state, join("e2"))
@@ -50,14 +50,14 @@ def loaded() -> ClusterState:
 def continue_removal(
     state: ClusterState, *placements: tuple[str, str], executor: str = "e1"
 ) -> c.Applied:
-    record = space(state).executors[executor]
+    record = namespace_of(state).executors[executor]
     return applied(
         state,
         c.ContinueRemoval(
             namespace=NS,
             executor=executor,
             incarnation=record.incarnation,
-            placements=tuple(Placement(*one) for one in placements),
+            placements=tuple(Placement(*pair) for pair in placements),
             at_ms=AT_MS + 5,
         ),
     )
@@ -65,7 +65,7 @@ def continue_removal(
 
 def finish_removal(state: ClusterState, executor: str = "e1") -> int:
     steps = 0
-    while (record := space(state).executors.get(executor)) is not None and record.ending:
+    while (record := namespace_of(state).executors.get(executor)) is not None and record.ending:
         continue_removal(state)
         assert state.check_invariants() == []
         steps += 1
@@ -73,37 +73,37 @@ def finish_removal(state: ClusterState, executor: str = "e1") -> int:
 
 
 def test_large_loss_is_processed_in_batches() -> None:
-    state = loaded()
+    state = loaded_state()
     first = applied(state, close("e1", ("0", "e2")))
     assert first.count == 2
     assert owners(state)["0"] == "e2"
     assert owners(state)["1"] is None
-    assert space(state).executors["e1"].evicted
+    assert namespace_of(state).executors["e1"].evicted
     assert continue_removal(state, ("2", "e2")).count == 2
     assert owners(state)["2"] == "e2"
     assert finish_removal(state) == 2
-    assert "e1" not in space(state).executors
-    assert len(space(state).placeable) == SHARDS - 2
+    assert "e1" not in namespace_of(state).executors
+    assert len(namespace_of(state).placeable) == SHARDS - 2
 
 
 def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
-    state = loaded()
+    state = loaded_state()
     controller = Controller(state, NOW)
-    soft = controller.soft_state(space(state), NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
     command = close("e1")
     controller.record_outcome(command, state.apply(command), state, NOW)
     assert held(state, "e1") == {}
-    refusal = soft.validate_heartbeat(space(state), beat("e1", sequence=2))
-    assert isinstance(refusal, c.Refused)
-    assert refusal.cause is CloseCause.EXPIRED
+    outcome = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
+    assert isinstance(outcome, c.Refused)
+    assert outcome.cause is CloseCause.EXPIRED
     assert refused(state, close("e1", incarnation="other")).reason is Reason.CONFLICT
 
 
 def test_any_leader_continues_removal_immediately() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, close("e1"))
     controller = Controller(state, NOW)  # the next leader
-    soft = controller.soft_state(space(state), NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
     soft.balancer.next_pass_at = NOW + 1e6
     sent: list[type[c.Command]] = []
     while commands := controller.step(state, NOW, AT_MS).commands:
@@ -118,41 +118,45 @@ def test_any_leader_continues_removal_immediately() -> None:
 
 
 def test_leader_places_each_batch() -> None:
-    state = loaded()
+    state = loaded_state()
     controller = Controller(state, NOW)
-    soft = controller.soft_state(space(state), NOW)
-    assert soft.record_heartbeat(space(state), beat("e2", received_at=NOW + 10))
+    soft = controller.soft_state(namespace_of(state), NOW)
+    assert soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
     sent: list[c.Command] = []
     while commands := controller.step(state, NOW + 10.2, AT_MS).commands:
         for command in commands:
             controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
             sent.append(command)
-    parts = [one for one in sent if isinstance(one, c.CloseIncarnation | c.ContinueRemoval)]
-    assert [type(one) for one in sent] == [c.CloseIncarnation, *[c.ContinueRemoval] * 3]
-    assert [len(one.placements) for one in parts] == [2, 2, 2, 1]
+    parts = [
+        command for command in sent if isinstance(command, c.CloseIncarnation | c.ContinueRemoval)
+    ]
+    assert [type(command) for command in sent] == [c.CloseIncarnation, *[c.ContinueRemoval] * 3]
+    assert [len(part.placements) for part in parts] == [2, 2, 2, 1]
     assert soft.stats.expirations_total == 1
     assert set(owners(state).values()) == {"e2"}
 
 
 def test_successor_gets_no_assignments_before_last_batch() -> None:
-    state = loaded()
-    before = {key: shard.epoch for key, shard in space(state).shards.items()}
+    state = loaded_state()
+    before = {key: shard.epoch for key, shard in namespace_of(state).shards.items()}
     applied(state, join("e1", "e1-2", dead="e1-1"))
     assert held(state, "e1", "e1-2") == {}
-    while space(state).executors["e1"].ending is not None:
+    while namespace_of(state).executors["e1"].ending is not None:
         assert held(state, "e1", "e1-2") == {}
         continue_removal(state)
     assert len(held(state, "e1", "e1-2")) == SHARDS
-    assert all(shard.epoch > before[key] for key, shard in space(state).shards.items())
-    told = [one for one in space(state).events if one.kind is EventKind.SHARDS_INHERITED]
-    assert [one.count for one in told] == [SHARDS]
+    assert all(shard.epoch > before[key] for key, shard in namespace_of(state).shards.items())
+    events = [
+        event for event in namespace_of(state).events if event.kind is EventKind.SHARDS_INHERITED
+    ]
+    assert [event.count for event in events] == [SHARDS]
 
 
 def test_leader_continues_transfer_without_placements() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     controller = Controller(state, NOW)
-    controller.soft_state(space(state), NOW).balancer.next_pass_at = NOW + 1e6
+    controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = NOW + 1e6
     while commands := controller.step(state, NOW, AT_MS).commands:
         for command in commands:
             assert isinstance(command, c.ContinueRemoval)
@@ -162,17 +166,17 @@ def test_leader_continues_transfer_without_placements() -> None:
 
 
 def test_expired_predecessor_is_transferred_in_batches() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, join("e1", "e1-2"))
     applied(state, inherit("e1", "e1-1"))
-    assert space(state).executors["e1"].predecessor == "e1-1"
+    assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     applied(state, inherit("e1", "e1-1"))  # proposed twice
     assert finish_removal(state) == 2
     assert len(held(state, "e1", "e1-2")) == SHARDS
 
 
 def test_join_during_removal_inherits_remaining_shards() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, close("e1", ("0", "e2"), ("1", "e2")))
     applied(state, join("e1", "e1-2"))
     finish_removal(state)
@@ -181,36 +185,36 @@ def test_join_during_removal_inherits_remaining_shards() -> None:
 
 
 def test_join_during_transfer_inherits_all_shards() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     applied(state, join("e1", "e1-3"))
-    assert space(state).executors["e1"].predecessor == "e1-1"
+    assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     finish_removal(state)
     assert len(held(state, "e1", "e1-3")) == SHARDS
     assert held(state, "e1", "e1-2") == {}
 
 
 def test_eviction_during_transfer_frees_all_shards() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     continue_removal(state)
     applied(state, evict("e1"))
     finish_removal(state)
-    assert "e1" not in space(state).executors
-    assert len(space(state).placeable) == SHARDS
+    assert "e1" not in namespace_of(state).executors
+    assert len(namespace_of(state).placeable) == SHARDS
 
 
 def test_second_close_continues_removal() -> None:
-    state = loaded()
+    state = loaded_state()
     applied(state, close("e1"))
     applied(state, evict("e1"))
     assert applied(state, close("e1", cause=CloseCause.EVICTED)).count == 2
     finish_removal(state)
-    assert len(space(state).placeable) == SHARDS
+    assert len(namespace_of(state).placeable) == SHARDS
 
 
 def test_crash_strikes_all_batches_equally() -> None:
-    state = loaded()
+    state = loaded_state()
     command = close("e1")
     applied(
         state,
@@ -224,44 +228,47 @@ def test_crash_strikes_all_batches_equally() -> None:
     )
     continue_removal(state, ("2", "e2"))
     finish_removal(state)
-    strikes = {shard.strikes for shard in space(state).shards.values()}
+    strikes = {shard.strikes for shard in namespace_of(state).shards.values()}
     assert len(strikes) == 1
     assert len(strikes.pop()) == 1
-    assert len(space(state).placeable) == SHARDS  # All are withheld for the leader to place.
+    assert len(namespace_of(state).placeable) == SHARDS  # All are withheld for the leader to place.
 
 
 def test_later_batches_complete_handoffs_and_parks() -> None:
-    state = loaded()
+    state = loaded_state()
     start(state, "5", "e2")
     applied(state, park("6"))
     applied(state, close("e1"))
     finish_removal(state)
     assert owners(state)["5"] == "e2"
-    assert space(state).shards["6"].state is ShardState.PARKED
+    assert namespace_of(state).shards["6"].state is ShardState.PARKED
 
 
 def test_reservation_is_not_batched() -> None:
     """Its return is one command as well."""
-    state = loaded()
-    go(state, "e1")
-    assert "e1" not in space(state).executors
-    assert len(space(state).reserved("e1")) == SHARDS
+    state = loaded_state()
+    leave_for_restart(state, "e1")
+    assert "e1" not in namespace_of(state).executors
+    assert len(namespace_of(state).reserved("e1")) == SHARDS
     applied(state, join("e1", "e1-2"))
     assert len(held(state, "e1", "e1-2")) == SHARDS
 
 
 def test_continue_without_removal_is_refused() -> None:
-    state = loaded()
+    state = loaded_state()
     command = c.ContinueRemoval(
         namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=AT_MS
     )
     assert refused(state, command).reason is Reason.CONFLICT
     controller = Controller(state, NOW)
-    soft = controller.soft_state(space(state), NOW)
-    assert soft.validate_heartbeat(space(state), beat("e1")) is not RequiredAction.WAIT
+    soft = controller.soft_state(namespace_of(state), NOW)
+    assert (
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1"))
+        is not RequiredAction.WAIT
+    )
 
 
-# -- any order of commands ---------------------------------------------------------------------
+# Any order of commands.
 
 
 def test_invariants_hold_with_small_batches(
@@ -270,11 +277,11 @@ def test_invariants_hold_with_small_batches(
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
     under_way = 0
     for seed in range(WALKS):
-        state = begun()
+        state = initial_state()
         for command in walk(seed, state):
             state.apply(command)
             assert state.check_invariants() == [], (seed, command)
-            under_way += any(one.ending for one in space(state).executors.values())
+            under_way += any(executor.ending for executor in namespace_of(state).executors.values())
     assert under_way > WALKS
 
 
@@ -282,4 +289,4 @@ def test_ownership_is_exclusive_with_small_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
-    assert [found for seed in range(2 * WALKS) if (found := overlap(seed))] == []
+    assert [violation for seed in range(2 * WALKS) if (violation := find_overlap(seed))] == []

@@ -19,18 +19,18 @@ from tests.core.builders import (
     epoch,
     evict,
     fleet,
-    go,
     held,
     join,
+    leave_for_restart,
     leaving,
     move,
+    namespace_of,
     owners,
     park,
     pin,
     refused,
     retire,
     shard,
-    space,
     start,
     undrain,
     unpark,
@@ -41,38 +41,38 @@ MINE = ("0", "2")
 """Of two executors and four shards, these are e1's."""
 
 
-def away(policy: Policy | None = None) -> ClusterState:
+def reserved_state(policy: Policy | None = None) -> ClusterState:
     """A fleet in which e1 has left for an announced restart."""
     state = fleet(2, 4, policy=policy or Policy(), kind=NamespaceKind.OPEN)
-    assert go(state, "e1").count == 2
+    assert leave_for_restart(state, "e1").count == 2
     return state
 
 
-def kept(state: ClusterState) -> list[str]:
-    return sorted(space(state).reserved("e1"))
+def reserved_keys(state: ClusterState) -> list[str]:
+    return sorted(namespace_of(state).reserved("e1"))
 
 
-# -- made --------------------------------------------------------------------------------------
+# Made.
 
 
 def test_announced_restart_reserves_shards() -> None:
-    state = away()
-    assert kept(state) == list(MINE)
+    state = reserved_state()
+    assert reserved_keys(state) == list(MINE)
     assert owners(state) == {"0": None, "1": "e2", "2": None, "3": "e2"}
-    assert not space(state).placeable
+    assert not namespace_of(state).placeable
     assert {shard(state, key).state for key in MINE} == {ShardState.VACANT}
-    reservation = space(state).reservations["e1"]
+    reservation = namespace_of(state).reservations["e1"]
     assert (reservation.incarnation, reservation.window_s) == ("e1-1", 30.0)
 
 
 def test_announced_restart_does_not_drain() -> None:
     state = fleet(2, 4)
     applied(state, leaving("e1", 10))
-    record = space(state).executors["e1"]
-    assert not space(state).is_draining(record)
-    assert not space(state).accepts(record)
-    assert space(state).status_of(record) == "cordoned"
-    assert space(state).return_window_s(record) == 10
+    record = namespace_of(state).executors["e1"]
+    assert not namespace_of(state).is_draining(record)
+    assert not namespace_of(state).accepts(record)
+    assert namespace_of(state).status_of(record) == "cordoned"
+    assert namespace_of(state).return_window_s(record) == 10
 
 
 @pytest.mark.parametrize(
@@ -90,36 +90,36 @@ def test_policy_caps_return_window(
 ) -> None:
     state = fleet(1, 1, policy=Policy(return_window_s=window_s))
     applied(state, update("e1", status=status, back_within_s=back_within_s))
-    record = space(state).executors["e1"]
-    assert space(state).return_window_s(record) == expected
+    record = namespace_of(state).executors["e1"]
+    assert namespace_of(state).return_window_s(record) == expected
     is_emptied = status is ExecutorStatus.LEAVING and expected == 0.0
-    assert space(state).is_draining(record) is is_emptied
+    assert namespace_of(state).is_draining(record) is is_emptied
 
 
 def test_unannounced_leave_reserves_nothing() -> None:
     state = fleet(2, 4)
     applied(state, leaving("e1"))
     applied(state, close("e1", cause=CloseCause.LEFT, reserve_s=30.0))
-    assert not space(state).reservations
-    assert sorted(space(state).placeable) == list(MINE)
+    assert not namespace_of(state).reservations
+    assert sorted(namespace_of(state).placeable) == list(MINE)
 
 
 def test_drained_or_evicted_executor_reserves_nothing() -> None:
-    for order in (drain("e1"), drain("h1", TargetKind.HOST), evict("e1")):
+    for action in (drain("e1"), drain("h1", TargetKind.HOST), evict("e1")):
         state = fleet(2, 4)
         applied(state, leaving("e1", 30))
-        applied(state, order)
-        cause = CloseCause.EVICTED if order == evict("e1") else CloseCause.LEFT
+        applied(state, action)
+        cause = CloseCause.EVICTED if action == evict("e1") else CloseCause.LEFT
         applied(state, close("e1", cause=cause, reserve_s=30.0))
-        assert not space(state).reservations
-        assert sorted(space(state).placeable) == list(MINE)
+        assert not namespace_of(state).reservations
+        assert sorted(namespace_of(state).placeable) == list(MINE)
 
 
 def test_empty_executor_reserves_nothing() -> None:
     state = fleet(2, 1)
     applied(state, join("e3"))
-    assert go(state, "e3").count == 0
-    assert not space(state).reservations
+    assert leave_for_restart(state, "e3").count == 0
+    assert not namespace_of(state).reservations
 
 
 def test_handoffs_and_placements_override_reservation() -> None:
@@ -127,7 +127,7 @@ def test_handoffs_and_placements_override_reservation() -> None:
     start(state, "0", "e2")
     applied(state, leaving("e1", 30))
     applied(state, close("e1", ("2", "e2"), cause=CloseCause.LEFT, reserve_s=30.0))
-    assert kept(state) == ["4"]
+    assert reserved_keys(state) == ["4"]
     assert {shard(state, key).executor for key in MINE} == {"e2"}
 
 
@@ -136,70 +136,70 @@ def test_parked_or_pinned_elsewhere_shard_is_not_reserved() -> None:
     applied(state, park("0"))
     applied(state, pin("2", "e2"))
     applied(state, pin("4", "e1"))
-    go(state, "e1")
-    assert kept(state) == ["4"]
-    assert sorted(space(state).placeable) == ["2"]
+    leave_for_restart(state, "e1")
+    assert reserved_keys(state) == ["4"]
+    assert sorted(namespace_of(state).placeable) == ["2"]
     assert shard(state, "0").state is ShardState.PARKED
 
 
 def test_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reservations, "RESERVATIONS_MAX", 1)
-    state = away()
-    go(state, "e2")
-    assert list(space(state).reservations) == ["e1"]
-    assert sorted(space(state).placeable) == ["1", "3"]
+    state = reserved_state()
+    leave_for_restart(state, "e2")
+    assert list(namespace_of(state).reservations) == ["e1"]
+    assert sorted(namespace_of(state).placeable) == ["1", "3"]
 
 
-# -- used --------------------------------------------------------------------------------------
+# Used.
 
 
 def test_return_grants_shards_under_new_epochs() -> None:
-    state = away()
+    state = reserved_state()
     before = epoch(state)
     applied(state, join("e1", "e1-2"))
     assert held(state, "e1", "e1-2") == dict.fromkeys(MINE, "run")
     assert epoch(state) > before
     assert shard(state).cause is Cause.RESTART
     assert shard(state).previous is None
-    assert not space(state).reservations
+    assert not namespace_of(state).reservations
 
 
 def test_old_incarnation_cannot_return() -> None:
-    state = away()
+    state = reserved_state()
     assert refused(state, join("e1", "e1-1")).cause == CloseCause.LEFT
-    assert kept(state) == list(MINE)
+    assert reserved_keys(state) == list(MINE)
 
 
 def test_cordon_does_not_block_return() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, cordon("h1", TargetKind.HOST))
     applied(state, join("e1", "e1-2"))
     assert held(state, "e1", "e1-2") == dict.fromkeys(MINE, "run")
 
 
 def test_return_on_drained_host_gets_nothing() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, drain("h9", TargetKind.HOST))
     applied(state, join("e1", "e1-2", host="h9"))
     assert held(state, "e1", "e1-2") == {}
-    assert sorted(space(state).placeable) == list(MINE)
-    assert not space(state).reservations
+    assert sorted(namespace_of(state).placeable) == list(MINE)
+    assert not namespace_of(state).reservations
 
 
-# -- ended -------------------------------------------------------------------------------------
+# Ended.
 
 
 def test_expiry_frees_shards() -> None:
-    state = away()
+    state = reserved_state()
     assert applied(state, end_reservation("e1")).count == 2
-    assert sorted(space(state).placeable) == list(MINE)
+    assert sorted(namespace_of(state).placeable) == list(MINE)
     assert shard(state).previous == "e1"
     assign(state, ("0", "e2"))
     assert shard(state).executor == "e2"
 
 
 def test_expiry_checks_incarnation() -> None:
-    state = away()
+    state = reserved_state()
     for command in (end_reservation("e1", "e1-0"), end_reservation("e2")):
         assert refused(state, command).reason is c.Reason.CONFLICT
     applied(state, join("e1", "e1-2"))
@@ -207,76 +207,76 @@ def test_expiry_checks_incarnation() -> None:
 
 
 def test_placement_skips_reserved_shard() -> None:
-    state = away()
+    state = reserved_state()
     assert assign(state, ("0", "e2")).count == 0
-    assert kept(state) == list(MINE)
+    assert reserved_keys(state) == list(MINE)
 
 
 @pytest.mark.parametrize(
-    "order",
+    "action",
     [drain("e1"), drain("h1", TargetKind.HOST), evict("e1")],
     ids=["drain", "host drain", "evict"],
 )
-def test_executor_action_cancels_reservation(order: c.Command) -> None:
-    state = away()
-    go(state, "e2")
-    applied(state, order)
-    assert list(space(state).reservations) == ["e2"]
-    assert sorted(space(state).placeable) == list(MINE)
+def test_executor_action_cancels_reservation(action: c.Command) -> None:
+    state = reserved_state()
+    leave_for_restart(state, "e2")
+    applied(state, action)
+    assert list(namespace_of(state).reservations) == ["e2"]
+    assert sorted(namespace_of(state).placeable) == list(MINE)
 
 
 def test_drain_during_restart_applies_after_return() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, drain("e1"))
     applied(state, join("e1", "e1-2"))
-    assert not space(state).accepts(space(state).executors["e1"])
+    assert not namespace_of(state).accepts(namespace_of(state).executors["e1"])
     applied(state, undrain("e1"))
     assert refused(state, drain("e7")).reason is c.Reason.EXECUTOR_NOT_FOUND
 
 
 def test_shard_action_unreserves_only_that_shard() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, move("0", "e2"))
     assert (shard(state).executor, shard(state).previous) == ("e2", "e1")
-    assert kept(state) == ["2"]
+    assert reserved_keys(state) == ["2"]
     applied(state, pin("2", "e2"))
-    assert kept(state) == []
-    assert sorted(space(state).placeable) == ["2"]
+    assert reserved_keys(state) == []
+    assert sorted(namespace_of(state).placeable) == ["2"]
 
 
 def test_park_and_retire_unreserve_shard() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, park("0"))
     applied(state, unpark("0"))
     applied(state, retire("2"))
-    assert kept(state) == []
-    assert sorted(space(state).placeable) == ["0"]
+    assert reserved_keys(state) == []
+    assert sorted(namespace_of(state).placeable) == ["0"]
 
 
 def test_pin_to_restarting_executor_keeps_reservation() -> None:
-    state = away()
+    state = reserved_state()
     applied(state, pin("0", "e1"))
-    assert kept(state) == list(MINE)
+    assert reserved_keys(state) == list(MINE)
     applied(state, join("e1", "e1-2"))
     assert shard(state).executor == "e1"
 
 
-# -- versions ----------------------------------------------------------------------------------
+# Versions.
 
 
-def newest(state: ClusterState) -> str:
-    return space(state).info.newest_version
+def newest_version(state: ClusterState) -> str:
+    return namespace_of(state).info.newest_version
 
 
 def test_last_joined_version_is_newest_even_in_rollback() -> None:
     state = fleet(0, 2)
     applied(state, join("e1", version="v1"))
     applied(state, join("e2", version="v1"))
-    assert newest(state) == "v1"
+    assert newest_version(state) == "v1"
     applied(state, join("e1", "e1-2", version="v2"))
-    assert newest(state) == "v2"
+    assert newest_version(state) == "v2"
     applied(state, join("e1", "e1-3", version="v1"))
-    assert newest(state) == "v1"
+    assert newest_version(state) == "v1"
 
 
 def test_same_version_restart_keeps_newest_version() -> None:
@@ -285,7 +285,7 @@ def test_same_version_restart_keeps_newest_version() -> None:
     assign(state, ("0", "e1"))
     applied(state, join("e2", version="v2"))
     applied(state, join("e1", "e1-2", version="v1"))
-    assert newest(state) == "v2"
+    assert newest_version(state) == "v2"
     applied(state, c.InheritShards(namespace="ns", executor="e1", predecessor="e1-1", at_ms=0))
     applied(
         state,
@@ -293,19 +293,19 @@ def test_same_version_restart_keeps_newest_version() -> None:
     )
     applied(state, close("e1", incarnation="e1-2", cause=CloseCause.LEFT, reserve_s=9.0))
     applied(state, join("e1", "e1-3", version="v1"))
-    assert newest(state) == "v2"
+    assert newest_version(state) == "v2"
 
 
 def test_empty_version_is_ignored() -> None:
     state = fleet(0, 1)
     applied(state, join("e1", version="v1"))
     applied(state, join("e1", "e1-2"))
-    assert newest(state) == "v1"
+    assert newest_version(state) == "v1"
 
 
 def test_stale_eviction_keeps_reservation() -> None:
-    state = away()
+    state = reserved_state()
     assert refused(state, evict("e1", "of-before")).reason is Reason.CONFLICT
-    assert "e1" in space(state).reservations
-    applied(state, evict("e1", space(state).reservations["e1"].incarnation))
-    assert not space(state).reservations
+    assert "e1" in namespace_of(state).reservations
+    applied(state, evict("e1", namespace_of(state).reservations["e1"].incarnation))
+    assert not namespace_of(state).reservations

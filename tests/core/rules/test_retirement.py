@@ -21,7 +21,7 @@ def look_up(state, *keys):
     return b.applied(state, c.DeclareShards(namespace=b.NS, keys=keys, are_temporary=True))
 
 
-def rooms(*keys, policy=TTL):
+def open_state(*keys, policy=TTL):
     """An open namespace in which e1 owns these looked-up shards and the declared shard "0"."""
     state = b.fleet(2, 1, policy=policy, kind=NamespaceKind.OPEN)
     look_up(state, *keys)
@@ -71,15 +71,15 @@ def imported(key, **fields):
 
 
 def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch():
-    state = rooms("a")
+    state = open_state("a")
     report, epoch = end(state, "a"), b.epoch(state, "a")
     assert b.applied(state, report).count == 1
     assert b.applied(state, report).count == 0
     assert look_up(state, "a").count == 0
     assert b.held(state, "e1")["a"] == "release"
     release(state, "a")
-    assert "a" not in b.space(state).shards
-    assert not b.space(state).temporary
+    assert "a" not in b.namespace_of(state).shards
+    assert not b.namespace_of(state).temporary
     assert b.applied(state, report).count == 0
     look_up(state, "a")
     b.assign(state, ("a", "e1"))
@@ -90,16 +90,16 @@ def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch(
 
 def test_a_batch_is_one_routine_event():
     keys = [f"k{number}" for number in range(30)]
-    state = rooms(*keys)
-    before = len(b.space(state).events)
+    state = open_state(*keys)
+    before = len(b.namespace_of(state).events)
     b.applied(state, end(state, *keys))
     release(state, *keys)
-    (event,) = [*b.space(state).events][before:]
+    (event,) = [*b.namespace_of(state).events][before:]
     assert (event.kind, event.cause, event.count) == (EventKind.SHARDS_ENDED, "idle", 30)
 
 
 def test_declared_pinned_and_parked_shards_do_not_time_out():
-    state = rooms("pinned", "parked", "declared")
+    state = open_state("pinned", "parked", "declared")
     b.applied(state, pin("pinned"))
     b.applied(state, park("parked"))
     b.applied(state, c.DeclareShards(namespace=b.NS, keys=("declared",)))
@@ -108,7 +108,7 @@ def test_declared_pinned_and_parked_shards_do_not_time_out():
 
 
 def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
-    state = rooms("a", "pinned", policy=b.PLAIN)
+    state = open_state("a", "pinned", policy=b.PLAIN)
     b.applied(state, pin("pinned"))
     assert b.applied(state, end(state, "a")).count == 0
     assert b.applied(state, end(state, "0", "a", "pinned", is_idle=False)).count == 2
@@ -116,7 +116,7 @@ def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
 
 
 def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
-    state = rooms("a", policy=b.PLAIN)
+    state = open_state("a", policy=b.PLAIN)
     b.applied(state, c.SetPolicy(namespace=b.NS, policy=TTL))
     assert b.applied(state, end(state, "0", "a")).count == 1
 
@@ -124,7 +124,7 @@ def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
 def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
     state = b.fleet(1, 1)
     b.applied(state, imported("0", is_temporary=True))
-    assert not b.space(state).temporary
+    assert not b.namespace_of(state).temporary
     assert b.applied(state, end(state, "0", is_idle=False)).count == 0
     for command in (
         c.SetPolicy(namespace=b.NS, policy=TTL),
@@ -143,7 +143,7 @@ def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
     ],
 )
 def test_an_operator_action_during_the_stop_keeps_the_shard(command, after):
-    state = rooms("a")
+    state = open_state("a")
     b.applied(state, end(state, "a"))
     b.applied(state, command)
     assert b.held(state, "e1")["a"] == "release"
@@ -152,7 +152,7 @@ def test_an_operator_action_during_the_stop_keeps_the_shard(command, after):
 
 
 def test_only_the_current_owner_can_end_a_shard():
-    state = rooms("a")
+    state = open_state("a")
     report = end(state, "a")
     assert b.applied(state, replace(report, executor="e2", incarnation="e2-1")).count == 0
     assert b.refused(state, replace(report, incarnation="x")).reason is c.Reason.INCARNATION_CLOSED
@@ -161,7 +161,7 @@ def test_only_the_current_owner_can_end_a_shard():
 
 
 def test_an_import_declares_new_shards_and_changes_others_only_if_it_says_so():
-    state = rooms("a", "b")
+    state = open_state("a", "b")
     for command in (
         imported("new"),
         imported("a"),
@@ -169,7 +169,7 @@ def test_an_import_declares_new_shards_and_changes_others_only_if_it_says_so():
         imported("0", is_temporary=True),
     ):
         b.applied(state, command)
-    assert [*b.space(state).temporary] == ["a", "0"]
+    assert [*b.namespace_of(state).temporary] == ["a", "0"]
 
 
 @pytest.mark.parametrize(("policy", "temporary"), [(TTL, ["a"]), (b.PLAIN, [])])
@@ -185,25 +185,25 @@ def test_a_claimed_shard_can_time_out_once_the_window_has_closed(policy, tempora
         at_ms=b.AT_MS,
     )
     b.applied(state, adopt)
-    assert [*b.space(state).temporary] == temporary
+    assert [*b.namespace_of(state).temporary] == temporary
     assert b.refused(state, end(state, "a")).reason is c.Reason.RECOVERING
     b.close_window(state)
     assert b.applied(state, end(state, "a")).count == len(temporary)
 
 
 def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
-    state = rooms("b", "a")
+    state = open_state("b", "a")
     b.applied(state, end(state, "a"))
     reader = read_snapshot(encode_snapshot(state.view()))
     with pytest.raises(StopIteration) as done:  # noqa: PT012
         while True:
             next(reader)
-    assert [*b.space(done.value.value).temporary] == ["b", "a"]
+    assert [*b.namespace_of(done.value.value).temporary] == ["b", "a"]
     assert b.shard(done.value.value, "a").is_ending
 
 
 def test_older_nodes_are_sent_none_of_this():
-    state = rooms("a")
+    state = open_state("a")
     for command in (
         end(state, "a"),
         c.DeclareShards(namespace=b.NS, keys=("a",), are_temporary=True),
@@ -214,18 +214,18 @@ def test_older_nodes_are_sent_none_of_this():
 
 
 def test_a_retirement_does_not_count_as_an_aborted_handoff():
-    state, stats = rooms("a"), LeaderStats()
+    state, stats = open_state("a"), LeaderStats()
     b.applied(state, end(state, "a"))
-    stats.update_handoffs(b.space(state), [("a", b.epoch(state, "a"))], 0.0)
+    stats.update_handoffs(b.namespace_of(state), [("a", b.epoch(state, "a"))], 0.0)
     release(state, "a")
-    stats.update_handoffs(b.space(state), [], 1.0)
+    stats.update_handoffs(b.namespace_of(state), [], 1.0)
     assert stats.handoff_ends == {}
 
 
 def test_the_loads_of_ended_shards_are_dropped_without_waiting_for_a_balancing_pass():
-    state = rooms("a")
+    state = open_state("a")
     controller = Controller(state, 0.0)
-    soft = controller.soft_state(b.space(state), 0.0)
+    soft = controller.soft_state(b.namespace_of(state), 0.0)
     soft.stats.ended_total["idle"] = 10
     soft.loads.record_loads("e1", dict.fromkeys("abcdefghijk", 1.0), tuple("abcdefghijk"), 0.0)
     assert len(soft.loads) == 11

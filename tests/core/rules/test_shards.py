@@ -14,6 +14,7 @@ from tests.core.builders import (
     epoch,
     fleet,
     held,
+    namespace_of,
     owners,
     park,
     pin,
@@ -22,7 +23,6 @@ from tests.core.builders import (
     retire,
     set_policy,
     shard,
-    space,
     start,
     unpark,
     unpin,
@@ -31,17 +31,17 @@ from tests.core.builders import (
 OPEN = NamespaceKind.OPEN
 
 
-# -- declaring ---------------------------------------------------------------------------------
+# Declaring.
 
 
 def test_declare_is_idempotent() -> None:
     state = empty()
     outcome = applied(state, declare("a", "b", "a"))
     assert (outcome.count, outcome.created) == (2, True)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     assert applied(state, declare("b", "a")).count == 0
-    assert space(state).revision == revision
-    assert sorted(space(state).placeable) == ["a", "b"]
+    assert namespace_of(state).revision == revision
+    assert sorted(namespace_of(state).placeable) == ["a", "b"]
 
 
 def test_fixed_namespace_refuses_new_keys() -> None:
@@ -59,7 +59,7 @@ def test_declaring_beyond_max_shards_declares_nothing() -> None:
     assert "room for 0" in refused(state, declare("c")).detail
 
 
-# -- retiring ----------------------------------------------------------------------------------
+# Retiring.
 
 
 def test_unowned_shard_is_retired_at_once_and_can_be_recreated() -> None:
@@ -77,7 +77,7 @@ def test_owned_shard_is_retired_after_release() -> None:
     assert held(state, "e1") == {"0": "release"}
     applied(state, retire("0"))
     release(state)
-    assert space(state).shards == {}
+    assert namespace_of(state).shards == {}
     applied(state, declare("0"))
     assign(state, ("0", "e1"))
     assert epoch(state) > first
@@ -93,7 +93,7 @@ def test_a_parked_shard_can_be_retired_before_and_after_its_owner_stopped() -> N
     assert refused(state, park("1")).reason is Reason.CONFLICT
     assert applied(state, unpark("1")).count == 0
     release(state, "1")
-    assert space(state).shards == {}
+    assert namespace_of(state).shards == {}
 
 
 def test_owner_loss_completes_retirement() -> None:
@@ -108,7 +108,7 @@ def test_shards_of_a_fixed_namespace_cannot_be_retired() -> None:
     assert refused(state, retire("0")).reason is Reason.CONFLICT
 
 
-# -- parking -----------------------------------------------------------------------------------
+# Parking.
 
 
 def test_park_stops_and_unassigns_shard() -> None:
@@ -151,12 +151,12 @@ def test_unpark_frees_only_parked_shards() -> None:
 
 def test_unknown_shard_is_refused() -> None:
     state = fleet(1, 1, kind=OPEN)
-    orders: tuple[c.Command, ...] = (retire("9"), park("9"), unpark("9"), pin("9", "e1"))
-    for order in (*orders, unpin("9")):
-        assert refused(state, order).reason is Reason.SHARD_NOT_FOUND
+    actions: tuple[c.Command, ...] = (retire("9"), park("9"), unpark("9"), pin("9", "e1"))
+    for action in (*actions, unpin("9")):
+        assert refused(state, action).reason is Reason.SHARD_NOT_FOUND
 
 
-# -- pinning -----------------------------------------------------------------------------------
+# Pinning.
 
 
 def test_pin_does_not_move_shard() -> None:
@@ -164,10 +164,10 @@ def test_pin_does_not_move_shard() -> None:
     applied(state, pin("0", "e2", "cache"))
     assert (shard(state).pin, shard(state).pin_note) == ("e2", "cache")
     assert owners(state) == {"0": "e1"}
-    assert list(space(state).pinned) == ["0"]
-    revision = space(state).revision
+    assert list(namespace_of(state).pinned) == ["0"]
+    revision = namespace_of(state).revision
     applied(state, pin("0", "e2", "cache"))
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
 def test_pin_requires_known_executor() -> None:
@@ -180,9 +180,9 @@ def test_unpin_is_idempotent() -> None:
     applied(state, pin("0", "e1"))
     applied(state, unpin("0"))
     assert (shard(state).pin, shard(state).pin_note) == (None, "")
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, unpin("0"))
-    assert space(state).revision == revision
+    assert namespace_of(state).revision == revision
 
 
 def test_the_reasons_of_a_park_and_of_a_pin_do_not_mix() -> None:

@@ -26,6 +26,7 @@ from tests.core.builders import (
     fleet,
     join,
     move,
+    namespace_of,
     park,
     pin,
     refused,
@@ -33,7 +34,6 @@ from tests.core.builders import (
     retire,
     set_policy,
     shard,
-    space,
     start,
     uncordon,
     undrain,
@@ -47,7 +47,9 @@ LATER = AT_MS + 60_000
 def apply_action(state: ClusterState, entry: c.Entry) -> Event:
     """Apply an action and return its event."""
     applied(state, entry)
-    return next(one for one in reversed(list(space(state).events)) if one.former is not None)
+    return next(
+        event for event in reversed(list(namespace_of(state).events)) if event.former is not None
+    )
 
 
 def undo(event: Event | int, reason: str = "") -> c.UndoAction:
@@ -57,13 +59,13 @@ def undo(event: Event | int, reason: str = "") -> c.UndoAction:
 
 def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
     """Undo an action and return the new event."""
-    told = apply_action(state, undo(event, reason))
-    assert (told.undoes, told.by, told.at_ms) == (event.id, "ops", LATER)
-    return told
+    entry = apply_action(state, undo(event, reason))
+    assert (entry.undoes, entry.by, entry.at_ms) == (event.id, "ops", LATER)
+    return entry
 
 
 @pytest.mark.parametrize(
-    ("given", "kind"),
+    ("action", "kind"),
     [
         (drain("e1"), EventKind.DRAIN_ENDED),
         (drain("h1", TargetKind.HOST), EventKind.DRAIN_ENDED),
@@ -71,19 +73,21 @@ def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
         (cordon("h1", TargetKind.HOST), EventKind.CORDON_ENDED),
     ],
 )
-def test_undo_and_redo_drain_and_cordon(given: c.Command, kind: EventKind) -> None:
+def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> None:
     state = fleet(2, 2)
-    event = apply_action(state, given)
-    stood = (dict(space(state).drains), dict(space(state).cordons))
-    told = apply_undo(state, event, "wrong host")
-    assert (told.kind, told.reason) == (kind, "wrong host")
-    assert not space(state).drains
-    assert not space(state).cordons
-    again = apply_undo(state, told)
+    event = apply_action(state, action)
+    stood = (dict(namespace_of(state).drains), dict(namespace_of(state).cordons))
+    entry = apply_undo(state, event, "wrong host")
+    assert (entry.kind, entry.reason) == (kind, "wrong host")
+    assert not namespace_of(state).drains
+    assert not namespace_of(state).cordons
+    again = apply_undo(state, entry)
     assert (again.executor, again.host, again.reason) == (event.executor, event.host, event.reason)
-    for before, now in zip(stood, (space(state).drains, space(state).cordons), strict=True):
-        assert {t: replace(one, by="", since_ms=0) for t, one in before.items()} == {
-            t: replace(one, by="", since_ms=0) for t, one in now.items()
+    for before, now in zip(
+        stood, (namespace_of(state).drains, namespace_of(state).cordons), strict=True
+    ):
+        assert {t: replace(record, by="", since_ms=0) for t, record in before.items()} == {
+            t: replace(record, by="", since_ms=0) for t, record in now.items()
         }
 
 
@@ -93,7 +97,7 @@ def test_undo_undrain_restores_id() -> None:
     ended = apply_action(state, undrain("e1"))
     assert first.detail == ended.detail
     apply_undo(state, ended)
-    assert space(state).drains[TargetKind.EXECUTOR, "e1"].id == first.detail
+    assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id == first.detail
 
 
 @pytest.mark.parametrize(("begin", "end"), [(drain, undrain), (cordon, uncordon)])
@@ -101,19 +105,19 @@ def test_expired_action_is_not_restored(begin, end) -> None:
     state = fleet(2, 2)
     applied(state, replace(begin("e1"), until_ms=LATER))
     ended = apply_action(state, end("e1"))
-    refusal = refused(state, undo(ended))
-    assert refusal.reason is Reason.CONFLICT
-    assert "over by now" in refusal.detail
+    outcome = refused(state, undo(ended))
+    assert outcome.reason is Reason.CONFLICT
+    assert "over by now" in outcome.detail
 
 
 def test_undo_and_redo_park() -> None:
     state = fleet(2, 2)
     event = apply_action(state, park("0", "poison"))
     release(state)
-    told = apply_undo(state, event)
-    assert told.kind is EventKind.SHARD_UNPARKED
+    entry = apply_undo(state, event)
+    assert entry.kind is EventKind.SHARD_UNPARKED
     assert shard(state).state is ShardState.VACANT
-    again = apply_undo(state, told)
+    again = apply_undo(state, entry)
     assert (again.kind, shard(state).note) == (EventKind.SHARD_PARKED, "poison")
 
 
@@ -121,9 +125,9 @@ def test_undo_pin_restores_previous_pin() -> None:
     state = fleet(3, 3)
     first = apply_action(state, replace(pin("0", "e2", "cache"), until_ms=LATER + 1))
     second = apply_action(state, pin("0", "e3", "wrong"))
-    told = apply_undo(state, second)
+    event = apply_undo(state, second)
     now = shard(state)
-    assert (told.kind, told.target) == (EventKind.SHARD_PINNED, "e2")
+    assert (event.kind, event.target) == (EventKind.SHARD_PINNED, "e2")
     assert (now.pin, now.pin_note, now.pin_until_ms) == ("e2", "cache", LATER + 1)
     assert "came after it" in refused(state, undo(first)).detail
     off = apply_action(state, unpin("0"))
@@ -151,8 +155,8 @@ def test_undo_finished_move_starts_handoff() -> None:
     event = apply_action(state, move("0", "e2"))
     release(state)
     assert shard(state).executor == "e2"
-    told = apply_undo(state, event, "it was fine there")
-    assert (told.kind, told.executor, told.target) == (EventKind.MOVE_ORDERED, "e2", "e1")
+    entry = apply_undo(state, event, "it was fine there")
+    assert (entry.kind, entry.executor, entry.target) == (EventKind.MOVE_ORDERED, "e2", "e1")
     release(state)
     assert shard(state).executor == "e1"
 
@@ -162,12 +166,12 @@ def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
     state = fleet(2, 2, policy=policy)
     before = epoch(state)
     event = apply_action(state, move("0", "e2"))
-    told = apply_undo(state, event)
-    assert (told.executor, told.target) == ("e2", "e1")
+    entry = apply_undo(state, event)
+    assert (entry.executor, entry.target) == ("e2", "e1")
     assert (shard(state).state, shard(state).executor) == (ShardState.OWNED, "e1")
     # The owner may have stopped the shard, so it needs a new epoch.
     assert (epoch(state) > before) == (policy is not WARM)
-    assert [one.kind for one in list(space(state).events)[-2:]] == [
+    assert [event.kind for event in list(namespace_of(state).events)[-2:]] == [
         EventKind.MOVE_ORDERED,
         EventKind.HANDOFF_ABORTED,
     ]
@@ -179,8 +183,8 @@ def test_undo_move_is_refused_after_another_move() -> None:
     release(state)
     start(state, "0", "e3", Cause.BALANCE)
     release(state)
-    refusal = refused(state, undo(event))
-    assert (refusal.reason, refusal.detail) == (
+    outcome = refused(state, undo(event))
+    assert (outcome.reason, outcome.detail) == (
         Reason.CONFLICT,
         "'0' is on 'e3' by now, not on 'e2'",
     )
@@ -228,10 +232,10 @@ RESUME = c.ResumeBalancer(namespace=NS, by="me", at_ms=AT_MS)
 def test_undo_pause_and_resume() -> None:
     state = empty()
     event = apply_action(state, pause())
-    told = apply_undo(state, event)
-    assert (told.kind, space(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
-    apply_undo(state, told)
-    assert space(state).info.pause == Pause(reason="r", by="ops", since_ms=LATER)
+    entry = apply_undo(state, event)
+    assert (entry.kind, namespace_of(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
+    apply_undo(state, entry)
+    assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=LATER)
 
 
 def test_undo_pause_restores_unexpired_previous_pause() -> None:
@@ -239,7 +243,7 @@ def test_undo_pause_restores_unexpired_previous_pause() -> None:
     applied(state, pause(LATER + 1, reason="long"))
     event = apply_action(state, pause(None, AT_MS + 1))
     apply_undo(state, event)
-    assert space(state).info.pause == Pause(
+    assert namespace_of(state).info.pause == Pause(
         reason="long", by="ops", since_ms=LATER, until_ms=LATER + 1
     )
     applied(state, pause(LATER, reason="short"))
@@ -252,21 +256,21 @@ def test_undo_pause_restores_unexpired_previous_pause() -> None:
 def test_undo_policy_unless_changed_since() -> None:
     state = empty(policy=Policy(lease_ttl_s=10.0))
     event = apply_action(state, set_policy(Policy(lease_ttl_s=5.0)))
-    told = apply_undo(state, event, "too short")
-    assert space(state).info.policy == Policy(lease_ttl_s=10.0)
-    assert (told.reason, told.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
-    assert space(state).info.policy_version == 3
-    refusal = refused(state, undo(event))
-    assert (refusal.reason, f"event {told.id}" in refusal.detail) == (Reason.CONFLICT, True)
+    entry = apply_undo(state, event, "too short")
+    assert namespace_of(state).info.policy == Policy(lease_ttl_s=10.0)
+    assert (entry.reason, entry.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
+    assert namespace_of(state).info.policy_version == 3
+    outcome = refused(state, undo(event))
+    assert (outcome.reason, f"event {entry.id}" in outcome.detail) == (Reason.CONFLICT, True)
 
 
 def test_only_reversible_actions_can_be_undone() -> None:
     state = fleet(2, 2)
     assert refused(state, undo(1)).reason is Reason.EVENT_NOT_FOUND
-    joined = next(iter(space(state).events))
+    joined = next(iter(namespace_of(state).events))
     assert refused(state, undo(joined)).reason is Reason.CONFLICT
     applied(state, evict("e1"))
-    evicted = list(space(state).events)[-1]
+    evicted = list(namespace_of(state).events)[-1]
     assert evicted.kind is EventKind.EXECUTOR_EVICTED
     assert "no order that can be taken back" in refused(state, undo(evicted)).detail
 
@@ -299,8 +303,8 @@ def test_undo_without_effect_is_refused() -> None:
     state = fleet(2, 2)
     event = apply_action(state, park("0"))
     release(state)
-    space(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
-    space(state).placeable["0"] = None
+    namespace_of(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
+    namespace_of(state).placeable["0"] = None
     assert "is over" in refused(state, undo(event)).detail
 
 
@@ -310,7 +314,7 @@ def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_
     state, target = fleet(), (TargetKind.HOST, "h")
     first = replace(build("h", TargetKind.HOST), until_ms=former_ms, replaces_expiry=True)
     applied(state, first)
-    records = getattr(space(state), table)
+    records = getattr(namespace_of(state), table)
     original, second = records[target], replace(first, until_ms=2 * LATER, reason="longer")
     for unchanging in (first, replace(second, replaces_expiry=False)):
         applied(state, unchanging)

@@ -9,8 +9,8 @@ from coordinator.core import commands as c
 from coordinator.core.model.events import Event, EventKind, position_at
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import NS, space
-from tests.core.test_properties import begun, walk
+from tests.core.builders import NS, namespace_of
+from tests.core.test_properties import initial_state, walk
 from tests.store.encoding import decode_entry, encode_entry
 
 pytestmark = pytest.mark.long
@@ -23,32 +23,32 @@ def active_actions(namespace: NamespaceState) -> dict[object, object]:
     """The operator actions in effect, and each shard's owner."""
     info = namespace.info
     pause = info.pause
-    found: dict[object, object] = {
+    snapshot: dict[object, object] = {
         "policy": info.policy,
         "pause": None if pause is None else (pause.reason, pause.until_ms),
     }
     for key, shard in namespace.shards.items():
         pin = (shard.pin, shard.pin_note, shard.pin_until_ms)
-        found["shard", key] = (shard.executor, shard.fate, shard.note, pin)
+        snapshot["shard", key] = (shard.executor, shard.fate, shard.note, pin)
     for target, drain in namespace.drains.items():
-        found["drain", target] = (drain.id, drain.reason, drain.until_ms)
+        snapshot["drain", target] = (drain.id, drain.reason, drain.until_ms)
     for target, cordon in namespace.cordons.items():
-        found["cordon", target] = (cordon.reason, cordon.until_ms)
-    return found
+        snapshot["cordon", target] = (cordon.reason, cordon.until_ms)
+    return snapshot
 
 
-def restored(orders: dict, event: Event) -> dict:
+def restored(actions: dict, event: Event) -> dict:
     """The actions expected after an undo, which does not restore an expired pause."""
-    _, until_ms = orders["pause"] or ("", None)
+    _, until_ms = actions["pause"] or ("", None)
     is_about_pause = event.kind in {EventKind.BALANCER_PAUSED, EventKind.BALANCER_RESUMED}
     if is_about_pause and until_ms is not None and until_ms <= event.at_ms:
-        return orders | {"pause": None}
-    return orders
+        return actions | {"pause": None}
+    return actions
 
 
 def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
     """Apply a log entry and return its event if it can be undone."""
-    seen = position_at(space(state).revision)
+    seen = position_at(namespace_of(state).revision)
     outcome = state.apply(decode_entry(encode_entry(entry)))
     is_undo = isinstance(entry, c.UndoAction)
     assert not is_undo or state.check_invariants() == []
@@ -56,14 +56,16 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
         # The action expired, its executor is gone, or the shard had no owner.
         assert not is_undo or outcome.reason in {c.Reason.CONFLICT, c.Reason.EXECUTOR_NOT_FOUND}
         return None
-    orders = [one for one in space(state).events.after(seen) if one.former is not None]
-    return orders[0] if orders else None
+    actions = [
+        event for event in namespace_of(state).events.after(seen) if event.former is not None
+    ]
+    return actions[0] if actions else None
 
 
 def mixed_commands(seed: int, state: ClusterState) -> Iterator[c.Command]:
     # An import holds several actions, and an undo reverts only one of them.
     skipped = (c.UndoAction, c.ImportShards, c.RestoreRecords)
-    return (one for one in walk(seed, state, STEPS) if not isinstance(one, skipped))
+    return (command for command in walk(seed, state, STEPS) if not isinstance(command, skipped))
 
 
 def undo(event: Event) -> c.UndoAction:
@@ -75,18 +77,18 @@ def test_immediate_undo_restores_state() -> None:
     for seed in range(10 * len(SEEDS)):
         if seed not in SEEDS and len(done) == 12:  # the rarest kinds may need more histories
             break
-        state, chance = begun(), random.Random(seed)
+        state, rng = initial_state(), random.Random(seed)
         for command in mixed_commands(seed, state):
-            before = active_actions(space(state))
-            shard = space(state).shards.get(getattr(command, "key", ""))
+            before = active_actions(namespace_of(state))
+            shard = namespace_of(state).shards.get(getattr(command, "key", ""))
             if shard is not None and shard.is_ending:  # An action cancels its end for good.
                 owner, _, *rest = before["shard", shard.key]
                 before["shard", shard.key] = (owner, None, *rest)
             event = apply_action(state, command)
             # Some are left in force, or there would be nothing to end.
-            if event is None or chance.random() < 0.5 or apply_action(state, undo(event)) is None:
+            if event is None or rng.random() < 0.5 or apply_action(state, undo(event)) is None:
                 continue
-            assert active_actions(space(state)) == restored(before, event), (
+            assert active_actions(namespace_of(state)) == restored(before, event), (
                 f"walk {seed}: {command}"
             )
             done[event.kind] = done.get(event.kind, 0) + 1
@@ -97,15 +99,15 @@ def test_immediate_undo_restores_state() -> None:
 def test_undo_can_be_undone() -> None:
     again = 0
     for seed in SEEDS[:20]:
-        state = begun()
+        state = initial_state()
         for command in mixed_commands(seed, state):
             event = apply_action(state, command)
-            given = active_actions(space(state))
+            before = active_actions(namespace_of(state))
             undone = None if event is None else apply_action(state, undo(event))
             redone = None if undone is None else apply_action(state, undo(undone))
             # Undoing a move aborts it; redoing it starts a new handoff.
             if redone is not None and redone.kind is not EventKind.MOVE_ORDERED:
-                assert active_actions(space(state)) == restored(given, redone), (
+                assert active_actions(namespace_of(state)) == restored(before, redone), (
                     f"walk {seed}: {command}"
                 )
                 again += 1

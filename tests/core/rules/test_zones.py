@@ -16,10 +16,10 @@ from tests.core.builders import (
     cordon,
     drain,
     empty,
-    go,
     join,
+    leave_for_restart,
+    namespace_of,
     release,
-    space,
     start,
     uncordon,
     undrain,
@@ -39,11 +39,13 @@ def state():
 
 
 def statuses(state):
-    return [space(state).status_of(record) for record in space(state).executors.values()]
+    return [
+        namespace_of(state).status_of(record) for record in namespace_of(state).executors.values()
+    ]
 
 
 def last_event(state):
-    return list(space(state).events)[-1]
+    return list(namespace_of(state).events)[-1]
 
 
 def test_drain_covers_present_and_future_executors(state):
@@ -75,10 +77,10 @@ def test_cordon_expires(state):
 
 
 def test_drain_frees_reserved_shards(state):
-    go(state, "e1")
-    assert not space(state).placeable
+    leave_for_restart(state, "e1")
+    assert not namespace_of(state).placeable
     applied(state, drain("eu", ZONE))
-    assert list(space(state).placeable) == ["0"]
+    assert list(namespace_of(state).placeable) == ["0"]
 
 
 @pytest.mark.parametrize("build", [drain, undrain, cordon, uncordon])

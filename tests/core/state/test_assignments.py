@@ -4,8 +4,8 @@ import pytest
 
 from coordinator.core.state import assignments
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import applied, assign, close, fleet, join, space
-from tests.core.test_properties import begun, walk
+from tests.core.builders import applied, assign, close, fleet, join, namespace_of
+from tests.core.test_properties import initial_state, walk
 
 
 @pytest.mark.parametrize("limit", [70, assignments.LOGGED_KEYS_MAX])
@@ -13,10 +13,10 @@ def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
     monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", limit)
     deltas = 0
     for seed in range(15):
-        state, history = begun(), {}
+        state, history = initial_state(), {}
         for command in walk(seed, state):
             state.apply(command)
-            namespace = space(state)
+            namespace = namespace_of(state)
             for name, record in namespace.executors.items():
                 full = namespace.assignments(name, record.incarnation)
                 earlier = history.setdefault((name, record.incarnation), {})
@@ -34,17 +34,20 @@ def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
 def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):
     monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", 50)
     state = fleet(2, 4, are_placed=False)
-    log, first = space(state).assignment_log, space(state).revision
+    log, first = namespace_of(state).assignment_log, namespace_of(state).revision
     for key in "012":
         assign(state, (key, "e1"))
     assert log.since("e1", first) is None
     assert log.since("e1", first + 1) == [("2",), ("1",)]
     assert log.since("e2", first) == []
-    assert space(ClusterState.from_image(state.image())).assignment_log.since("e2", first) is None
+    assert (
+        namespace_of(ClusterState.from_image(state.image())).assignment_log.since("e2", first)
+        is None
+    )
     applied(state, join("e2", "e2-2"))
     assert log.since("e2", first) is None
     applied(state, close("e1"))
-    assert log.since("e1", space(state).revision) is None
+    assert log.since("e1", namespace_of(state).revision) is None
 
 
 def test_the_changes_of_a_removed_executor_do_not_displace_those_of_others(monkeypatch):

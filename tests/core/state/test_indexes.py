@@ -6,14 +6,14 @@ import pytest
 
 from coordinator.core.model.shard import Cause
 from coordinator.core.state.transaction import Transaction
-from tests.core.builders import fleet, space
+from tests.core.builders import fleet, namespace_of
 
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("sorted_max", [0, 2_000])
 def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypatch) -> None:
     monkeypatch.setattr("coordinator.core.state.indexes.SORTED_MAX", sorted_max)
-    rng, namespace = random.Random(seed), space(fleet(2, 30))
+    rng, namespace = random.Random(seed), namespace_of(fleet(2, 30))
     keys, after = sorted(namespace.shards), ""
     for _ in range(400):
         (executor,), count = rng.choices(["e1", "e2", "none"], [20, 1, 1]), rng.randint(1, 4)

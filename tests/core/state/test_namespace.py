@@ -16,60 +16,71 @@ from tests.core.builders import (
     cordon,
     drain,
     fleet,
-    go,
     join,
+    leave_for_restart,
+    namespace_of,
     overdue,
     pin,
     release,
     shard,
-    space,
     start,
     update,
 )
 
-# -- reads -------------------------------------------------------------------------------------
+# Reads.
 
 
 def test_assignments_are_sorted_and_empty_for_unknown_executor() -> None:
     state = fleet(2, 4)
-    rows = space(state).assignments("e1", "e1-1")
+    rows = namespace_of(state).assignments("e1", "e1-1")
     assert [key for key, _, _ in rows] == ["0", "2"]
-    assert space(state).assignments("e1", "other") == []
-    assert space(state).assignments("e9", "e9-1") == []
+    assert namespace_of(state).assignments("e1", "other") == []
+    assert namespace_of(state).assignments("e9", "e9-1") == []
 
 
 def test_indexes_follow_every_change() -> None:
     state = fleet(2, 2)
-    assert list(space(state).owned("e1")) == ["0"]
+    assert list(namespace_of(state).owned("e1")) == ["0"]
     start(state, "0", "e2")
-    assert (list(space(state).incoming("e2")), list(space(state).in_flight)) == (["0"], ["0"])
+    assert (list(namespace_of(state).incoming("e2")), list(namespace_of(state).in_flight)) == (
+        ["0"],
+        ["0"],
+    )
     release(state)
-    assert sorted(space(state).owned("e2")) == ["0", "1"]
-    assert list(space(state).owned("e1")) == list(space(state).incoming("e2")) == []
-    assert space(state).has_owners
+    assert sorted(namespace_of(state).owned("e2")) == ["0", "1"]
+    assert list(namespace_of(state).owned("e1")) == list(namespace_of(state).incoming("e2")) == []
+    assert namespace_of(state).has_owners
     applied(state, close("e2"))
-    assert not space(state).has_owners
-    assert sorted(space(state).placeable) == ["0", "1"]
+    assert not namespace_of(state).has_owners
+    assert sorted(namespace_of(state).placeable) == ["0", "1"]
 
 
 def test_executor_action_overrides_host_action() -> None:
     state = fleet(1, 0)
-    record = space(state).executors["e1"]
-    for order in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
-        applied(state, order)
-    assert space(state).drain_of(record) == space(state).drains[TargetKind.HOST, "h1"]
-    assert space(state).cordon_of(record) == space(state).cordons[TargetKind.HOST, "h1"]
-    for order in (drain("e1"), cordon("e1")):
-        applied(state, order)
-    assert space(state).drain_of(record) == space(state).drains[TargetKind.EXECUTOR, "e1"]
-    assert space(state).cordon_of(record) == space(state).cordons[TargetKind.EXECUTOR, "e1"]
+    record = namespace_of(state).executors["e1"]
+    for action in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
+        applied(state, action)
+    assert namespace_of(state).drain_of(record) == namespace_of(state).drains[TargetKind.HOST, "h1"]
+    assert (
+        namespace_of(state).cordon_of(record) == namespace_of(state).cordons[TargetKind.HOST, "h1"]
+    )
+    for action in (drain("e1"), cordon("e1")):
+        applied(state, action)
+    assert (
+        namespace_of(state).drain_of(record)
+        == namespace_of(state).drains[TargetKind.EXECUTOR, "e1"]
+    )
+    assert (
+        namespace_of(state).cordon_of(record)
+        == namespace_of(state).cordons[TargetKind.EXECUTOR, "e1"]
+    )
 
 
 def test_target_covers_executor_or_whole_host() -> None:
     state = fleet(2, 0)
     applied(state, join("e3", host="h1"))
     names = {
-        target: [one.id for one in space(state).covered(target)]
+        target: [record.id for record in namespace_of(state).covered(target)]
         for target in (
             (TargetKind.EXECUTOR, "e2"),
             (TargetKind.EXECUTOR, "e9"),
@@ -85,66 +96,66 @@ def test_overdue_shards_are_listed_by_key_for_their_owner_alone() -> None:
         start(state, key, "e2")
     for key in ("4", "0"):
         overdue(state, key)
-    assert space(state).overdue_of("e1") == ["0", "4"]
-    assert space(state).overdue_of("e2") == []
+    assert namespace_of(state).overdue_of("e1") == ["0", "4"]
+    assert namespace_of(state).overdue_of("e2") == []
 
 
-# -- assignment revisions ----------------------------------------------------------------------
+# Assignment revisions.
 
 
 def test_only_the_executors_whose_sets_change_are_woken() -> None:
     state = fleet(3, 3)
-    before = {e: space(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
+    before = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
     start(state, "0", "e2")
-    after = {e: space(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
+    after = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
     assert after["e1"] > before["e1"]
     assert after["e3"] == before["e3"]
 
 
-@pytest.mark.parametrize("order", [pin("0", "e2"), update("e1", zone="b"), drain("e1")])
-def test_unrelated_changes_wake_no_executor(order: object) -> None:
+@pytest.mark.parametrize("action", [pin("0", "e2"), update("e1", zone="b"), drain("e1")])
+def test_unrelated_changes_wake_no_executor(action: object) -> None:
     state = fleet(2, 2)
-    before = space(state).assignments_revision("e1")
-    applied(state, order)  # type: ignore[arg-type]
-    assert space(state).assignments_revision("e1") == before
+    before = namespace_of(state).assignments_revision("e1")
+    applied(state, action)  # type: ignore[arg-type]
+    assert namespace_of(state).assignments_revision("e1") == before
 
 
 def test_superseded_or_closed_executor_is_woken() -> None:
     state = fleet(2, 2)
-    before = space(state).revision
+    before = namespace_of(state).revision
     applied(state, join("e1", "e1-2"))
-    assert space(state).assignments_revision("e1") > before
-    before = space(state).revision
+    assert namespace_of(state).assignments_revision("e1") > before
+    before = namespace_of(state).revision
     applied(state, close("e2"))
-    assert space(state).assignments_revision("e2") > before
+    assert namespace_of(state).assignments_revision("e2") > before
 
 
-# -- restored ----------------------------------------------------------------------------------
+# Restored.
 
 
 def test_restore_rebuilds_indexes_and_resets_revisions() -> None:
     state = fleet(2, 4)
     start(state, "0", "e2")
     applied(state, pin("1", "e2"))
-    twin = NamespaceState.from_image(space(state).image())
+    twin = NamespaceState.from_image(namespace_of(state).image())
     assert check_namespace(twin) == []
     assert list(twin.in_flight) == ["0"]
     assert list(twin.pinned) == ["1"]
-    assert twin.assignments_revision("e1") == space(state).revision
-    assert twin.ring.floor == space(state).revision
+    assert twin.assignments_revision("e1") == namespace_of(state).revision
+    assert twin.ring.floor == namespace_of(state).revision
 
 
-# -- self-checks -------------------------------------------------------------------------------
+# Self-checks.
 
 
-def broken(state: ClusterState, *shards: Shard) -> list[str]:
-    image = space(state).image()
-    rest = tuple(one for one in image.shards if one.key not in {s.key for s in shards})
+def violations_with(state: ClusterState, *shards: Shard) -> list[str]:
+    image = namespace_of(state).image()
+    rest = tuple(shard for shard in image.shards if shard.key not in {s.key for s in shards})
     return check_namespace(NamespaceState.from_image(replace(image, shards=(*shards, *rest))))
 
 
 @pytest.mark.parametrize(
-    ("changes", "what"),
+    ("changes", "expected"),
     [
         ({"executor": None}, "owned with owner None"),
         ({"executor": "e9"}, "owned by the unknown e9"),
@@ -161,41 +172,43 @@ def broken(state: ClusterState, *shards: Shard) -> list[str]:
         ({"state": ShardState.VACANT, "executor": None, "fate": Fate.PARKED}, "vacant with fate"),
     ],
 )
-def test_invariants_detect_inconsistent_shard(changes: dict[str, object], what: str) -> None:
+def test_invariants_detect_inconsistent_shard(changes: dict[str, object], expected: str) -> None:
     state = fleet(2, 2)
     wrong = shard(state).replace(**changes)
-    assert any(what in one for one in broken(state, wrong))
+    assert any(expected in message for message in violations_with(state, wrong))
 
 
 def test_invariants_detect_duplicate_epoch() -> None:
     state = fleet(1, 2)
     twice = shard(state, "1").replace(epoch=shard(state, "0").epoch)
-    assert any("share an epoch" in one for one in broken(state, twice))
+    assert any("share an epoch" in message for message in violations_with(state, twice))
 
 
 def test_invariants_detect_stale_index() -> None:
     state = fleet(1, 1)
-    space(state).placeable["9"] = None
-    assert check_namespace(space(state)) == ["index placeable disagrees with the tables"]
+    namespace_of(state).placeable["9"] = None
+    assert check_namespace(namespace_of(state)) == ["index placeable disagrees with the tables"]
 
 
 def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
     state = fleet(2, 0)
-    space(state).executors["e1"] = replace(space(state).executors["e1"], predecessor="e1-1")
-    space(state).closed["e2", "e2-1"] = CloseCause.EXPIRED
-    space(state).info = replace(space(state).info, lease_bound_s=1.0)
-    assert check_namespace(space(state)) == [
+    namespace_of(state).executors["e1"] = replace(
+        namespace_of(state).executors["e1"], predecessor="e1-1"
+    )
+    namespace_of(state).closed["e2", "e2-1"] = CloseCause.EXPIRED
+    namespace_of(state).info = replace(namespace_of(state).info, lease_bound_s=1.0)
+    assert check_namespace(namespace_of(state)) == [
         "leases of 10.0 s beyond the bound 1.0",
         "executor 'e1': waits for itself",
         "executor 'e2': registered although expired",
     ]
-    assert isinstance(space(state).executors["e1"], Executor)
+    assert isinstance(namespace_of(state).executors["e1"], Executor)
 
 
 def test_invariants_detect_invalid_reservation() -> None:
     state = fleet(2, 2)
-    go(state, "e1")
-    here = space(state)
+    leave_for_restart(state, "e1")
+    here = namespace_of(state)
     here.executors["e1"] = replace(here.executors["e2"], id="e1", incarnation="e1-2")
     here.info = replace(here.info, window=ClaimWindow(lease_s=10.0, epoch_floor=1))
     assert check_namespace(here) == [
@@ -206,19 +219,19 @@ def test_invariants_detect_invalid_reservation() -> None:
 
 def test_invariants_detect_invalid_event_ids() -> None:
     state = fleet(2, 0)
-    ring = space(state).events
+    ring = namespace_of(state).events
     ring.load([*ring])
-    assert check_namespace(space(state)) == ["events share ids or are out of order"]
+    assert check_namespace(namespace_of(state)) == ["events share ids or are out of order"]
     state = fleet(1, 0)
     late = Event(id=position_at(99), at_ms=0, kind=EventKind.EXECUTOR_JOINED)
-    space(state).events.load([late])
-    assert check_namespace(space(state)) == [f"event {late.id} has a future revision"]
+    namespace_of(state).events.load([late])
+    assert check_namespace(namespace_of(state)) == [f"event {late.id} has a future revision"]
 
 
 def test_tables_lists_all_large_tables() -> None:
     state = fleet(2, 4)
     start(state, "0", "e2")
-    keys = sorted(key for table in space(state).tables() for key in table)
+    keys = sorted(key for table in namespace_of(state).tables() for key in table)
     # The shard table and owner index, plus the moving shard's two handoff entries.
     assert keys == sorted("0123" + "0123" + "0" + "0")
 

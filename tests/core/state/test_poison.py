@@ -20,11 +20,11 @@ from coordinator.core.state.poison import (
 )
 
 
-def told(*executors: str) -> Counter[str]:
+def crash_counts(*executors: str) -> Counter[str]:
     return Counter(executors)
 
 
-SCENE = PoisonContext(
+CONTEXT = PoisonContext(
     threshold=3,
     shards=1000,
     parked=0,
@@ -32,7 +32,7 @@ SCENE = PoisonContext(
     failing=1,
     executors=50,
     open_executors=3,
-    crashes=told(*"abc"),
+    crashes=crash_counts(*"abc"),
 )
 
 
@@ -51,7 +51,7 @@ def crashed(*executors: str, again: int = 0) -> Shard:
 
 def failed(*executors: str) -> Shard:
     return with_strikes(
-        Strike(kind=StrikeKind.FAILED_START, executor=one, at_ms=0) for one in executors
+        Strike(kind=StrikeKind.FAILED_START, executor=executor, at_ms=0) for executor in executors
     )
 
 
@@ -63,92 +63,95 @@ def test_crashes_and_failed_starts_are_counted_separately() -> None:
 
 
 def test_only_shard_in_every_crash_is_poison() -> None:
-    assert crash_exemption(crashed("a", "b", "c"), 0, SCENE) is None
+    assert crash_exemption(crashed("a", "b", "c"), 0, CONTEXT) is None
 
 
 @pytest.mark.parametrize(
-    ("suspect", "peers", "scene", "why"),
+    ("suspect", "peers", "context", "why"),
     [
-        (crashed("a", "b"), 0, SCENE, ParkExemption.BELOW_THRESHOLD),
-        (crashed("a", "b", "c"), 1, SCENE, ParkExemption.NOT_ALONE),
+        (crashed("a", "b"), 0, CONTEXT, ParkExemption.BELOW_THRESHOLD),
+        (crashed("a", "b", "c"), 1, CONTEXT, ParkExemption.NOT_ALONE),
         (
             crashed("a", "b", "c"),
             0,
-            replace(SCENE, crashes=told(*"abcdddd")),
+            replace(CONTEXT, crashes=crash_counts(*"abcdddd")),
             ParkExemption.OTHER_CRASHES,
         ),
-        (crashed("a", "a", "a"), 0, SCENE, ParkExemption.ONE_PLACE),
-        (crashed("a", "a", "a"), 0, replace(SCENE, executors=1), ParkExemption.ONE_PLACE),
+        (crashed("a", "a", "a"), 0, CONTEXT, ParkExemption.ONE_PLACE),
+        (crashed("a", "a", "a"), 0, replace(CONTEXT, executors=1), ParkExemption.ONE_PLACE),
         # Two of the three crashed as often without it.
         (
             crashed("a", "b", "c"),
             0,
-            replace(SCENE, crashes=told(*"aabbc")),
+            replace(CONTEXT, crashes=crash_counts(*"aabbc")),
             ParkExemption.ONE_PLACE,
         ),
         # Of 1,000 shards on ten executors, one is in three crashes by chance.
-        (crashed("a", "b", "c"), 0, replace(SCENE, executors=10), ParkExemption.CHANCE),
-        (crashed("a", "b", "c", again=2), 0, SCENE, ParkExemption.CHANCE),
-        (crashed("a", "b", "c"), 0, replace(SCENE, parked=10), ParkExemption.LIMIT),
+        (crashed("a", "b", "c"), 0, replace(CONTEXT, executors=10), ParkExemption.CHANCE),
+        (crashed("a", "b", "c", again=2), 0, CONTEXT, ParkExemption.CHANCE),
+        (crashed("a", "b", "c"), 0, replace(CONTEXT, parked=10), ParkExemption.LIMIT),
     ],
 )
 def test_crash_exemptions(
-    suspect: Shard, peers: int, scene: PoisonContext, why: ParkExemption
+    suspect: Shard, peers: int, context: PoisonContext, why: ParkExemption
 ) -> None:
-    assert crash_exemption(suspect, peers, scene) is why
+    assert crash_exemption(suspect, peers, context) is why
 
 
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
     thirteen = crashed(*"ab" * 6, "a")
-    scene = replace(SCENE, executors=2, crashes=told(*"ab" * 7))
-    assert crash_exemption(thirteen, 0, scene) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ab" * 7), 0, scene) is None
+    context = replace(CONTEXT, executors=2, crashes=crash_counts(*"ab" * 7))
+    assert crash_exemption(thirteen, 0, context) is ParkExemption.CHANCE
+    assert crash_exemption(crashed(*"ab" * 7), 0, context) is None
 
 
 def test_single_executor_counts_as_two() -> None:
-    scene = replace(SCENE, executors=1, shards=3, crashes=told(*"ababa"))
-    assert crash_exemption(crashed(*"abab"), 0, scene) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ababa"), 0, scene) is None
+    context = replace(CONTEXT, executors=1, shards=3, crashes=crash_counts(*"ababa"))
+    assert crash_exemption(crashed(*"abab"), 0, context) is ParkExemption.CHANCE
+    assert crash_exemption(crashed(*"ababa"), 0, context) is None
 
 
 def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
     suspect = crashed("a", "b", "c")
-    scene = replace(SCENE, shards=100, executors=10, crashes=told(*"abc"))
-    assert crash_exemption(suspect, 0, scene) is None
+    context = replace(CONTEXT, shards=100, executors=10, crashes=crash_counts(*"abc"))
+    assert crash_exemption(suspect, 0, context) is None
     assert (
-        crash_exemption(suspect, 0, replace(scene, crashes=told(*"abcd"))) is ParkExemption.CHANCE
+        crash_exemption(suspect, 0, replace(context, crashes=crash_counts(*"abcd")))
+        is ParkExemption.CHANCE
     )
-    assert crash_exemption(suspect, 0, replace(SCENE, crashes=told(*"abcd"))) is None
+    assert crash_exemption(suspect, 0, replace(CONTEXT, crashes=crash_counts(*"abcd"))) is None
 
 
 def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
-    assert failed_start_exemption(failed("a", "b", "c"), SCENE) is None
-    assert failed_start_exemption(failed("a", "a", "a"), replace(SCENE, open_executors=1)) is None
+    assert failed_start_exemption(failed("a", "b", "c"), CONTEXT) is None
+    assert failed_start_exemption(failed("a", "a", "a"), replace(CONTEXT, open_executors=1)) is None
 
 
 def test_a_shard_that_failed_on_eight_executors_is_not_tried_on_fifty() -> None:
-    scene = replace(SCENE, open_executors=50)
-    assert failed_start_exemption(failed(*"abcdefg"), scene) is ParkExemption.ONE_PLACE
-    assert failed_start_exemption(failed(*"abcdefgh"), scene) is None
+    context = replace(CONTEXT, open_executors=50)
+    assert failed_start_exemption(failed(*"abcdefg"), context) is ParkExemption.ONE_PLACE
+    assert failed_start_exemption(failed(*"abcdefgh"), context) is None
 
 
 @pytest.mark.parametrize(
-    ("suspect", "scene", "why"),
+    ("suspect", "context", "why"),
     [
-        (failed("a", "b"), SCENE, ParkExemption.BELOW_THRESHOLD),
-        (failed("a", "a", "b"), SCENE, ParkExemption.ONE_PLACE),
-        (failed("a", "b", "c"), replace(SCENE, failing=11), ParkExemption.OTHERS_FAIL),
+        (failed("a", "b"), CONTEXT, ParkExemption.BELOW_THRESHOLD),
+        (failed("a", "a", "b"), CONTEXT, ParkExemption.ONE_PLACE),
+        (failed("a", "b", "c"), replace(CONTEXT, failing=11), ParkExemption.OTHERS_FAIL),
         (
             failed("a", "b", "c"),
-            replace(SCENE, shards=4, failing=2, running=3),
+            replace(CONTEXT, shards=4, failing=2, running=3),
             ParkExemption.OTHERS_FAIL,
         ),
-        (failed("a", "b", "c"), replace(SCENE, shards=1, running=0), ParkExemption.OTHERS_FAIL),
-        (failed("a", "b", "c"), replace(SCENE, parked=10), ParkExemption.LIMIT),
+        (failed("a", "b", "c"), replace(CONTEXT, shards=1, running=0), ParkExemption.OTHERS_FAIL),
+        (failed("a", "b", "c"), replace(CONTEXT, parked=10), ParkExemption.LIMIT),
     ],
 )
-def test_failed_start_exemptions(suspect: Shard, scene: PoisonContext, why: ParkExemption) -> None:
-    assert failed_start_exemption(suspect, scene) is why
+def test_failed_start_exemptions(
+    suspect: Shard, context: PoisonContext, why: ParkExemption
+) -> None:
+    assert failed_start_exemption(suspect, context) is why
 
 
 @pytest.mark.parametrize(

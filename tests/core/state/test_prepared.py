@@ -5,7 +5,7 @@ import pytest
 from coordinator.core.commands import PrepareShards
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.prepared import SLICE_SHARDS
-from tests.core.builders import applied, bootstrapped, create, empty, space
+from tests.core.builders import applied, bootstrapped, create, empty, namespace_of
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ def test_creation_does_not_depend_on_preparation(counts, left):
     assert state.image() == bootstrapped().image()
     applied(state, create(NamespaceKind.FIXED, 300))
     assert state.image() == expected.image()
-    assert [*space(state).placeable] == [*space(expected).placeable]
+    assert [*namespace_of(state).placeable] == [*namespace_of(expected).placeable]
     assert len(state.prepared.shards) == left
 
 

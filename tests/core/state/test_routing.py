@@ -13,11 +13,11 @@ from tests.core.builders import (
     drain,
     epoch,
     fleet,
+    namespace_of,
     park,
     release,
     retire,
     shard,
-    space,
     start,
     unpark,
 )
@@ -25,9 +25,9 @@ from tests.core.builders import (
 
 def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -> None:
     state = fleet(2, 3)
-    table = changes_after(space(state), None)
+    table = changes_after(namespace_of(state), None)
     assert table.is_snapshot
-    assert table.revision == space(state).revision
+    assert table.revision == namespace_of(state).revision
     assert table.owners == {key: (f"e{int(key) % 2 + 1}", epoch(state, key)) for key in "012"}
     assert list(table.executors) == ["e1", "e2"]
     assert (table.moving, table.parked, table.removed) == ({}, [], [])
@@ -35,7 +35,7 @@ def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -
 
 def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
     state = fleet(1, 1)
-    delta = changes_after(space(state), space(state).revision)
+    delta = changes_after(namespace_of(state), namespace_of(state).revision)
     assert not delta.is_snapshot
     assert (delta.owners, delta.executors, delta.removed) == ({}, {}, [])
 
@@ -43,15 +43,15 @@ def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
 @pytest.mark.parametrize("shift", [-10_000, 1])
 def test_a_reader_too_far_behind_or_ahead_gets_the_whole_table(shift: int) -> None:
     state = fleet(1, 1)
-    assert changes_after(space(state), space(state).revision + shift).is_snapshot
+    assert changes_after(namespace_of(state), namespace_of(state).revision + shift).is_snapshot
 
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
     state = fleet(2, 2, policy=WARM) if warmup else fleet(2, 2)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     start(state, "0", "e2")
-    delta = changes_after(space(state), revision)
+    delta = changes_after(namespace_of(state), revision)
     assert delta.owners == {"0": ("e1", epoch(state))}
     assert delta.moving == {"0": "e2"}
     assert list(delta.executors) == ["e1", "e2"]
@@ -60,57 +60,57 @@ def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 -
 def test_delta_contains_only_moved_shard() -> None:
     state = fleet(2, 4)
     start(state, "0", "e2")
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     release(state)
-    delta = changes_after(space(state), revision)
+    delta = changes_after(namespace_of(state), revision)
     assert delta.owners == {"0": ("e2", epoch(state))}
     assert delta.moving == {}
 
 
 def test_park_is_visible_immediately() -> None:
     state = fleet(1, 1)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, park("0"))
-    assert changes_after(space(state), revision).parked == ["0"]
+    assert changes_after(namespace_of(state), revision).parked == ["0"]
     release(state)
-    assert changes_after(space(state), None).parked == ["0"]
-    revision = space(state).revision
+    assert changes_after(namespace_of(state), None).parked == ["0"]
+    revision = namespace_of(state).revision
     applied(state, unpark("0"))
-    delta = changes_after(space(state), revision)
+    delta = changes_after(namespace_of(state), revision)
     assert (delta.parked, delta.removed) == ([], ["0"])
 
 
 def test_retirement_is_visible_immediately() -> None:
     state = fleet(1, 1, kind=NamespaceKind.OPEN)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     assert is_routable(shard(state))
     applied(state, retire("0"))
     assert not is_routable(shard(state))
-    assert changes_after(space(state), revision).removed == ["0"]
+    assert changes_after(namespace_of(state), revision).removed == ["0"]
     release(state)
-    assert changes_after(space(state), revision).removed == ["0"]
-    assert changes_after(space(state), None).removed == []
+    assert changes_after(namespace_of(state), revision).removed == ["0"]
+    assert changes_after(namespace_of(state), None).removed == []
 
 
 def test_only_deltas_list_unowned_shards() -> None:
     state = fleet(1, 2)
-    revision = space(state).revision
+    revision = namespace_of(state).revision
     applied(state, close("e1"))
-    delta = changes_after(space(state), revision)
+    delta = changes_after(namespace_of(state), revision)
     assert delta.removed == ["0", "1"]
     assert delta.executors == {}
-    assert changes_after(space(state), None).removed == []
+    assert changes_after(namespace_of(state), None).removed == []
 
 
 def test_host_action_updates_all_its_executors() -> None:
     state = fleet(2, 2)
-    for order in (cordon("h1", TargetKind.HOST), drain("h1", TargetKind.HOST)):
-        revision = space(state).revision
-        applied(state, order)
-        assert list(changes_after(space(state), revision).executors) == ["e1"]
+    for action in (cordon("h1", TargetKind.HOST), drain("h1", TargetKind.HOST)):
+        revision = namespace_of(state).revision
+        applied(state, action)
+        assert list(changes_after(namespace_of(state), revision).executors) == ["e1"]
 
 
-# -- the ring ----------------------------------------------------------------------------------
+# The ring.
 
 
 def test_ring_returns_later_names_sorted_and_unique() -> None:
@@ -143,9 +143,9 @@ def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> Non
 
 def test_slices_ignore_later_changes() -> None:
     state = fleet(2, 10)
-    whole = changes_after(space(state), None)
-    slices = snapshot_slices(space(state), 4)
+    full = changes_after(namespace_of(state), None)
+    slices = snapshot_slices(namespace_of(state), 4)
     applied(state, park("3"))
-    found = [rows.owners for rows in slices]
-    assert [len(some) for some in found] == [4, 4, 2]
-    assert found[0] | found[1] | found[2] == whole.owners
+    owner_slices = [rows.owners for rows in slices]
+    assert [len(some) for some in owner_slices] == [4, 4, 2]
+    assert owner_slices[0] | owner_slices[1] | owner_slices[2] == full.owners

@@ -13,7 +13,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.model.shard import Cause, Fate, Marks, Shard, ShardState, Strike, StrikeKind
 from coordinator.core.model.types import CloseCause, NamespaceKind, Placement
 from coordinator.core.state.strike_index import LISTED_CRASHES_MIN, StrikeIndex, crashes_of
-from tests.core.builders import NS, applied, empty, join, space
+from tests.core.builders import NS, applied, empty, join, namespace_of
 
 pytestmark = pytest.mark.long
 
@@ -45,11 +45,11 @@ def scan_shards(there: list[Shard]) -> dict[str, object]:
     struck = [shard for shard in there if shard.strikes]
     waiting = [s for s in struck if s.state is ShardState.VACANT and s.reserved is None]
     runs = [shard for shard in struck if shard.fate is None]
-    told = {
-        (one.executor, one.at_ms)
+    crashes = {
+        (strike.executor, strike.at_ms)
         for shard in struck
-        for one in shard.strikes
-        if one.kind is StrikeKind.CRASH
+        for strike in shard.strikes
+        if strike.kind is StrikeKind.CRASH
     }
     return {
         "keys": {shard.key for shard in struck},
@@ -64,8 +64,8 @@ def scan_shards(there: list[Shard]) -> dict[str, object]:
         ],
         "waiting": len(waiting),
         "most_waiting": max(map(crashes_of, waiting), default=0),
-        "crashes": len(told),
-        "by_executor": Counter(executor for executor, _ in told),
+        "crashes": len(crashes),
+        "by_executor": Counter(executor for executor, _ in crashes),
         "failed": {s.key for s in waiting if s.cause is Cause.FAILED},
         "parked": sum(shard.fate is Fate.PARKED for shard in struck),
     }
@@ -128,14 +128,14 @@ def steps_after_a_loss(shards: int) -> int:
         is_crash=True,
     )
     applied(state, close)
-    while "e1" in space(state).executors:
+    while "e1" in namespace_of(state).executors:
         applied(
             state,
             c.ContinueRemoval(
                 namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=0
             ),
         )
-    assert len(space(state).strikes) == len(space(state).placeable) == shards - 1
+    assert len(namespace_of(state).strikes) == len(namespace_of(state).placeable) == shards - 1
     controller, calls = Controller(state, 0.0), 0
 
     def count(_frame: FrameType, event: str, _argument: object) -> None:

@@ -14,7 +14,7 @@ names = st.text("abé0", max_size=3)
 changes = st.lists(st.tuples(names, st.integers(0, 3) | st.none()), max_size=60)
 
 
-def after(changes):
+def table_after(changes):
     """A table and the dict that it must equal."""
     table, plain = Table(), {}
     for name, record in changes:
@@ -31,7 +31,7 @@ def after(changes):
 
 @given(changes, names)
 def test_table_behaves_like_dict(changes, name):
-    table, plain = after(changes)
+    table, plain = table_after(changes)
     assert table == plain
     assert sorted(table) == sorted(plain)
     assert sorted(table.items()) == sorted(plain.items())
@@ -50,7 +50,7 @@ def test_table_behaves_like_dict(changes, name):
 
 @given(changes)
 def test_copy_preserves_order(changes):
-    table, _ = after(changes)
+    table, _ = table_after(changes)
     again = Table()
     for name, record in table.items():
         again[name] = record
@@ -60,7 +60,7 @@ def test_copy_preserves_order(changes):
 def test_the_order_is_the_same_in_every_process():
     script = "from coordinator.core.state.table import Table\nt = Table()\n"
     script += "for n in range(200): t[str(n)] = n\nprint(*t)"
-    shown = {
+    visible = {
         subprocess.run(
             [sys.executable, "-c", script],
             env={**os.environ, "PYTHONHASHSEED": seed},
@@ -70,8 +70,8 @@ def test_the_order_is_the_same_in_every_process():
         ).stdout
         for seed in ("1", "2")
     }
-    assert len(shown) == 1
-    assert shown.pop().split() != [str(n) for n in range(200)]
+    assert len(visible) == 1
+    assert visible.pop().split() != [str(n) for n in range(200)]
 
 
 @pytest.mark.parametrize("pattern", ["{}", "tenant-{}", "{}:production", "{:032x}"])

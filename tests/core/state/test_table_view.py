@@ -6,7 +6,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coordinator.core.model.types import NamespaceKind
-from tests.core.builders import applied, declare, fleet, park, retire, space, unpark
+from tests.core.builders import applied, declare, fleet, namespace_of, park, retire, unpark
 
 KEYS = [str(number) for number in range(6)]
 actions = st.lists(
@@ -19,8 +19,8 @@ actions = st.lists(
 @example(0, [(declare, "x")], [], 0)
 def test_view_ignores_later_changes(owners, earlier, later, at):
     state = fleet(owners, 6, kind=NamespaceKind.OPEN)  # without owners a retired shard is gone
-    before = space(state).image()
-    view = space(state).view()
+    before = namespace_of(state).image()
+    view = namespace_of(state).view()
     for action, key in earlier:
         state.apply(action(key))
     reading = iter(view.shards)
@@ -33,9 +33,9 @@ def test_view_ignores_later_changes(owners, earlier, later, at):
 
 def test_views_are_independent():
     state = fleet(2, 2)
-    first = space(state).view()
+    first = namespace_of(state).view()
     applied(state, park("0"))
-    second = space(state).view()
+    second = namespace_of(state).view()
     applied(state, park("1"))
     assert [shard.fate for shard in first.shards] == [None, None]
     assert [shard.fate is None for shard in second.shards] == [False, True]
@@ -43,7 +43,7 @@ def test_views_are_independent():
 
 def test_unreferenced_view_is_unregistered():
     state = fleet(2, 2)
-    view = space(state).view()
-    assert len(space(state)._observers) == 1
+    view = namespace_of(state).view()
+    assert len(namespace_of(state)._observers) == 1
     del view
-    assert len(space(state)._observers) == 0
+    assert len(namespace_of(state)._observers) == 0

@@ -7,8 +7,8 @@ import pytest
 from coordinator.core.commands import Reason
 from coordinator.core.tracking import admission
 from coordinator.core.tracking.admission import MEMORY_S, Admission
-from tests.core.builders import NS, applied, close, fleet, go, join, space
-from tests.core.tracking.test_soft_state import beat
+from tests.core.builders import NS, applied, close, fleet, join, leave_for_restart, namespace_of
+from tests.core.heartbeats import build_heartbeat
 
 
 class Leader:
@@ -27,10 +27,10 @@ class Leader:
         return self
 
     def refusal(self, name="new", **changes):
-        heartbeat = beat(name, **{"joining": True, **changes})
-        return self.admission.refusal(self.state, space(self.state), heartbeat)
+        heartbeat = build_heartbeat(name, **{"joining": True, **changes})
+        return self.admission.refusal(self.state, namespace_of(self.state), heartbeat)
 
-    def room(self):
+    def count_admitted(self):
         """Count how many executors may join at once."""
         count = 0
         with ExitStack() as stack:
@@ -48,44 +48,44 @@ def _small_fleet(monkeypatch):
 @pytest.mark.parametrize(("busy", "room"), [(0.099, 50), (0.29, 10), (0.6, 0), (1.0, 0)])
 def test_a_faster_leader_admits_more(busy, room):
     leader = Leader().run(10, busy)
-    assert leader.room() == leader.room() == room
+    assert leader.count_admitted() == leader.count_admitted() == room
 
 
 def test_a_small_fleet_is_admitted_by_a_saturated_leader(monkeypatch):
     monkeypatch.setattr(admission, "SMALL_FLEET", 12)
-    assert Leader().room() == Leader().run(10, 1.0).room() == 2
+    assert Leader().count_admitted() == Leader().run(10, 1.0).count_admitted() == 2
 
 
 def test_only_lasting_saturation_lowers_the_limit():
     leader = Leader().run(10, 0.29)
-    assert leader.run(MEMORY_S / 2, 1.0).room() == 10
-    assert leader.run(MEMORY_S, 1.0).room() == 0
+    assert leader.run(MEMORY_S / 2, 1.0).count_admitted() == 10
+    assert leader.run(MEMORY_S, 1.0).count_admitted() == 0
     assert leader.refusal().reason is Reason.CLUSTER_FULL
     assert "with 10, the leader is short of its CPU time" in leader.refusal().detail
-    assert leader.run(10, 0.29).room() == 10
+    assert leader.run(10, 0.29).count_admitted() == 10
 
 
 def test_silent_executors_do_not_make_the_leader_look_fast():
-    assert Leader().run(10, 0.12, heartbeats_per_s=1).room() == 0
+    assert Leader().run(10, 0.12, heartbeats_per_s=1).count_admitted() == 0
 
 
 def test_time_as_a_follower_does_not_count():
     leader = Leader().run(10, 1.0)
     leader.busy_s += 1000.0
     leader.admission.begin_term()
-    assert leader.run(2, 0.29).room() == 10
+    assert leader.run(2, 0.29).count_admitted() == 10
 
 
 def test_a_full_cluster_replaces_an_executor_that_ended():
     leader = Leader().run(10, 1.0)
     applied(leader.state, close("e1"))
-    assert leader.run(10, 1.0).room() == 1
+    assert leader.run(10, 1.0).count_admitted() == 1
 
 
 def test_a_full_cluster_admits_returning_executors():
     leader = Leader().run(10, 1.0)
     applied(leader.state, close("e1"))
-    go(leader.state, "e2")
+    leave_for_restart(leader.state, "e2")
     for name in ("x", "y"):
         applied(leader.state, join(name))
     assert leader.refusal() is not None
@@ -97,6 +97,6 @@ def test_a_full_cluster_admits_returning_executors():
 def test_connections_limit_a_fast_leader():
     leader = Leader().run(10, 0.01)
     leader.admission.connections_max = 18
-    assert leader.room() == 2
+    assert leader.count_admitted() == 2
     leader.admission.connections_max = 15
     assert "raise `limits.connections`" in leader.refusal().detail

@@ -16,8 +16,8 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.loads import checkpoint
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S, LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from tests.core.builders import NS, applied, balancer, empty, space
-from tests.core.controller_world import World, quick
+from tests.core.builders import NS, applied, balancer, empty, namespace_of
+from tests.core.controller_world import World, quick_policy
 
 HORIZON_S = 240.0
 SAMPLE_S = HORIZON_S / 2
@@ -30,13 +30,13 @@ def uneven(key: str) -> float:
 def world(shards: int = 40, **policy: float) -> World:
     fields = {"smoothing_horizon_s": HORIZON_S, "cooldown_s": 1.0, **policy}
     return World(
-        4, shards, policy=replace(quick(), balancer=balancer(**fields).balancer), load=uneven
+        4, shards, policy=replace(quick_policy(), balancer=balancer(**fields).balancer), load=uneven
     )
 
 
 def leader_loads(world: World) -> dict[str, float]:
     assert world.controller is not None
-    return world.controller.soft_state(world.space, world.now).loads.means()
+    return world.controller.soft_state(world.namespace, world.now).loads.means()
 
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
@@ -55,16 +55,16 @@ def test_a_large_checkpoint_completes_within_its_period() -> None:
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
     loads = LoadTracker(HORIZON_S, 2.0)
     loads.record_loads("e1", dict.fromkeys(keys, 1.0), keys, 0.0)
-    record = LoadCheckpointer.begin(space(state), 0.0)
+    record = LoadCheckpointer.begin(namespace_of(state), 0.0)
     now, sent = 0.0, []
-    while space(state).saved_loads.complete is None:
-        for command in record.write(space(state), loads, now, 7):
+    while namespace_of(state).saved_loads.complete is None:
+        for command in record.write(namespace_of(state), loads, now, 7):
             assert isinstance(command, c.RecordLoads)
             sent.append(now)
             applied(state, command)
             record.record_outcome(command, now, is_applied=True)
         now += 0.1
-    sweep = space(state).saved_loads.complete
+    sweep = namespace_of(state).saved_loads.complete
     assert len(sweep.chunks) > 3
     assert all(len(chunk) <= CHUNK_BYTES for chunk in sweep.chunks)
     result = [key for chunk in sweep.chunks for key, _, _ in unpack_chunk(chunk)]
@@ -80,7 +80,7 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
     state = empty(kind=NamespaceKind.OPEN)
     keys = [f"{'k' * 240}{number}" for number in range(900)]
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
-    sweep = list(checkpoint._chunk_keys(space(state)))
+    sweep = list(checkpoint._chunk_keys(namespace_of(state)))
     assert [is_last for _, is_last in sweep] == [False, True]
     assert 0 < sum(len(some) for some, _ in sweep) < len(keys)
 
@@ -93,18 +93,18 @@ def test_a_new_leader_restores_loads_and_tunes_early() -> None:
     assert set(leader_loads(warm)) == set(known)
     for key, load in leader_loads(warm).items():
         assert abs(load - known[key]) < 0.01 * known[key]
-    soft = warm.controller.soft_state(warm.space, warm.now) if warm.controller else None
+    soft = warm.controller.soft_state(warm.namespace, warm.now) if warm.controller else None
     assert soft is not None
-    assert soft.balancer.tuning_from <= soft.began_at + warm.space.info.policy.lease_ttl_s
+    assert soft.balancer.tuning_from <= soft.began_at + warm.namespace.info.policy.lease_ttl_s
 
 
 def test_a_short_saved_sample_does_not_shorten_the_wait() -> None:
     cold = world().run(PERIOD_S + 10)
-    assert cold.space.saved_loads.complete is not None
+    assert cold.namespace.saved_loads.complete is not None
     cold.elect()
     cold.run(1.0)
     assert cold.controller is not None
-    soft = cold.controller.soft_state(cold.space, cold.now)
+    soft = cold.controller.soft_state(cold.namespace, cold.now)
     assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
 
 
@@ -112,27 +112,31 @@ def test_a_newcomer_is_filled_soon_after_an_election() -> None:
     late = world().run(SAMPLE_S + 2 * PERIOD_S)
     late.elect()
     late.add("e5")
-    took_s = late.run_until(lambda one: one.counts.get("e5", 0) > 0, SAMPLE_S)
+    took_s = late.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
     assert took_s < 60.0
 
 
 def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
     troubled = world().run(20.0)
     assert troubled.controller is not None
-    soft = troubled.controller.soft_state(troubled.space, troubled.now)
+    soft = troubled.controller.soft_state(troubled.namespace, troubled.now)
     at_ms = 1
-    assert soft.checkpoint.write(troubled.space, soft.loads, troubled.now + PERIOD_S, at_ms) == []
+    assert (
+        soft.checkpoint.write(troubled.namespace, soft.loads, troubled.now + PERIOD_S, at_ms) == []
+    )
     assert soft.checkpoint.next_at <= troubled.now + PERIOD_S  # at once, in the next step
-    (command,) = soft.checkpoint.write(troubled.space, soft.loads, troubled.now + PERIOD_S, at_ms)
+    (command,) = soft.checkpoint.write(
+        troubled.namespace, soft.loads, troubled.now + PERIOD_S, at_ms
+    )
     troubled.controller.record_outcome(command, None, troubled.state, troubled.now + PERIOD_S)
     assert soft.checkpoint.writing is None
     troubled.run(3 * PERIOD_S)
-    assert troubled.space.saved_loads.complete is not None
+    assert troubled.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
     odd = world(3)
-    odd.space.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
+    odd.namespace.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
     odd.elect()
     odd.run(20.0)
     assert odd.is_settled()

@@ -25,7 +25,7 @@ from coordinator.core.tracking.decisions import (
 )
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import set_policy
-from tests.core.controller_world import World, quick, settled
+from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import fleet
 
 AIMS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
@@ -33,45 +33,45 @@ AIMS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 
 def soft_state_of(world: World) -> SoftState:
     assert world.controller is not None
-    return world.controller.soft_state(world.space, world.now)
+    return world.controller.soft_state(world.namespace, world.now)
 
 
-def skewed(mode: BalancerMode = BalancerMode.ON) -> World:
+def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
     """A fleet whose loads become uneven after placement."""
-    world = settled(World(4, 40, policy=quick(Policy(), mode=mode)))
-    heavy = set(world.space.owned("e1"))
+    world = settled(World(4, 40, policy=quick_policy(Policy(), mode=mode)))
+    heavy = set(world.namespace.owned("e1"))
     world.load = lambda key: 3.0 if key in heavy else 1.0
     return world
 
 
-def decided(number: int, shards: int = 0, *, is_dry: bool = False) -> Decision:
-    one = fleet(a=[3, 2, 2], b=[])
-    holdings = Holdings.of(one.shards)
+def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Decision:
+    layout = fleet(a=[3, 2, 2], b=[])
+    holdings = Holdings.of(layout.shards)
     inputs = None
     if shards:
         stack = ShardLoads([f"s{number}-{at}" for at in range(shards)], [1.0] * shards)
-        inputs = PlanInputs(one.executors, Holdings({"a": stack}), AIMS)
+        inputs = PlanInputs(layout.executors, Holdings({"a": stack}), AIMS)
     return Decision(
         id=str(number),
         at_ms=number,
         at=0.0,
-        plan=plan_pass(one.executors, holdings, AIMS),
+        plan=plan_pass(layout.executors, holdings, AIMS),
         is_dry=is_dry,
         inputs=inputs,
     )
 
 
-# -- what is kept ------------------------------------------------------------------------------
+# What is kept.
 
 
 def test_the_log_is_bounded() -> None:
     tracker = DecisionLog()
     for number in range(DECISIONS_MAX + 10):
-        tracker.add(decided(number, INPUT_SHARDS_MAX // 10))
+        tracker.add(build_decision(number, INPUT_SHARDS_MAX // 10))
     assert len(tracker) == DECISIONS_MAX
     assert tracker.find("0") is None
-    kept = [one for one in tracker.all() if one.inputs is not None]
-    assert len(kept) == 10
+    with_inputs = [decision for decision in tracker.all() if decision.inputs is not None]
+    assert len(with_inputs) == 10
     assert tracker.all()[0].inputs is not None
     assert len(tracker.pending()) == PENDING_MAX
     for number in range(HISTORY_MAX + 10):
@@ -82,12 +82,12 @@ def test_the_log_is_bounded() -> None:
 def test_dropping_a_decision_frees_its_inputs() -> None:
     tracker = DecisionLog()
     for number in range(3 * DECISIONS_MAX):
-        tracker.add(decided(number, INPUT_SHARDS_MAX // DECISIONS_MAX))
-    assert all(one.inputs is not None for one in tracker.all())
+        tracker.add(build_decision(number, INPUT_SHARDS_MAX // DECISIONS_MAX))
+    assert all(decision.inputs is not None for decision in tracker.all())
 
 
 def test_simulation_ignores_removed_executors() -> None:
-    plan = decided(1).plan
+    plan = build_decision(1).plan
     weights = {move.key: 1.0 for move in plan.moves}
     both = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
     assert both.hottest_utilisation == 7.0 - len(plan.moves)
@@ -98,23 +98,25 @@ def test_simulation_ignores_removed_executors() -> None:
 def test_lookup_by_shard_ignores_dropped_decisions() -> None:
     tracker = DecisionLog()
     for number in range(DECISIONS_MAX + 1):
-        tracker.add(decided(number))
-    moved = decided(0).plan.moves[0].key
+        tracker.add(build_decision(number))
+    moved = build_decision(0).plan.moves[0].key
     result = tracker.of_shard(moved)
     assert result is not None
     assert result.id == str(DECISIONS_MAX)
     assert tracker.of_shard("other") is None
     for number in range(DECISIONS_MAX):
-        tracker.add(replace(decided(1000 + number), plan=replace(decided(0).plan, moves=())))
+        tracker.add(
+            replace(build_decision(1000 + number), plan=replace(build_decision(0).plan, moves=()))
+        )
     assert tracker.of_shard(moved) is None
 
 
 def test_a_repeated_dry_run_is_stored_once() -> None:
     tracker = DecisionLog()
-    first = tracker.add(decided(1, is_dry=True))
-    again_ = tracker.add(decided(2, is_dry=True))
+    first = tracker.add(build_decision(1, is_dry=True))
+    again_ = tracker.add(build_decision(2, is_dry=True))
     assert (len(tracker), again_.id, again_.repeats, first.repeats) == (1, "1", 1, 0)
-    tracker.add(decided(3))
+    tracker.add(build_decision(3))
     assert len(tracker) == 2
 
 
@@ -142,20 +144,20 @@ def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
     assert len(tracker) == 0
 
 
-# -- the leader's own --------------------------------------------------------------------------
+# The leader's own.
 
 
 def test_stored_inputs_reproduce_the_plan() -> None:
-    world = skewed().run(60)
+    world = skewed_world().run(60)
     decisions = soft_state_of(world).balancer.decisions.all()
     assert decisions
-    for one in decisions:
-        assert one.inputs is not None
-        assert replay_plan(one.inputs) == one.plan
+    for decision in decisions:
+        assert decision.inputs is not None
+        assert replay_plan(decision.inputs) == decision.plan
 
 
 def test_the_effect_is_measured_after_the_moves_complete() -> None:
-    world = skewed().run(40)
+    world = skewed_world().run(40)
     tracker = soft_state_of(world).balancer.decisions
     first = tracker.all()[-1]
     assert first.effect is EffectStatus.PENDING
@@ -169,9 +171,9 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
 
 
 def test_a_move_event_names_its_prediction_and_decision() -> None:
-    world = skewed().run(60)
-    ids = {one.id for one in soft_state_of(world).balancer.decisions.all()}
-    begun = [e for e in world.space.events if e.kind is EventKind.HANDOFF_STARTED]
+    world = skewed_world().run(60)
+    ids = {decision.id for decision in soft_state_of(world).balancer.decisions.all()}
+    begun = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
     assert begun
     for event in begun:
         response, _, number = event.detail.partition(" (decision ")
@@ -180,11 +182,11 @@ def test_a_move_event_names_its_prediction_and_decision() -> None:
 
 
 def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
-    world = skewed(BalancerMode.DRY_RUN)
-    began = world.now
+    world = skewed_world(BalancerMode.DRY_RUN)
+    started_at = world.now
     world.run(40 + AFTER_MIN_S)
-    assert world.sent(c.StartHandoffs, since=began) == []
-    assert world.moved(began) == []
+    assert world.sent(c.StartHandoffs, since=started_at) == []
+    assert world.moved(started_at) == []
     oldest = soft_state_of(world).balancer.decisions.all()[-1]
     assert oldest.is_dry
     assert oldest.realised is not None
@@ -196,32 +198,32 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
 
 def _loads(world: World) -> tuple[dict[str, float], dict[str, float]]:
     loads = {
-        name: sum(world.load(key) or 0.0 for key in world.space.owned(name))
-        for name in world.space.executors
+        name: sum(world.load(key) or 0.0 for key in world.namespace.owned(name))
+        for name in world.namespace.executors
     }
     return loads, dict.fromkeys(loads, 1.0)
 
 
 def test_a_dry_run_that_is_switched_on_makes_the_moves() -> None:
-    world = skewed(BalancerMode.DRY_RUN).run(40)
-    began = world.now
-    world.order(set_policy(quick(Policy())))
+    world = skewed_world(BalancerMode.DRY_RUN).run(40)
+    started_at = world.now
+    world.apply_command(set_policy(quick_policy(Policy())))
     world.run(30)
-    assert world.sent(c.StartHandoffs, since=began)
+    assert world.sent(c.StartHandoffs, since=started_at)
 
 
 def test_a_large_namespace_logs_decisions_without_inputs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordinator.core.controller.balancing.passes.INPUT_SHARDS_MAX", 10)
-    world = skewed().run(40)
+    world = skewed_world().run(40)
     newest = soft_state_of(world).balancer.decisions.all()[0]
     assert newest.inputs is None
     assert newest.plan.moves
 
 
 def test_the_hash_baseline_is_measured_once_a_minute() -> None:
-    world = skewed().run(20)
+    world = skewed_world().run(20)
     soft = soft_state_of(world)
     assert soft.samples.baseline is not None
     assert soft.samples.baseline.modulo.total == pytest.approx(soft.samples.baseline.ring.total)
@@ -233,7 +235,7 @@ def test_the_hash_baseline_is_measured_once_a_minute() -> None:
 
 
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
-    world = settled(World(2, 12, policy=quick(), load=lambda _: None))
+    world = settled(World(2, 12, policy=quick_policy(), load=lambda _: None))
     world.add("e3")
     decisions = world.soft.balancer.decisions
     world.run_until(lambda _: len(decisions), 60)

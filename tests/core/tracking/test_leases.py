@@ -87,12 +87,12 @@ def test_a_closing_incarnation_is_not_renewed_until_it_is_reopened() -> None:
 
 def test_an_incarnation_is_renewed_again_only_when_no_proposal_against_it_is_left() -> None:
     tracker = tracker_with("a")
-    order = object()
-    tracker.close("a", "i1", order)
+    close_command = object()
+    tracker.close("a", "i1", close_command)
     tracker.close("a", "i1")
     tracker.close("a", "i1")
-    tracker.reopen("a", "i1", order)
-    tracker.reopen("a", "i1", order)
+    tracker.reopen("a", "i1", close_command)
+    tracker.reopen("a", "i1", close_command)
     assert tracker.is_closing("a", "i1")
     assert not tracker.renew("a", "i1", 10.0, 5.0)
     tracker.reopen("a", "i1")
@@ -238,32 +238,32 @@ def test_mass_failure_with_another_least_count() -> None:
 
 def test_renewals_of_a_thousand_executors_keep_the_queue_as_long_as_the_fleet() -> None:
     tracker = LeaseTracker()
-    for beat in range(20):
+    for turn in range(20):
         for at in range(1000):
-            tracker.renew(f"e{at}", "i1", 10.0, beat * 2.0 + at / 1000.0)
-        assert tracker.next_deadline() == pytest.approx(beat * 2.0 + 10.1)
+            tracker.renew(f"e{at}", "i1", 10.0, turn * 2.0 + at / 1000.0)
+        assert tracker.next_deadline() == pytest.approx(turn * 2.0 + 10.1)
     assert len(tracker._queue) == 1000
 
 
 def test_all_that_are_silent_are_those_that_are_by_themselves() -> None:
     for seed in range(200):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         tracker, now = LeaseTracker(), 0.0
         for _ in range(60):
-            now += chance.choice([0.0, 0.5, 3.0])
-            executor, incarnation = chance.choice("abcde"), chance.choice(["i1", "i2"])
-            match chance.randrange(8):
+            now += rng.choice([0.0, 0.5, 3.0])
+            executor, incarnation = rng.choice("abcde"), rng.choice(["i1", "i2"])
+            match rng.randrange(8):
                 case 0:
-                    tracker.forget(executor, chance.choice([incarnation, None]))
+                    tracker.forget(executor, rng.choice([incarnation, None]))
                 case 1:
-                    tracker.add_pause(chance.choice([0.0, 1.0]))
+                    tracker.add_pause(rng.choice([0.0, 1.0]))
                 case 2:
                     tracker.close(executor, incarnation)
                 case 3:
                     tracker.reopen(executor, incarnation)
                 case _:
-                    ttl_s = chance.choice([2.0, 10.0, 60.0])
-                    tracker.renew(executor, incarnation, ttl_s, now - chance.choice([0.0, 2.0]))
+                    ttl_s = rng.choice([2.0, 10.0, 60.0])
+                    tracker.renew(executor, incarnation, ttl_s, now - rng.choice([0.0, 2.0]))
             for ttl_s in (2.0, 10.0, 60.0):
-                alone = {one for one in "abcde" if tracker.is_silent(one, ttl_s, now)}
+                alone = {name for name in "abcde" if tracker.is_silent(name, ttl_s, now)}
                 assert tracker.silent(ttl_s, now) == alone

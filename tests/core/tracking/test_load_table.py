@@ -22,8 +22,8 @@ change = st.one_of(
 @given(st.lists(change, max_size=60))
 def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     table, model = LoadTable(), {}
-    for what, of, value in changes:
-        match what:
+    for action, of, value in changes:
+        match action:
             case "put":
                 table.put(of, (value, 1.0, value))
                 model[of] = (value, 1.0, value)
@@ -39,9 +39,9 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     known = sorted(model)
     assert table.means_of(known) == [model[key][0] / model[key][1] for key in known]
     for oldest in (0.0, 50.0, 101.0):
-        heard = sum(ended >= oldest for _, _, ended in model.values())
-        assert table.count_fresh(KEYS, oldest) == heard
-        assert table.look_up(known, oldest) == (table.means_of(known), heard)
+        fresh = sum(ended >= oldest for _, _, ended in model.values())
+        assert table.count_fresh(KEYS, oldest) == fresh
+        assert table.look_up(known, oldest) == (table.means_of(known), fresh)
 
 
 work = st.one_of(
@@ -52,8 +52,8 @@ work = st.one_of(
 @given(st.lists(work, max_size=40))
 def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
     table = LoadTable()
-    for what, of, value in changes:
-        match what:
+    for action, of, value in changes:
+        match action:
             case "put":
                 table.put(of, (value, 0.5, value))
             case "remove":

@@ -14,8 +14,8 @@ def tracker_of(
 ) -> LoadTracker:
     """One executor `a` that owns shard `s` and reports every interval."""
     tracker = LoadTracker(horizon_s, interval_s)
-    for beat, load in enumerate(reports):
-        tracker.record_loads("a", {"s": load}, {"s"}, beat * interval_s)
+    for turn, load in enumerate(reports):
+        tracker.record_loads("a", {"s": load}, {"s"}, turn * interval_s)
     return tracker
 
 
@@ -44,8 +44,8 @@ def test_a_report_weighs_by_the_time_it_covers() -> None:
     often, seldom = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
     for tracker, beat_s in ((often, 1.0), (seldom, 10.0)):
         tracker.record_loads("a", {"s": 1.0}, ["s"], 0.0)
-        for beat in range(1, round(100 / beat_s) + 1):
-            tracker.record_loads("a", {"s": 4.0}, ["s"], beat * beat_s)
+        for turn in range(1, round(100 / beat_s) + 1):
+            tracker.record_loads("a", {"s": 4.0}, ["s"], turn * beat_s)
     assert often.smoothed("s") == pytest.approx(seldom.smoothed("s"))
     assert often.measured_s("s") == pytest.approx(seldom.measured_s("s"))
 
@@ -120,9 +120,9 @@ def test_a_moved_shard_takes_its_history_along() -> None:
     tracker = tracker_of(*[8.0] * 30)
     tracker.record_loads("b", {}, [], 58.0)
     tracker.record_loads("b", {"s": 2.0}, {"s"}, 60.0)
-    kept = exp(-2 / 60)
+    decay = exp(-2 / 60)
     weight = 1 - exp(-60 / 60)
-    expected = (8.0 * weight * kept + 2.0 * (1 - kept)) / (weight * kept + 1 - kept)
+    expected = (8.0 * weight * decay + 2.0 * (1 - decay)) / (weight * decay + 1 - decay)
     assert tracker.smoothed("s") == pytest.approx(expected)
 
 
@@ -206,13 +206,13 @@ def test_what_is_restored_lies_behind_what_was_measured_since_as_if_no_executor_
     None
 ):
     loads = [3.0, 8.0, 1.0, 4.0, 4.0, 9.0]
-    before, whole = tracker_of(*loads[:3]), tracker_of(*loads)
+    before, full = tracker_of(*loads[:3]), tracker_of(*loads)
     after = LoadTracker(60.0, 2.0)
-    for beat, load in enumerate(loads[3:]):
-        after.record_loads("a", {"s": load}, {"s"}, 6.0 + beat * 2.0)
+    for turn, load in enumerate(loads[3:]):
+        after.record_loads("a", {"s": load}, {"s"}, 6.0 + turn * 2.0)
     after.restore(before.entries(["s"]), 10.0)
-    assert after.means() == pytest.approx(whole.means())
-    assert after.measured_s("s") == pytest.approx(whole.measured_s("s"))
+    assert after.means() == pytest.approx(full.means())
+    assert after.measured_s("s") == pytest.approx(full.measured_s("s"))
 
 
 def test_what_is_restored_counts_less_the_longer_no_executor_measured() -> None:
@@ -265,16 +265,16 @@ def test_a_mean_lies_within_what_was_reported_and_its_weight_within_one(
         assert 0.0 < weight <= 1.0
 
 
-# -- the two load models that fail -------------------------------------------------------------
+# The two load models that fail.
 
 
 def test_peaks_do_not_add_up_and_means_do() -> None:
     """Eight shards that are busy in turn: their executor is never busier than one of them."""
     shards = [f"s{number}" for number in range(8)]
     tracker, peaks, total = LoadTracker(600.0, 2.0), dict.fromkeys(shards, 0.0), 0.0
-    for beat in range(1200):
-        loads = {key: 1.0 if beat % 8 == number else 0.0 for number, key in enumerate(shards)}
-        tracker.record_loads("a", loads, shards, beat * 2.0)
+    for turn in range(1200):
+        loads = {key: 1.0 if turn % 8 == number else 0.0 for number, key in enumerate(shards)}
+        tracker.record_loads("a", loads, shards, turn * 2.0)
         peaks = {key: max(peaks[key], load) for key, load in loads.items()}
         total = max(total, sum(loads.values()))
     assert sum(peaks.values()) == 8.0  # as if eight cores were needed
@@ -288,13 +288,13 @@ def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
     peaks = {}
     for name, demand in (("calm", 0.5), ("swamped", 3.0)):
         lag_s, waiting = 0.0, 0.0
-        for beat in range(1200):
-            burst = 2.0 * demand if beat % 4 == 0 else 2.0 / 3.0 * demand
+        for turn in range(1200):
+            burst = 2.0 * demand if turn % 4 == 0 else 2.0 / 3.0 * demand
             waiting = max(0.0, waiting + burst - 1.0)
             load = min(1.0, burst)  # what a process can show at most
             lag_s = 0.3 if waiting > 1.0 else 0.0
             peaks[name] = max(peaks.get(name, 0.0), load)
-            tracker.record_loads(name, {name: load}, [name], beat * 2.0)
+            tracker.record_loads(name, {name: load}, [name], turn * 2.0)
             signals = ProcessSignals(event_loop_lag_s=lag_s, backlog=waiting)
             tracker.observe_process(name, signals)
     assert peaks == {"calm": 1.0, "swamped": 1.0}

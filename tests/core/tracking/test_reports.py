@@ -3,18 +3,27 @@
 import pytest
 
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from tests.core.builders import applied, balancer, fleet, held, release, set_policy, space, start
-from tests.core.controller_world import Held
-from tests.core.tracking.test_soft_state import NOW, beat, begun, forced
+from tests.core.builders import (
+    applied,
+    balancer,
+    fleet,
+    held,
+    namespace_of,
+    release,
+    set_policy,
+    start,
+)
+from tests.core.controller_world import ReportedShard
+from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
 
 
 def interval_after(state, soft, executor="e1", keys=None):
     """Record a heartbeat that lists these keys, and return the report interval."""
-    shards = None if keys is None else dict.fromkeys(keys, Held(1, 0.1))
+    shards = None if keys is None else dict.fromkeys(keys, ReportedShard(1, 0.1))
     sequence = sum(soft.reports.sequences.values()) + 1
-    heartbeat = beat(executor, sequence, shards=shards, received_at=NOW + sequence)
-    assert soft.record_heartbeat(space(state), heartbeat)
-    return soft.reports.interval_s(space(state), executor)
+    heartbeat = build_heartbeat(executor, sequence, shards=shards, received_at=NOW + sequence)
+    assert soft.record_heartbeat(namespace_of(state), heartbeat)
+    return soft.reports.interval_s(namespace_of(state), executor)
 
 
 @pytest.mark.parametrize(
@@ -22,25 +31,25 @@ def interval_after(state, soft, executor="e1", keys=None):
 )
 def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
     state = fleet(1, 2)
-    soft = begun(state)
+    soft = new_soft_state(state)
     assert interval_after(state, soft, keys=keys) == interval_s
     assert interval_after(state, soft) == interval_s
 
 
 def test_a_claim_window_needs_every_list():
-    state = forced(fleet(1, 2))
-    assert interval_after(state, begun(state), keys="01") == 0.0
+    state = force_recovery(fleet(1, 2))
+    assert interval_after(state, new_soft_state(state), keys="01") == 0.0
 
 
 def test_a_short_horizon_needs_more_reports():
     state = fleet(1, 2)
     applied(state, set_policy(balancer(smoothing_horizon_s=60.0)))
-    assert interval_after(state, begun(state), keys="01") == 3.0
+    assert interval_after(state, new_soft_state(state), keys="01") == 3.0
 
 
 def test_an_omitted_list_does_not_complete_a_start():
     state = fleet(2, 2)
-    soft = begun(state)
+    soft = new_soft_state(state)
     assert interval_after(state, soft, "e2", held(state, "e2")) == 10.0
     start(state, "0", "e2")
     release(state, "0")

@@ -26,15 +26,15 @@ from tests.core.builders import (
     fleet,
     join,
     move,
+    namespace_of,
     park,
     profile,
     refused,
     release,
     retire,
     set_policy,
-    space,
 )
-from tests.core.controller_world import WALL_MS, Held, World, settled
+from tests.core.controller_world import WALL_MS, ReportedShard, World, settled
 from tests.core.rules.test_force_new_cluster import claim
 
 RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
@@ -47,14 +47,14 @@ def restarted():
     return state, guard
 
 
-def beat(state, **changes):
+def build_heartbeat(state, **changes):
     usual = Heartbeat(
         executor="e1",
         incarnation="e1-1",
         sequence=1,
         joining=False,
         profile=profile(),
-        shards={"0": Held(epoch(state), None)},
+        shards={"0": ReportedShard(epoch(state), None)},
         received_at=1.0,
         at_ms=WALL_MS,
     )
@@ -80,8 +80,8 @@ def test_assignments_and_planning_wait_for_one_lease():
         ({"executor": "new", "joining": True, "shards": None}, ""),
         ({"last_held": {"1": 2**53 - 1}}, ""),
         ({"last_held": {"1": 9_999}}, "reports epoch 9999 of shard '1'"),
-        ({"shards": {"new": Held(1_002, None)}}, "reports epoch 1002 of shard 'new'"),
-        ({"shards": {"1": Held(1_002, None)}}, "reports epoch 1002 of shard '1'"),
+        ({"shards": {"new": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard 'new'"),
+        ({"shards": {"1": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard '1'"),
         ({"incarnation": "later", "shards": {}}, "has an unknown incarnation"),
         ({"lease_s": 60.0, "shards": {}, "last_held": {"0": 1_000}}, "has a lease of 60 s"),
         ({"lease_s": 60.0}, "has a lease of 60 s"),
@@ -90,7 +90,9 @@ def test_assignments_and_planning_wait_for_one_lease():
 def test_a_heartbeat_from_a_later_history_is_not_renewed(changes, evidence):
     state, guard = restarted()
     for _ in range(2):
-        assert guard.check_heartbeat(space(state), beat(state, **changes)) == (not evidence)
+        assert guard.check_heartbeat(namespace_of(state), build_heartbeat(state, **changes)) == (
+            not evidence
+        )
     assert guard.evidence(state).removeprefix(f"executor e1 of {NS} ") == evidence
 
 
@@ -126,10 +128,14 @@ def namespace_recreated(state):
 )
 def test_a_run_that_ended_before_the_restart_is_no_evidence(ended, is_stopping):
     state, guard = fleet(2, 2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
-    late = beat(state) if is_stopping else beat(state, shards={}, last_held={"0": epoch(state)})
+    late = (
+        build_heartbeat(state)
+        if is_stopping
+        else build_heartbeat(state, shards={}, last_held={"0": epoch(state)})
+    )
     ended(state)
     guard.begin(state, 0.0)
-    assert guard.check_heartbeat(space(state), late)
+    assert guard.check_heartbeat(namespace_of(state), late)
     assert not guard.evidence(state)
 
 
@@ -146,48 +152,58 @@ def test_a_run_that_began_and_ended_since_the_restart_is_no_evidence(
     for name in ("e1", "e2"):
         applied(state, join(name))
     assign(state, ("0", "e1"), ("1", "e2"))
-    late = beat(state, executor=executor, incarnation=f"{executor}-1")
+    late = build_heartbeat(state, executor=executor, incarnation=f"{executor}-1")
     retired(state)
-    guard.check_heartbeat(space(state), late)
+    guard.check_heartbeat(namespace_of(state), late)
     assert bool(guard.evidence(state)) == is_evidence
 
 
 def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
     state, guard = restarted()
-    lost = beat(state, shards={"1": Held(state.next_epoch, None)})
+    lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
     applied(state, join("e2", "e2-2", dead="e2-1"))
     assert epoch(state, "1") == lost.shards["1"].epoch
-    assert not guard.check_heartbeat(space(state), lost)
+    assert not guard.check_heartbeat(namespace_of(state), lost)
 
 
 def test_a_node_that_caught_up_late_sees_an_epoch_above_the_owners():
     state, guard = fleet(2, 2), RestartGuard(has_journal=True)
-    lost = beat(state, shards={"1": Held(state.next_epoch, None)})
+    lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
     applied(state, join("e1", "e1-2", dead="e1-1"))
     guard.begin(state, 0.0)
-    assert not guard.check_heartbeat(space(state), replace(lost, incarnation="e1-2"))
+    assert not guard.check_heartbeat(namespace_of(state), replace(lost, incarnation="e1-2"))
 
 
 @pytest.mark.parametrize(("ahead", "is_evidence"), [(-5, False), (5, True), (1 << 30, False)])
 def test_claims_from_another_cluster_are_no_evidence(ahead, is_evidence):
     state, guard = empty(2, is_recovering=True), RestartGuard(has_journal=True)
     guard.begin(state, 0.0)
-    guard.check_heartbeat(space(state), beat(state, last_held={"1": state.next_epoch + ahead}))
+    guard.check_heartbeat(
+        namespace_of(state), build_heartbeat(state, last_held={"1": state.next_epoch + ahead})
+    )
     assert bool(guard.evidence(state)) == is_evidence
 
 
 def test_an_expired_lease_from_before_a_policy_change_is_no_evidence():
     state, guard = restarted()
     applied(state, set_policy(Policy(lease_ttl_s=8.0)))
-    expired = beat(state, lease_s=60.0, shards={}, last_held={"0": epoch(state)})
-    assert guard.check_heartbeat(space(state), expired)
-    assert not guard.check_heartbeat(space(state), beat(state, lease_s=60.0))
+    expired = build_heartbeat(state, lease_s=60.0, shards={}, last_held={"0": epoch(state)})
+    assert guard.check_heartbeat(namespace_of(state), expired)
+    assert not guard.check_heartbeat(namespace_of(state), build_heartbeat(state, lease_s=60.0))
 
 
 def test_an_executor_must_list_its_shards_once():
     state, guard = restarted()
-    beats = [beat(state, shards=None), beat(state), beat(state, shards=None)]
-    assert [guard.check_heartbeat(space(state), one) for one in beats] == [False, True, True]
+    heartbeats = [
+        build_heartbeat(state, shards=None),
+        build_heartbeat(state),
+        build_heartbeat(state, shards=None),
+    ]
+    assert [guard.check_heartbeat(namespace_of(state), heartbeat) for heartbeat in heartbeats] == [
+        False,
+        True,
+        True,
+    ]
 
 
 def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
@@ -195,7 +211,9 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     other = epoch(state, "1")
     for _ in range(IGNORED_HEARTBEATS):
         assert not plan_ignored_assignments(guard, WALL_MS)
-        assert guard.check_heartbeat(space(state), beat(state, shards={}, received_at=11.0))
+        assert guard.check_heartbeat(
+            namespace_of(state), build_heartbeat(state, shards={}, received_at=11.0)
+        )
     assert not guard.evidence(state)
     for command in plan_ignored_assignments(guard, WALL_MS):
         applied(state, command)
@@ -207,7 +225,9 @@ def test_an_assignment_that_is_being_released_need_not_start():
     state, guard = restarted()
     applied(state, move("0", "e2"))
     for _ in range(IGNORED_HEARTBEATS):
-        assert guard.check_heartbeat(space(state), beat(state, shards={}, received_at=11.0))
+        assert guard.check_heartbeat(
+            namespace_of(state), build_heartbeat(state, shards={}, received_at=11.0)
+        )
     assert not guard.evidence(state)
     assert not guard.ignored
 
@@ -215,8 +235,8 @@ def test_an_assignment_that_is_being_released_need_not_start():
 def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
     state, guard = restarted()
     for ahead in (0, 1):
-        guard.check_cursor(space(state), space(state).revision + ahead)
-        assert guard.is_ambiguous(state, space(state).revision + ahead, 1.0) == bool(ahead)
+        guard.check_cursor(namespace_of(state), namespace_of(state).revision + ahead)
+        assert guard.is_ambiguous(state, namespace_of(state).revision + ahead, 1.0) == bool(ahead)
         assert bool(guard.evidence(state)) == bool(ahead)
     assert guard.is_checking(state, CHECK_S)
     assert not guard.is_checking(state, CHECK_S + 11.0)
@@ -230,19 +250,21 @@ def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     state = fleet(2, 2)
     for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
         applied(state, command)
-        assert space(state).info.window
+        assert namespace_of(state).info.window
     refused(state, claim("e1", "1", 9_999))
     assert refused(state, replace(join("e9"), claimed=9_999)).cause == "expired"
-    late = beat(state, shards={"0": Held(epoch(state), None), "1": Held(9_999, None)})
-    soft = Controller(state, 0.0).soft_state(space(state), 0.0)
-    assert soft.validate_heartbeat(space(state), late) is None
-    assert rejected_claims(space(state), late) == ["1"]
+    late = build_heartbeat(
+        state, shards={"0": ReportedShard(epoch(state), None), "1": ReportedShard(9_999, None)}
+    )
+    soft = Controller(state, 0.0).soft_state(namespace_of(state), 0.0)
+    assert soft.validate_heartbeat(namespace_of(state), late) is None
+    assert rejected_claims(namespace_of(state), late) == ["1"]
 
 
 def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
     world = settled(World())
-    key = min(world.space.owned("e1"))
-    world.order(RECOVER)
+    key = min(world.namespace.owned("e1"))
+    world.apply_command(RECOVER)
     world.members["e2"].last_held[key] = 9_999
     world.run(9.0).members["e1"].is_cut_off = True
     assert world.run_until(lambda w: w.runs(key) == ["e2"], 12.0) > 10.0
@@ -250,11 +272,11 @@ def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
 
 def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
     world = settled(World())
-    world.order(RECOVER)
+    world.apply_command(RECOVER)
     for _ in range(21):
         ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
         world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
         world.run(1.0)
-    assert world.space.info.window is None
+    assert world.namespace.info.window is None
     assert len(world.sent(c.RaiseEpochFloor)) == 1
     assert world.state.next_epoch < ceiling + EPOCH_MARGIN

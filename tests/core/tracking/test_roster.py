@@ -17,8 +17,8 @@ from tests.core.builders import (
     fleet,
     join,
     leaving,
+    namespace_of,
     set_policy,
-    space,
     start,
     uncordon,
     undrain,
@@ -28,24 +28,30 @@ from tests.core.builders import (
 
 def test_the_cached_roster_matches_a_fresh_one() -> None:
     state = fleet(4, 8)
-    soft = SoftState(space(state), 0.0)
+    soft = SoftState(namespace_of(state), 0.0)
 
     def looked(now: float = 1.0) -> dict[str, tuple[bool, bool, float, int]]:
-        seen = build_fleet(space(state), soft, now).executors
-        assert vars(soft.roster) == vars(Roster().refreshed(space(state)))
-        assert seen == run_to_completion(build_planner_input(space(state), soft, now)).executors
-        return {one.name: (one.is_open, one.is_source, one.capacity, one.in_flight) for one in seen}
+        executors = build_fleet(namespace_of(state), soft, now).executors
+        assert vars(soft.roster) == vars(Roster().refreshed(namespace_of(state)))
+        assert (
+            executors
+            == run_to_completion(build_planner_input(namespace_of(state), soft, now)).executors
+        )
+        return {
+            record.name: (record.is_open, record.is_source, record.capacity, record.in_flight)
+            for record in executors
+        }
 
     usual = looked()
     assert usual["e1"] == (True, True, 1.0, 0)
     assert looked() == usual
-    key = next(iter(space(state).owned("e1")))
+    key = next(iter(namespace_of(state).owned("e1")))
     start(state, key, "e2")
     assert [looked()[name][3] for name in ("e1", "e2", "e3")] == [1, 1, 0]
     abort(state, key)
     assert looked() == usual
-    for order, back in ((cordon, uncordon), (drain, undrain)):
-        applied(state, order("e1"))
+    for begin, back in ((cordon, uncordon), (drain, undrain)):
+        applied(state, begin("e1"))
         assert not looked()["e1"][0]
         applied(state, back("e1"))
         assert looked() == usual
@@ -64,8 +70,8 @@ def test_the_cached_roster_matches_a_fresh_one() -> None:
 
 def test_a_removed_executor_leaves_the_roster() -> None:
     state = fleet(2, 2)
-    soft = SoftState(space(state), 0.0)
-    build_fleet(space(state), soft, 1.0)
-    del space(state).executors["e2"]
-    build_fleet(space(state), soft, 1.0)
+    soft = SoftState(namespace_of(state), 0.0)
+    build_fleet(namespace_of(state), soft, 1.0)
+    del namespace_of(state).executors["e2"]
+    build_fleet(namespace_of(state), soft, 1.0)
     assert soft.roster.executors.keys() == {"e1"}

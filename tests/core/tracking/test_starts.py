@@ -13,15 +13,15 @@ from tests.core.controller_world import World, settled
 
 
 def probes(world):
-    moves = (one for command in world.sent(c.StartHandoffs) for one in command.moves)
-    return [(one.key, one.target) for one in moves if one.note.startswith("probe")]
+    moves = (move for command in world.sent(c.StartHandoffs) for move in command.moves)
+    return [(move.key, move.target) for move in moves if move.note.startswith("probe")]
 
 
 def slow_drain():
     world = settled(World(3, 12, policy=Policy(drain_in_flight=2))).run(3)
     for name in ("e2", "e3"):
-        world.members[name].starts_slowly = set(world.space.owned("e1"))
-    world.order(drain("e1"))
+        world.members[name].starts_slowly = set(world.namespace.owned("e1"))
+    world.apply_command(drain("e1"))
     assert world.run(10).counts["e1"] == 2
     return world
 
@@ -41,13 +41,13 @@ def test_a_hung_start_stops_counting():
 
 def test_parking_a_starting_shard_frees_its_slot():
     world = slow_drain()
-    world.order(park(min(world.soft.starts.keys())))
+    world.apply_command(park(min(world.soft.starts.keys())))
     assert world.run(3).counts["e1"] == 1
 
 
 def test_a_leaving_executor_does_not_wait_for_slow_starts():
     world = slow_drain()
-    world.members["e2"].say_leaving()
+    world.members["e2"].announce_leaving()
     assert world.run(3).counts["e2"] == 0
 
 
@@ -56,7 +56,7 @@ def test_a_new_leader_counts_moved_shards_that_are_still_starting():
     starting = set(world.soft.starts.keys())
     world.elect()
     for member in world.members.values():
-        member.next_beat_at = 0.0
+        member.next_heartbeat_at = 0.0
     world.members["e2"].starts_slowly = set(world.owners)
     assert set(world.run(5).soft.starts.keys()) == starting
 
@@ -65,9 +65,9 @@ def test_a_failing_executor_is_probed_with_a_light_shard_until_it_recovers():
     world = settled(World(1, 12, load=lambda key: 0.1 if key == "7" else 1.0)).run(30)
     world.add("bad").fails_on = set(world.owners)
     world.run(120)
-    assert list(backed_off(world.space, world.soft, world.now)) == ["bad"]
+    assert list(backed_off(world.namespace, world.soft, world.now)) == ["bad"]
     assert probes(world)[0] == ("7", "bad")
-    assert sum(len(one.failed) for one in world.acks) <= 6
+    assert sum(len(ack.failed) for ack in world.acks) <= 6
     world.members["bad"].fails_on.clear()
     assert world.run(150).counts["bad"] >= 5
 
@@ -86,22 +86,22 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
     assert set(world.run(60).counts.values()) == {8}
 
 
-def broken(symptom="fails_on", policy=None):
+def world_with_broken_shard(symptom="fails_on", policy=None):
     """Shard 0 breaks at its next start, in a fleet at rest."""
     world = settled(World(3, 12, policy=policy)).run(30)
     for member in world.members.values():
         getattr(member, symptom).add("0")
         member.restarts_after_s, member.proves_death = 1.0, True
-    world.order(move("0", "e2"))
+    world.apply_command(move("0", "e2"))
     return world
 
 
 def is_parked(world):
-    return world.space.shards["0"].state is ShardState.PARKED
+    return world.namespace.shards["0"].state is ShardState.PARKED
 
 
 def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
-    world, delay_s = broken(), parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
+    world, delay_s = world_with_broken_shard(), parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
     world.run_until(is_parked, 90)
     assert len(probes(world)) == 1
     assert world.run_until(lambda w: not is_parked(w), 99) == pytest.approx(delay_s, abs=1.5)
@@ -110,40 +110,40 @@ def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
     for member in world.members.values():
         member.fails_on.clear()
     assert world.run(2 * delay_s + 2).runs("0")
-    world.soft.parks.take_due(world.space, world.now + parks.MEMORY_S)
+    world.soft.parks.take_due(world.namespace, world.now + parks.MEMORY_S)
     world.soft.parks.postpone("0", world.now)
     assert world.soft.parks.retry_at("0") is None
 
 
 def test_retrying_a_poison_shard_costs_one_crash():
-    world = broken("dies_of")
+    world = world_with_broken_shard("dies_of")
     world.run_until(is_parked, 120)
-    before = sum(one.deaths for one in world.members.values())
+    before = sum(member.deaths for member in world.members.values())
     assert is_parked(world.run(parks.FIRST_DELAY_S[StrikeKind.CRASH] + 30))
-    assert sum(one.deaths for one in world.members.values()) == before + 1
+    assert sum(member.deaths for member in world.members.values()) == before + 1
 
 
 def test_an_operators_park_is_never_retried():
-    world = broken().run(3)
-    world.order(park("0"))
+    world = world_with_broken_shard().run(3)
+    world.apply_command(park("0"))
     assert is_parked(world.run(150))
     assert world.sent(c.UnparkShard) == []
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_probes_need_the_balancer(mode):
-    assert probes(broken(policy=balancer(mode=mode)).run(60)) == []
+    assert probes(world_with_broken_shard(policy=balancer(mode=mode)).run(60)) == []
 
 
 def test_a_pinned_shard_is_no_probe():
-    world = broken()
+    world = world_with_broken_shard()
     for key, owner in world.owners.items():
         if key != "0":
-            world.order(pin(key, owner))
+            world.apply_command(pin(key, owner))
     assert probes(world.run(60)) == []
 
 
 def test_a_probe_waits_for_a_users_budget():
-    world = broken(policy=balancer(budget_window_s=3600.0))
+    world = world_with_broken_shard(policy=balancer(budget_window_s=3600.0))
     world.soft.balancer.budget.take(2, 12, world.now)
     assert probes(world.run(40)) == []

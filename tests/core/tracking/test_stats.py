@@ -12,8 +12,8 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
 from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
-from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, space
-from tests.core.controller_world import World, quick, settled
+from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, namespace_of
+from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import tune
 
 
@@ -30,27 +30,29 @@ def test_every_duration_is_counted_once_and_buckets_never_fall(
     seconds: list[float], bounds_s: tuple[float, ...]
 ) -> None:
     durations = Histogram(bounds_s)
-    for one in seconds:
-        durations.observe(one)
+    for second in seconds:
+        durations.observe(second)
     counts = [count for _, count in durations.cumulative()]
     assert counts == sorted(counts)
     assert counts[-1] == len(seconds)
     for bound_s, count in durations.cumulative():
-        assert count == sum(one <= bound_s for one in seconds)
+        assert count == sum(value <= bound_s for value in seconds)
 
 
 def test_a_handoff_is_timed_from_its_commit_to_its_targets_ownership() -> None:
     state = fleet(executors=2, shards=1)
-    source, target = ("e1", "e2") if space(state).shards["0"].executor == "e1" else ("e2", "e1")
+    source, target = (
+        ("e1", "e2") if namespace_of(state).shards["0"].executor == "e1" else ("e2", "e1")
+    )
     move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
     stats = LeaderStats()
     assert stats.oldest_handoff_s(5.0) == 0.0
     applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.record_handoff(space(state), move, 10.0)
-    stats.update_handoffs(space(state), [("0", move.epoch)], 10.5)
+    stats.record_handoff(namespace_of(state), move, 10.0)
+    stats.update_handoffs(namespace_of(state), [("0", move.epoch)], 10.5)
     assert stats.oldest_handoff_s(11.0) == 1.0
     applied(state, ack(source, released=[("0", move.epoch)]))
-    stats.update_handoffs(space(state), [], 12.0)
+    stats.update_handoffs(namespace_of(state), [], 12.0)
     assert (stats.handoffs.total_s, stats.handoff_ends) == (2.0, {HandoffEnd.ARRIVED: 1})
     assert stats.oldest_handoff_s(13.0) == 0.0
 
@@ -58,17 +60,17 @@ def test_a_handoff_is_timed_from_its_commit_to_its_targets_ownership() -> None:
 def test_a_handoff_that_was_refused_is_none_and_one_whose_target_is_lost_did_not_arrive() -> None:
     state = fleet(executors=2, shards=2)
     stats = LeaderStats()
-    stats.record_handoff(space(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), 1.0)
-    stats.record_handoff(space(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), 1.0)
-    stats.update_handoffs(space(state), [], 2.0)
+    stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), 1.0)
+    stats.record_handoff(namespace_of(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), 1.0)
+    stats.update_handoffs(namespace_of(state), [], 2.0)
     assert stats.handoff_ends == {}
-    owner = space(state).shards["0"].executor or ""
+    owner = namespace_of(state).shards["0"].executor or ""
     target = "e1" if owner == "e2" else "e2"
     move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
     applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.update_handoffs(space(state), [("0", move.epoch)], 3.0)
+    stats.update_handoffs(namespace_of(state), [("0", move.epoch)], 3.0)
     applied(state, close(target))
-    stats.update_handoffs(space(state), [], 4.0)
+    stats.update_handoffs(namespace_of(state), [], 4.0)
     assert stats.handoff_ends == {HandoffEnd.OTHERWISE: 1}
     assert stats.handoffs.total_s == 0.0
 
@@ -122,25 +124,25 @@ def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off(
 
 
 def test_a_leader_times_every_handoff_of_a_drain_and_the_gap_a_loss_leaves() -> None:
-    world = settled(World(executors=3, shards=12, policy=quick()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(30.0)  # long enough for loads to be judged by
     controller = world.controller
     assert controller is not None
-    stats = controller.soft_state(world.space, world.now).stats
-    before = len(world.space.owned("e1"))
-    world.order(drain("e1"))
+    stats = controller.soft_state(world.namespace, world.now).stats
+    before = len(world.namespace.owned("e1"))
+    world.apply_command(drain("e1"))
     world.run_until(lambda w: w.status("e1") == "drained", 60.0)
     world.run(2.0)
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= before > 0
     assert 0.0 < stats.handoffs.total_s < before * 5.0
     assert stats.outcomes
     unowned_s = stats.vacant_shard_s
-    lost = len(world.space.owned("e2"))
+    lost = len(world.namespace.owned("e2"))
     world.members["e2"].die(world.now)
-    world.run_until(lambda w: "e2" not in w.space.executors, 60.0)
+    world.run_until(lambda w: "e2" not in w.namespace.executors, 60.0)
     settled(world)
     world.run(1.5)
     assert lost > 0
     # A lease that ran out leaves its shards to others in the same commit: nobody waited.
     assert stats.vacant_shard_s - unowned_s <= lost * 1.0
-    assert vacant_count(world.space) == 0
+    assert vacant_count(world.namespace) == 0

@@ -12,30 +12,30 @@ from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.strays import STRAYS_MAX, StrayTracker
-from tests.core.builders import AT_MS, applied, fleet, move, space
-from tests.core.controller_world import World, quick, settled
+from tests.core.builders import AT_MS, applied, fleet, move, namespace_of
+from tests.core.controller_world import World, quick_policy, settled
 
-OFF = quick(
+OFF = quick_policy(
     Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, handoff=HandoffPolicy(release_timeout_s=2.0)),
     mode=BalancerMode.OFF,
 )
 
 
 @dataclass(frozen=True)
-class Held:
+class ReportedShard:
     epoch: int
     load: float | None = None
 
 
-def reported(*keys: str, epoch: int = 7) -> dict[str, Held]:
-    return {key: Held(epoch) for key in keys}
+def reported(*keys: str, epoch: int = 7) -> dict[str, ReportedShard]:
+    return {key: ReportedShard(epoch) for key in keys}
 
 
 def confirmed(state: ClusterState, tracker: StrayTracker, now: float) -> list[tuple[str, str, int]]:
-    return list(tracker.confirmed(space(state), now))
+    return list(tracker.confirmed(namespace_of(state), now))
 
 
-# -- the book --------------------------------------------------------------------------------
+# The book.
 
 
 def test_a_stray_is_confirmed_after_two_intervals() -> None:
@@ -118,11 +118,11 @@ def test_tracked_strays_are_bounded() -> None:
     assert len(tracker) == STRAYS_MAX
 
 
-# -- what is told ----------------------------------------------------------------------------
+# What is told.
 
 
 def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState:
-    soft = SoftState(space(state), 0.0)
+    soft = SoftState(namespace_of(state), 0.0)
     for executor in dict.fromkeys(name for name, _ in reports):
         keys = [key for name, key in reports if name == executor]
         for at in (10.0, 14.0):
@@ -133,26 +133,26 @@ def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState
 def test_a_reporting_owner_is_the_other_holder() -> None:
     state = fleet(2, 2)
     applied(state, move("0", "e2"))
-    owner = space(state).shards["0"].executor
+    owner = namespace_of(state).shards["0"].executor
     other = "e2" if owner == "e1" else "e1"
     soft = soft_state_with(state, (other, "0"))
-    assert [one.other for one in find_strays(space(state), soft, 14.0)] == [None]
+    assert [stray.other for stray in find_strays(namespace_of(state), soft, 14.0)] == [None]
     soft.reports.keys[owner or ""] = ("0",)
-    assert [one.other for one in find_strays(space(state), soft, 14.0)] == [owner]
+    assert [stray.other for stray in find_strays(namespace_of(state), soft, 14.0)] == [owner]
 
 
 def test_the_other_holder_is_found_for_each_shard() -> None:
     state = fleet(2, 6)
     soft = soft_state_with(state, ("e2", "0"), ("e2", "2"), ("e2", "4"))
     soft.reports.keys["e1"] = ("0", "4")
-    result = {one.key: one.other for one in find_strays(space(state), soft, 14.0)}
+    result = {stray.key: stray.other for stray in find_strays(namespace_of(state), soft, 14.0)}
     assert result == {"0": "e1", "2": None, "4": "e1"}
 
 
 def test_two_strays_of_an_unowned_shard_name_each_other() -> None:
     state = fleet(2, 2)
     soft = soft_state_with(state, ("e1", "x"), ("e2", "x"))
-    assert [(s.executor, s.other) for s in find_strays(space(state), soft, 14.0)] == [
+    assert [(s.executor, s.other) for s in find_strays(namespace_of(state), soft, 14.0)] == [
         ("e1", "e2"),
         ("e2", "e1"),
     ]
@@ -163,19 +163,21 @@ def test_each_stray_is_reported_once_in_bounded_commands() -> None:
     soft = soft_state_with(state, *(("e1", f"x{n}") for n in range(NOTED_MAX + 1)))
     counts = []
     for _ in range(3):
-        for command in plan_strays(space(state), soft, 14.0, AT_MS):
+        for command in plan_strays(namespace_of(state), soft, 14.0, AT_MS):
             assert isinstance(command, c.NoteStrays)
             counts.append(applied(state, command).count)
     assert counts == [NOTED_MAX, 1]
-    events = [one for one in space(state).events if one.kind is EventKind.SHARD_HELD_ASTRAY]
+    events = [
+        event for event in namespace_of(state).events if event.kind is EventKind.SHARD_HELD_ASTRAY
+    ]
     assert (events[0].executor, events[0].detail) == ("e1", "held under epoch 7")
 
 
-# -- with executors --------------------------------------------------------------------------
+# With executors.
 
 
-def handed_over(world: World, key: str, target: str) -> None:
-    world.order(move(key, target))
+def hand_off(world: World, key: str, target: str) -> None:
+    world.apply_command(move(key, target))
     settled(world)
 
 
@@ -184,9 +186,11 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
     owner = world.owners["0"] or ""
     world.members[owner].keeps = {"0"}
     target = next(name for name in world.members if name != owner)
-    handed_over(world, "0", target)
+    hand_off(world, "0", target)
     world.run(4)
-    (event,) = [one for one in world.space.events if one.kind is EventKind.SHARD_DOUBLE_OWNED]
+    (event,) = [
+        event for event in world.namespace.events if event.kind is EventKind.SHARD_DOUBLE_OWNED
+    ]
     assert (event.shard, event.executor, event.target) == ("0", owner, target)
     world.run(10)
     assert len(world.sent(c.NoteStrays)) == 1
@@ -198,7 +202,9 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
     world.run(3)
     assert world.controller is not None
     assert (
-        find_strays(world.space, world.controller.soft_state(world.space, world.now), world.now)
+        find_strays(
+            world.namespace, world.controller.soft_state(world.namespace, world.now), world.now
+        )
         == []
     )
 
@@ -207,17 +213,17 @@ def test_a_stop_that_outlasts_its_lease_is_reported() -> None:
     world = settled(World(3, 6, policy=OFF))
     owner = world.owners["0"] or ""
     world.members[owner].hangs_on = {"0"}
-    world.order(move("0", next(name for name in world.members if name != owner)))
+    world.apply_command(move("0", next(name for name in world.members if name != owner)))
     world.run_until(lambda w: bool(w.sent(c.NoteStrays)), 20)
     assert world.owners["0"] != owner
-    (told_of,) = world.sent(c.NoteStrays)
-    assert [(one.key, one.executor) for one in told_of.strays] == [("0", owner)]
+    (status,) = world.sent(c.NoteStrays)
+    assert [(stray.key, stray.executor) for stray in status.strays] == [("0", owner)]
 
 
-def peaceful(world: World, rng: random.Random) -> None:
+def apply_harmless_event(world: World, rng: random.Random) -> None:
     """Apply a random event that must not produce a stray."""
     member = rng.choice(list(world.members.values()))
-    key = rng.choice(sorted(world.space.shards))
+    key = rng.choice(sorted(world.namespace.shards))
     match rng.randrange(7):
         case 0:
             member.restart(is_proven_dead=rng.random() < 0.5)
@@ -242,8 +248,8 @@ def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(part: int) 
         for member in world.members.values():
             member.restarts_after_s = rng.choice((0.3, 6.0))
         world.run(7)
-        world.trouble = rng if seed % 3 == 0 else None
+        world.loss_rng = rng if seed % 3 == 0 else None
         for _ in range(40):
-            peaceful(world, rng)
+            apply_harmless_event(world, rng)
             world.run(rng.choice((0.1, 0.3, 1.0, 2.0)))
         assert world.sent(c.NoteStrays) == [], seed

@@ -1,0 +1,83 @@
+"""The controller wakes at handoff deadlines and keeps its commands small."""
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.deadlines import CLAIMS_MAX
+from coordinator.core.controller.placement import COMMAND_BYTES_MAX, PLANNED_MAX, first_chunk
+from coordinator.core.model.policy import BalancerMode, Policy
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import HandoffStart, Placement
+from tests.core.builders import (
+    NS,
+    applied,
+    balancer,
+    declare,
+    empty,
+    epoch,
+    fleet,
+    join,
+    namespace_of,
+    overdue,
+    release,
+    start,
+)
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
+
+
+def test_late_stops_are_marked_in_commands_of_bounded_size() -> None:
+    state = fleet(2, 2 * CLAIMS_MAX + 20, policy=Policy(lease_ttl_s=100, heartbeat_interval_s=20))
+    controller = Controller(state, NOW)
+    moves = tuple(
+        HandoffStart(key, epoch(state, key), "e2", Cause.OPERATOR)
+        for key in namespace_of(state).owned("e1")
+    )
+    applied(state, c.StartHandoffs(namespace=NS, moves=moves))
+    controller.step(state, NOW, AT_MS)
+    sizes = []
+    for _ in range(2):
+        (command,) = controller.step(state, NOW + 31, AT_MS).commands
+        assert isinstance(command, c.MarkOverdue)
+        sizes.append(len(command.claims))
+        applied(state, command)
+    assert sizes == [CLAIMS_MAX, 10]
+
+
+def test_the_next_wake_is_the_next_deadline_of_a_handoff() -> None:
+    state = fleet(2, 2, policy=balancer(mode=BalancerMode.OFF, interval_s=100.0))
+    controller = Controller(state, NOW)
+    start(state, "0", "e2")
+    controller.step(state, NOW, AT_MS)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
+    soft.balancer.next_pass_at = NOW + 100
+    assert controller.step(state, NOW + 29.5, AT_MS).wake_at == NOW + 30
+    overdue(state)
+    controller.step(state, NOW + 30, AT_MS)
+    assert controller.step(state, NOW + 39.7, AT_MS).wake_at == pytest.approx(NOW + 40.1)
+    release(state)
+    assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.05)
+    soft.starts.confirm(build_heartbeat("e2"))
+    assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.8)
+    assert (soft.handoffs.open, soft.handoffs.overdue) == ({}, {})
+
+
+def test_placements_are_cut_to_what_one_command_may_carry() -> None:
+    many = [Placement("k" * 256, "e" * 128)] * 1000
+    chunk = first_chunk(many)
+    assert 0 < len(chunk) < len(many)
+    assert len(chunk) * (256 + 128) < COMMAND_BYTES_MAX
+    assert first_chunk(many[:3]) == many[:3]
+
+
+def test_vacant_shards_beyond_one_command_follow_in_further_ones() -> None:
+    state = empty(policy=Policy(initial_hold_s=0))
+    applied(state, join("e1"))
+    keys = tuple("k" * 250 + str(number) for number in range(PLANNED_MAX))
+    applied(state, declare(*keys))
+    step = Controller(state, NOW).step(state, NOW, AT_MS)
+    assert len(step.commands) > 1
+    for command in step.commands:
+        applied(state, command)
+    assert not namespace_of(state).placeable

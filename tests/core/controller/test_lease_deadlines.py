@@ -1,0 +1,92 @@
+"""How long the controller waits for incarnations and shards that it has not heard from."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.controller import Controller
+from coordinator.core.model.policy import BalancerMode, Policy
+from coordinator.core.model.types import NamespaceKind
+from tests.core.builders import (
+    NS,
+    applied,
+    balancer,
+    create,
+    declare,
+    fleet,
+    join,
+    move,
+    namespace_of,
+    overdue,
+    set_policy,
+    start,
+)
+from tests.core.heartbeats import AT_MS, NOW, new_soft_state
+
+
+def test_a_new_leader_grants_leases_to_superseded_incarnations_too() -> None:
+    state = fleet(1, 1)
+    applied(state, join("e1", "e1-2"))
+    soft = new_soft_state(state)
+    assert soft.leases.deadline("e1", "e1-1") == soft.leases.deadline("e1", "e1-2")
+
+
+def test_an_unseen_superseded_incarnation_expires() -> None:
+    state = fleet(1, 0)
+    applied(state, create(NamespaceKind.FIXED, 1, name="x"))
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    applied(state, join("e2"))
+    applied(state, declare("a"))
+    applied(state, move("a", "e2"))
+    applied(state, join("e2", "e2-2"))
+    assert controller.step(state, NOW, AT_MS).commands == ()
+    assert soft.leases.deadline("e2", "e2-1") is not None
+    later = controller.step(state, NOW + 11, AT_MS).commands
+    over = c.InheritShards(
+        namespace=NS, executor="e2", predecessor="e2-1", at_ms=AT_MS, is_crash=True
+    )
+    assert over in later
+
+
+def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
+    state = fleet(1, 1)
+    applied(state, set_policy(Policy(lease_ttl_s=2)))
+    controller = Controller(state, NOW)
+    applied(state, join("e2"))
+    controller.step(state, NOW, AT_MS)
+    deadlines = controller.soft_state(namespace_of(state), NOW).leases
+    assert deadlines.deadline("e1", "e1-1") == pytest.approx(NOW + 10.1)
+    assert deadlines.deadline("e2", "e2-1") == pytest.approx(NOW + 10.1)
+
+
+def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
+    state = fleet(2, 2, policy=balancer(mode=BalancerMode.OFF))
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    start(state, "0", "e2")
+    overdue(state)
+    controller.step(state, NOW, AT_MS)
+    applied(state, set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
+    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
+    assert controller.step(state, NOW + 10, AT_MS).commands == ()
+    (command,) = controller.step(state, NOW + 10.1, AT_MS).commands
+    assert isinstance(command, c.FinishOverdue)
+
+
+def test_a_successor_that_fell_silent_is_not_closed_before_its_predecessor_is_over() -> None:
+    state = fleet(1, 1, policy=balancer(mode=BalancerMode.OFF))
+    applied(state, join("e1", "e1-2"))
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    soft.leases.renew("e1", "e1-1", 10, NOW + 5)
+    step = controller.step(state, NOW + 11, AT_MS)
+    assert step.commands == ()
+    assert step.wake_at > NOW + 11
+    kinds = []
+    for _ in range(2):
+        (command,) = controller.step(state, NOW + 16, AT_MS).commands
+        kinds.append(type(command))
+        controller.record_outcome(command, state.apply(command), state, NOW + 16)
+    assert kinds == [c.InheritShards, c.CloseIncarnation]

@@ -1,0 +1,135 @@
+"""How the controller handles commands that were applied, refused or have an unknown outcome."""
+
+from coordinator.core import commands as c
+from coordinator.core.commands import Reason
+from coordinator.core.controller.controller import Controller
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import CloseCause, HandoffStart
+from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.heartbeat import RequiredAction
+from coordinator.core.tracking.soft_state import SoftState
+from tests.core.builders import (
+    NS,
+    applied,
+    close,
+    declare,
+    epoch,
+    fleet,
+    join,
+    namespace_of,
+    start,
+)
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
+
+
+def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, c.CloseIncarnation]:
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
+    (command,) = controller.step(state, NOW + 10.2, AT_MS).commands
+    assert isinstance(command, c.CloseIncarnation)
+    return controller, soft, command
+
+
+def test_an_expiry_of_unknown_outcome_stays_in_force_and_is_proposed_again() -> None:
+    state = fleet(2, 2)
+    controller, soft, command = expire_e1(state)
+    controller.record_outcome(command, None, state, NOW + 10.2)
+    assert (
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
+        is RequiredAction.WAIT
+    )
+    assert controller.step(state, NOW + 10.3, AT_MS).commands == (command,)
+    applied(state, command)
+    assert controller.step(state, NOW + 10.4, AT_MS).commands == ()
+    assert soft.leases.deadline("e1", "e1-1") is None
+
+
+def test_an_expiry_that_was_refused_lets_its_incarnation_renew_again() -> None:
+    state = fleet(2, 2)
+    controller, soft, command = expire_e1(state)
+    controller.record_outcome(command, c.Refused(Reason.CONFLICT, "no"), state, NOW + 10.2)
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2)) is None
+    assert soft.stats.expirations_total == 0
+
+
+def test_an_expiry_that_was_applied_is_counted_and_its_lease_forgotten() -> None:
+    state = fleet(2, 2)
+    controller, soft, command = expire_e1(state)
+    controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
+    assert soft.stats.expirations_total == 1
+    assert soft.leases.deadline("e1", "e1-1") is None
+    soft.balancer.next_pass_at = NOW + 100
+    assert controller.step(state, NOW + 10.3, AT_MS).wake_at > NOW + 10.3
+
+
+def test_an_executor_that_leaves_or_is_evicted_is_no_expiry() -> None:
+    state = fleet(3, 3)
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    for executor, cause in (("e1", CloseCause.LEFT), ("e2", CloseCause.EVICTED)):
+        command = close(executor, cause=cause)
+        controller.record_outcome(command, state.apply(command), state, NOW + 1.0)
+        assert executor not in namespace_of(state).executors
+    assert soft.stats.expirations_total == 0
+
+
+def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_happen() -> None:
+    state = fleet(1, 1)
+    applied(state, join("e1", "e1-2"))
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(incarnation="e1-2", received_at=NOW + 9)
+    )
+    (command,) = controller.step(state, NOW + 11, AT_MS).commands
+    controller.record_outcome(command, None, state, NOW + 11)
+    assert controller.step(state, NOW + 11, AT_MS).commands == (command,)
+    applied(state, command)
+    assert controller.step(state, NOW + 11, AT_MS).commands == ()
+    assert soft.leases.deadline("e1", "e1-1") is None
+
+
+def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
+    state = fleet(2, 4)
+    controller = Controller(state, NOW)
+    soft = controller.soft_state(namespace_of(state), NOW)
+    moves = (
+        HandoffStart("0", epoch(state, "0"), "e2", Cause.BALANCE),
+        HandoffStart("2", epoch(state, "2"), "e2", Cause.DRAIN),
+    )
+    command = c.StartHandoffs(namespace=NS, moves=moves)
+    controller.record_outcome(command, None, state, NOW)
+    assert soft.stats.moves_total == {}
+    controller.record_outcome(command, state.apply(command), state, NOW)
+    assert soft.stats.moves_total == {Cause.BALANCE: 1, Cause.DRAIN: 1}
+    assert list(soft.balancer.cooldown_until) == ["0"]
+    assert soft.balancer.budget.spent == 1
+    soft.balancer.expire_cooldowns(NOW + 10_000)
+    assert soft.balancer.cooldown_until == {}
+
+
+def test_a_manual_move_starts_a_cooldown() -> None:
+    state = fleet(2, 4)
+    soft = Controller(state, NOW).soft_state(namespace_of(state), NOW)
+    start(state, "0", "e2", Cause.OPERATOR)
+    start(state, "2", "e2", Cause.DRAIN)
+    soft.track_handoffs(namespace_of(state), NOW)
+    cooldown_s = namespace_of(state).info.policy.balancer.effective_cooldown_s
+    assert soft.balancer.cooldown_until == {"0": NOW + cooldown_s}
+    soft.track_handoffs(namespace_of(state), NOW + 1.0)
+    assert soft.balancer.cooldown_until == {"0": NOW + cooldown_s}, (
+        "since it began, not as long as it lasts"
+    )
+
+
+def test_outcomes_of_unrelated_commands_are_ignored() -> None:
+    state = fleet(1, 0)
+    controller = Controller(state, NOW)
+    gone = c.StartHandoffs(namespace="gone", moves=())
+    for command in (gone, c.Bootstrap(cluster_id="x", epoch_base=1), declare("a")):
+        controller.record_outcome(command, c.Applied(), state, NOW)
+    controller.record_outcome(
+        c.InheritShards(namespace=NS, executor="e1", predecessor="x", at_ms=0), None, state, NOW
+    )
+    assert controller.soft_state(namespace_of(state), NOW).stats.moves_total == {}

@@ -1,0 +1,47 @@
+"""Builders for heartbeats and for the soft state of a new leader."""
+
+from dataclasses import replace
+
+from coordinator.core import commands as c
+from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.soft_state import SoftState
+from tests.core.builders import (
+    applied,
+    namespace_of,
+    profile,
+)
+from tests.core.controller_world import ReportedShard
+
+NOW = 1000.0
+AT_MS = 5_000
+
+
+def new_soft_state(state: ClusterState) -> SoftState:
+    return SoftState(namespace_of(state), NOW)
+
+
+def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) -> Heartbeat:
+    first = Heartbeat(
+        executor=executor,
+        incarnation=f"{executor}-1",
+        sequence=sequence,
+        joining=False,
+        profile=profile(executor),
+        shards=None,
+        received_at=NOW,
+        at_ms=AT_MS,
+    )
+    return replace(first, **changes)  # type: ignore[arg-type]
+
+
+def force_recovery(state: ClusterState) -> ClusterState:
+    """Open a claim window over existing assignments, as a forced recovery does."""
+    force = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=1 << 40, at_ms=AT_MS)
+    applied(state, force)
+    return state
+
+
+def report(**loads: float | None) -> dict[str, ReportedShard]:
+    """Shard reports by key: `s0=2.0` gives shard "0" a load of 2."""
+    return {key.removeprefix("s"): ReportedShard(1, load) for key, load in loads.items()}

@@ -1,0 +1,103 @@
+"""Executor, shard and balance statistics from the soft state."""
+
+import pytest
+
+from coordinator.core.controller.balancing.planner_input import (
+    build_planner_input,
+)
+from coordinator.core.model.policy import BalanceBy
+from coordinator.core.planner import run_to_completion
+from coordinator.core.queries.status import (
+    all_executor_stats,
+    executor_stats,
+    shard_stats,
+)
+from tests.core.builders import (
+    applied,
+    balancer,
+    close,
+    drain,
+    fleet,
+    namespace_of,
+    start,
+)
+from tests.core.controller_world import ReportedShard, balance_status
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, report
+
+
+def test_executor_stats_count_moving_load_at_its_target() -> None:
+    state = fleet(2, 4)
+    soft = new_soft_state(state)
+    for executor in ("e1", "e2"):
+        reported = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned(executor)}
+        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+    start(state, "0", "e2")
+    status = all_executor_stats(namespace_of(state), soft, NOW + 3)
+    for name, known in status.items():
+        assert executor_stats(namespace_of(state), soft, name, NOW + 3) == known
+    assert (status["e1"].shard_count, status["e2"].incoming_count) == (2, 1)
+    assert (status["e1"].load, status["e2"].load) == pytest.approx((1.0, 3.0))
+    assert status["e1"].heartbeat_age_s == 3.0
+    assert status["e1"].process is None
+
+
+def test_shard_stats_show_load_and_cooldown() -> None:
+    state = fleet(1, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=2.0)))
+    soft.balancer.start_cooldown("0", 30, NOW)
+    measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))
+    assert measured.load == pytest.approx(2.0)
+    assert measured.measured_s == pytest.approx(2.0)
+    assert measured.cooldown_left_s == 20.0
+    assert (unmeasured.load, unmeasured.measured_s, unmeasured.cooldown_left_s) == (None, 0.0, 0.0)
+
+
+def test_balance_status_excludes_unavailable_capacity() -> None:
+    state = fleet(3, 6)
+    soft = new_soft_state(state)
+    for executor in ("e1", "e2", "e3"):
+        reported = {
+            key: ReportedShard(1, 1.0 + int(key)) for key in namespace_of(state).owned(executor)
+        }
+        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+    full = balance_status(namespace_of(state), soft, NOW, AT_MS)
+    assert full.figures.total == pytest.approx(21.0)
+    assert (full.figures.hottest, full.figures.coldest) == ("e3", "e1")
+    assert set(full.capacities) == {"e1", "e2", "e3"}
+    assert (full.unmeasured, full.in_flight, full.skipped) == (0, 0, "listening")
+    applied(state, drain("e1"))
+    drained = balance_status(namespace_of(state), soft, NOW, AT_MS)
+    assert drained.hashed is not None
+    assert drained.hashed.modulo.total == drained.hashed.ring.total == pytest.approx(21.0)
+    assert drained.bound.level == pytest.approx(10.5)
+    assert set(drained.loads) == {"e1", "e2", "e3"}
+    applied(state, close("e1"))
+    assert set(balance_status(namespace_of(state), soft, NOW, AT_MS).loads) == {"e2", "e3"}
+
+
+def test_balance_status_reports_stale_loads() -> None:
+    state = fleet(3, 6, policy=balancer(by=BalanceBy.LOAD))
+    soft = new_soft_state(state)
+    assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
+    for executor in ("e1", "e2", "e3"):
+        reported = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned(executor)}
+        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+    assert not balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
+
+
+def test_an_executor_removed_during_collection_is_omitted() -> None:
+    state = fleet(3, 6)
+    soft = new_soft_state(state)
+    taking = build_planner_input(namespace_of(state), soft, NOW)
+    next(taking)
+    applied(state, close("e3"))
+    assert {executor.name for executor in run_to_completion(taking).executors} == {"e1", "e2"}
+
+
+def test_a_query_does_not_hash_a_large_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
+    state = fleet(3, 6)
+    assert balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).hashed is None

@@ -1,0 +1,105 @@
+"""Which heartbeats the leader accepts, and what it must commit before it responds."""
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.commands import Reason
+from coordinator.core.model.types import CloseCause
+from coordinator.core.tracking.heartbeat import RequiredAction
+from tests.core.builders import (
+    applied,
+    epoch,
+    evict,
+    fleet,
+    namespace_of,
+    profile,
+)
+from tests.core.controller_world import ReportedShard
+from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
+
+
+def test_a_claim_window_requires_a_shard_list() -> None:
+    state = force_recovery(fleet(1, 1))
+    soft = new_soft_state(state)
+    refused = soft.validate_heartbeat(namespace_of(state), build_heartbeat())
+    assert isinstance(refused, c.Refused)
+    assert refused.reason is Reason.RECOVERING
+    ack = build_heartbeat(shards={"0": ReportedShard(epoch(state), None)})
+    assert soft.validate_heartbeat(namespace_of(state), ack) is None
+    assert soft.record_heartbeat(namespace_of(state), ack)
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
+    assert (
+        new_soft_state(fleet(1, 1)).validate_heartbeat(namespace_of(fleet(1, 1)), build_heartbeat())
+        is None
+    )
+
+
+def test_a_joining_process_needs_no_shard_list() -> None:
+    state = force_recovery(fleet(1, 0))
+    soft = new_soft_state(state)
+    first = build_heartbeat(joining=True)
+    assert soft.validate_heartbeat(namespace_of(state), first) is None
+    assert soft.record_heartbeat(namespace_of(state), first)
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
+
+
+def test_a_registered_incarnation_is_accepted() -> None:
+    state = fleet(1, 0)
+    assert new_soft_state(state).validate_heartbeat(namespace_of(state), build_heartbeat()) is None
+
+
+def test_an_unknown_incarnation_must_send_joining() -> None:
+    state = fleet(1, 0)
+    soft = new_soft_state(state)
+    assert (
+        soft.validate_heartbeat(
+            namespace_of(state), build_heartbeat(incarnation="e1-2", joining=True)
+        )
+        is RequiredAction.JOIN
+    )
+    assert (
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9", joining=True))
+        is RequiredAction.JOIN
+    )
+    unknown = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9"))
+    assert 'send "joining": true in the first heartbeat' in unknown.detail
+    assert isinstance(unknown, c.Refused)
+    assert (unknown.reason, unknown.cause) == (Reason.INCARNATION_CLOSED, "expired")
+
+
+def test_a_profile_change_is_committed_before_the_response() -> None:
+    state = fleet(1, 0)
+    verdict = new_soft_state(state).validate_heartbeat(
+        namespace_of(state), build_heartbeat(profile=profile("e1", zone="b"))
+    )
+    assert verdict is RequiredAction.UPDATE
+
+
+def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
+    state = fleet(2, 0)
+    applied(state, evict("e1"))
+    soft = new_soft_state(state)
+    for closed in ({("e1", "e1-1"): CloseCause.EVICTED}, {}):
+        namespace_of(state).closed = dict(closed)
+        verdict = soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True))
+        assert isinstance(verdict, c.Refused)
+        assert verdict.cause == "evicted"
+
+
+def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_nothing() -> None:
+    state = fleet(1, 0)
+    soft = new_soft_state(state)
+    soft.leases.close("e1", "e1-1")
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat()) is RequiredAction.WAIT
+    assert not soft.record_heartbeat(namespace_of(state), build_heartbeat(received_at=NOW + 5))
+    assert soft.leases.deadline("e1", "e1-1") == pytest.approx(NOW + 10.1)
+
+
+def test_an_older_sequence_is_stale_and_a_repeat_is_not() -> None:
+    state = fleet(1, 0)
+    soft = new_soft_state(state)
+    assert soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=5))
+    stale = soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=4))
+    assert isinstance(stale, c.Refused)
+    assert stale.reason is Reason.STALE_SEQUENCE
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=5)) is None

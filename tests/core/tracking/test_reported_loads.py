@@ -1,0 +1,203 @@
+"""How the loads and signals in heartbeats reach the leader's soft state."""
+
+import gc
+import random
+
+import pytest
+
+from coordinator.core.model.types import NamespaceKind
+from coordinator.core.tracking.loads.tracker import ProcessSignals
+from tests.core.builders import (
+    applied,
+    fleet,
+    join,
+    namespace_of,
+    release,
+    retire,
+    shard,
+    start,
+)
+from tests.core.controller_world import ReportedShard, World, quick_policy, settled
+from tests.core.heartbeats import (
+    NOW,
+    build_heartbeat,
+    new_soft_state,
+    report,
+)
+
+
+def test_loads_of_a_repeated_heartbeat_count_once() -> None:
+    state = fleet(1, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=None))
+    )
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=9.0), received_at=NOW + 1)
+    )
+    assert soft.loads.smoothed("0") == pytest.approx(2.0)
+    assert soft.loads.smoothed("1") is None
+
+
+def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
+    state = fleet(1, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=2.0))
+    )
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=2, shards=report(s0=2.0), received_at=NOW + 2)
+    )
+    assert soft.loads.smoothed("0") == pytest.approx(2.0)
+    assert (soft.loads.smoothed("1") or 0) < 2.0
+
+
+def test_a_releasing_shard_keeps_its_load() -> None:
+    state = fleet(2, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
+    start(state, "0", "e2")
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=2, shards={}, received_at=NOW + 2)
+    )
+    assert soft.loads.smoothed("0") == pytest.approx(2.0)
+
+
+def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
+    state = fleet(1, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
+    assert soft.loads.smoothed("1") is None
+
+
+def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
+    state = fleet(2, 2)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat("e1", shards=report(s0=1.0, s1=99.0))
+    )
+    assert soft.loads.smoothed("1") is None
+
+
+def test_an_unchanged_report_of_a_moved_shard_is_a_stray() -> None:
+    state = fleet(2, 2)
+    soft = new_soft_state(state)
+    moved = min(namespace_of(state).owned("e1"))
+    same = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned("e1")}
+    for number in range(3):
+        soft.record_heartbeat(
+            namespace_of(state),
+            build_heartbeat("e1", number, shards=same, received_at=NOW + number),
+        )
+    assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
+    start(state, moved, "e2")
+    release(state, moved)
+    assert moved not in namespace_of(state).owned("e1")
+    before = soft.loads.entries([moved])
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat("e1", 4, shards=same, received_at=NOW + 4)
+    )
+    assert soft.loads.entries([moved]) == before
+    assert len(soft.strays) == 1
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat("e1", 5, shards=same, received_at=NOW + 5)
+    )
+    assert soft.loads.entries([moved]) == before
+
+
+def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
+    state = fleet(1, 1)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(process=ProcessSignals(backlog=3)))
+    assert soft.loads.process("e1") == ProcessSignals(backlog=3)
+    soft.forget_executor("e1", "e1-1")
+    assert soft.loads.process("e1") is None
+
+
+def test_an_executor_with_another_incarnation_alive_is_not_forgotten() -> None:
+    state = fleet(1, 1)
+    soft = new_soft_state(state)
+    applied(state, join("e1", "e1-2"))
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(incarnation="e1-2", process=ProcessSignals(backlog=3))
+    )
+    soft.forget_executor("e1", "e1-1")
+    assert soft.loads.process("e1") is not None
+
+
+def test_a_join_resets_reports_and_restarts_the_initial_hold() -> None:
+    state = fleet(1, 1)
+    soft = new_soft_state(state)
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
+    soft.reports.reset("e1")
+    assert "e1" not in soft.reports.keys
+
+
+def test_the_collector_does_not_track_reported_keys() -> None:
+    state = fleet(1, 3)
+    soft = new_soft_state(state)
+    for sequence in (1, 2):
+        shards = report(s0=1.0, s1=1.0, s2=1.0)
+        soft.record_heartbeat(
+            namespace_of(state),
+            build_heartbeat("e1", sequence, shards=shards, received_at=NOW + sequence),
+        )
+    gc.collect()
+    last_report = soft.loads.last_report("e1")
+    assert last_report is not None
+    assert len(last_report.keys) == len(soft.reports.keys["e1"]) == 3
+    assert not gc.is_tracked(last_report.keys)
+    assert not gc.is_tracked(soft.reports.keys["e1"])
+
+
+def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
+    world = settled(World(1, 4, policy=quick_policy(), kind=NamespaceKind.OPEN))
+    world.run(15)
+    assert world.controller is not None
+    soft = world.controller.soft_state(world.namespace, world.now)
+    assert len(soft.loads) == 4
+    for key in ("0", "1"):
+        world.apply_command(retire(key))
+    world.run(5)
+    assert sorted(soft.loads.means()) == ["2", "3"]
+
+
+def test_reported_keys_are_stored_once() -> None:
+    state = fleet(1, 1)
+    soft = new_soft_state(state)
+    (own,) = namespace_of(state).owned("e1")
+    response = "".join([*own])
+    assert response is not own
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{response: 1.0})))
+    last_report = soft.loads.last_report("e1")
+    assert last_report is not None
+    assert last_report.keys[0] is own
+    assert soft.reports.keys["e1"] is last_report.keys
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int) -> None:
+    rng, state = random.Random(seed), fleet(3, 30)
+    short, long = new_soft_state(state), new_soft_state(state)
+    keys = [*namespace_of(state).shards]
+    ack: dict[str, list[str]] = {name: [] for name in namespace_of(state).executors}
+    for turn in range(1, 80):
+        name, key = rng.choice([*ack]), rng.choice(keys)
+        if rng.random() < 0.4 and shard(state, key).executor != name:
+            start(state, key, name)
+            release(state, key)
+        if rng.random() < 0.7:  # or it has not heard of its new set yet
+            ack[name] = [*namespace_of(state).owned(name)]
+        held = {other_key: ReportedShard(1, rng.random()) for other_key in ack[name]}
+        long.reports.steady.clear()
+        for soft in (short, long):
+            soft.record_heartbeat(
+                namespace_of(state),
+                build_heartbeat(name, turn, shards=held, received_at=NOW + turn),
+            )
+        assert short.loads.entries(keys) == long.loads.entries(keys)
+        assert (short.reports.keys, len(short.strays)) == (long.reports.keys, len(long.strays))
+        loads = long.loads.loads_of([*namespace_of(state).owned(name)])
+        totals = short.totals.of(namespace_of(state), name)
+        assert (totals.shards, totals.unmeasured) == (len(loads), loads.count(None))
+        assert totals.load == pytest.approx(sum(filter(None, loads)))
