@@ -41,7 +41,6 @@ from coordinator.core.rules.claims import open_window
 from coordinator.core.rules.epochs import check_floor, record_floor
 from coordinator.core.rules.transfer import begin_restore, creation_for
 from coordinator.core.state.claims import recovery_base
-from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state.prepared import PreparedShards
 from coordinator.core.state.transaction import Transaction
@@ -429,20 +428,3 @@ class ClusterState:
         state.former_id = image.former_id
         state.format = image.format
         return state
-
-    def check_invariants(self) -> list[str]:
-        """Return the invariants that the state violates."""
-        errors: list[str] = []
-        for name, namespace in self.namespaces.items():
-            errors.extend(f"{name}: {message}" for message in check_namespace(namespace))
-            newest = max((s.epoch for s in namespace.shards.values()), default=0)
-            if newest >= self.next_epoch:
-                errors.append(f"{name}: epoch {newest} was never handed out")
-            if namespace.revision >= self.next_revision:
-                errors.append(f"{name}: revision {namespace.revision} was never handed out")
-        errors.extend(
-            f"{member.node}: revision {member.revision} was never handed out"
-            for member in self.moved.values()
-            if member.revision >= self.next_revision
-        )
-        return errors

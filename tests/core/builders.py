@@ -19,6 +19,7 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
+from tests.core.invariants import check_invariants
 
 NS = "ns"
 EPOCH_BASE = 1_000
@@ -107,7 +108,7 @@ def applied(state: ClusterState, entry: c.Entry) -> c.Applied:
     """Apply an entry and assert that it succeeds and keeps the invariants."""
     outcome = state.apply(entry)
     assert isinstance(outcome, c.Applied), outcome
-    assert state.check_invariants() == []
+    assert check_invariants(state) == []
     return outcome
 
 

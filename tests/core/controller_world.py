@@ -29,6 +29,7 @@ from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import EPOCH_BASE, NS, bootstrapped, close_window, create, declare, inherit
+from tests.core.invariants import check_invariants
 
 _Sent = TypeVar("_Sent")
 
@@ -276,7 +277,7 @@ class World:
     def apply_command(self, command: c.Command) -> c.Outcome:
         """Apply a command at once and check the invariants."""
         outcome = self.state.apply(command)
-        assert self.state.check_invariants() == []
+        assert check_invariants(self.state) == []
         return outcome
 
     def leave(self, name: str) -> None:

@@ -27,6 +27,7 @@ from tests.core.builders import (
     declare,
     namespace_of,
 )
+from tests.core.invariants import check_invariants
 from tests.core.ownership_model import OwnershipModel
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
@@ -82,7 +83,7 @@ def test_no_entry_raises_and_every_order_of_entries_keeps_the_invariants(
     state = ClusterState()
     for entry in log:
         state.apply(resolve_placeholders(entry, state))
-        assert state.check_invariants() == []
+        assert check_invariants(state) == []
 
 
 def test_a_long_history_keeps_the_invariants() -> None:
@@ -90,7 +91,7 @@ def test_a_long_history_keeps_the_invariants() -> None:
         state = initial_state()
         for command in walk(seed, state):
             state.apply(command)
-            assert state.check_invariants() == [], (seed, command)
+            assert check_invariants(state) == [], (seed, command)
 
 
 def test_dry_run_matches_apply_and_changes_nothing() -> None:
@@ -186,7 +187,7 @@ def test_restored_snapshot_behaves_identically() -> None:
         parts = [*encode_snapshot(state.image())]
         twin = decode_snapshot(parts)
         assert [*encode_snapshot(twin.image())] == parts
-        assert twin.check_invariants() == []
+        assert check_invariants(twin) == []
         for command in walk(-seed - 1, state, WALK_STEPS // 2):
             assert state.apply(command) == twin.apply(command)
         assert [*encode_snapshot(twin.image())] == [*encode_snapshot(state.image())]

@@ -24,6 +24,7 @@ from tests.core.any_commands import (
     resolve_placeholders,
 )
 from tests.core.builders import NS, close, create, declare, join, leaving
+from tests.core.invariants import check_invariants
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -176,7 +177,7 @@ def compare_replicas(seed, rewrite=lambda entry: entry):
             for later in skipped:
                 reloaded.apply(later)
         assert stored(reloaded) == expected, context
-    assert replayed.check_invariants() == reloaded.check_invariants() == [], seed
+    assert check_invariants(replayed) == check_invariants(reloaded) == [], seed
     return effective
 
 

@@ -26,6 +26,7 @@ from tests.core.builders import (
     namespace_of,
     refused,
 )
+from tests.core.invariants import check_invariants
 
 FIXED, OPEN = NamespaceKind.FIXED, NamespaceKind.OPEN
 
@@ -218,9 +219,9 @@ def test_latest_member_move_wins() -> None:
     assert state.moved["n1"].raft == "10.0.0.2:1"
     assert state.moved["n1"].revision > first
     assert ClusterState.from_image(state.image()).image() == state.image()
-    assert state.check_invariants() == []
+    assert check_invariants(state) == []
     state.next_revision = 1
-    assert "n1: revision 2 was never handed out" in state.check_invariants()
+    assert "n1: revision 2 was never handed out" in check_invariants(state)
 
 
 def test_member_move_is_idempotent() -> None:
@@ -325,10 +326,10 @@ def test_invariants_detect_stale_counters() -> None:
     state = fleet(1, 1)
     state.next_epoch = epoch(state)
     state.next_revision = namespace_of(state).revision
-    wrong = state.check_invariants()
+    wrong = check_invariants(state)
     assert len(wrong) == 2
     assert all("was never handed out" in message for message in wrong)
-    assert state_module.ClusterState().check_invariants() == []
+    assert check_invariants(state_module.ClusterState()) == []
 
 
 def test_a_membership_change_forgets_the_members_move() -> None:

@@ -24,6 +24,7 @@ from coordinator.core.model.types import (
 from coordinator.core.state_machine import ClusterState
 from tests.core import builders as b
 from tests.core.controller_world import World, quick_policy
+from tests.core.invariants import check_invariants
 
 MARK = "----"
 
@@ -95,7 +96,7 @@ class Script:
                 return []
             case _:
                 outcome = self.state.apply(_COMMANDS[verb](self.state, *args))
-                assert self.state.check_invariants() == []
+                assert check_invariants(self.state) == []
                 return [_format_outcome(outcome)]
 
     def _begin(self, verb: str, settings: dict[str, str]) -> None:

@@ -129,13 +129,3 @@ def choice(query: Mapping[str, str], name: str, choices: tuple[str, ...]) -> str
     if text is not None and text not in choices:
         raise invalid(name, f"{text[:40]!r} is not one of {', '.join(choices)}")
     return text
-
-
-def integer(query: Mapping[str, str], name: str, *, default: int, lower: int, upper: int) -> int:
-    """Return an integer parameter from `lower` to `upper` inclusive."""
-    text = query.get(name)
-    if text is None:
-        return default
-    if not (text.isascii() and text.isdigit() and len(text) <= 9 and lower <= int(text) <= upper):
-        raise invalid(name, f"must be a number from {lower} to {upper}")
-    return int(text)

@@ -100,11 +100,6 @@ class PlanShard:
     hold: ShardHold | None = None
     banned: frozenset[str] = frozenset()  # executors it may not go to
 
-    @property
-    def is_movable(self) -> bool:
-        """Whether the balancer may move it now."""
-        return self.hold is None
-
 
 @dataclass(frozen=True, slots=True)
 class ShardLoads:

@@ -78,16 +78,11 @@ def test_flags_are_true_or_false():
             query.boolean({"x": text}, "x")
 
 
-def test_choices_and_numbers_keep_to_their_bounds():
+def test_a_choice_must_be_one_of_the_listed_values():
     assert query.choice({"s": "a"}, "s", ("a", "b")) == "a"
     assert query.choice({}, "s", ("a", "b")) is None
     with pytest.raises(ApiError):
         query.choice({"s": "c"}, "s", ("a", "b"))
-    assert query.integer({"n": "3"}, "n", default=1, lower=1, upper=3) == 3
-    assert query.integer({}, "n", default=1, lower=1, upper=3) == 1
-    for text in ("0", "4", "-1", "1.0", "x", "", "1" * 10):
-        with pytest.raises(ApiError):
-            query.integer({"n": text}, "n", default=1, lower=1, upper=3)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import Policy
 from coordinator.core.state.table import Table
 from tests.core import builders as b
+from tests.core.invariants import check_invariants
 
 POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)
 
@@ -23,7 +24,7 @@ def targets_by_step(state, controller, now):
         targets.append(
             {p.executor for command in commands for p in getattr(command, "placements", ())}
         )
-    assert state.check_invariants() == []
+    assert check_invariants(state) == []
     return targets
 
 

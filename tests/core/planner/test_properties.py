@@ -93,7 +93,7 @@ def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
         executor, shard = home[move.key]
         assert move.source == executor
         assert move.load == shard.load
-        assert shard.is_movable
+        assert shard.hold is None
         assert move.target not in shard.banned
         assert executors[move.source].is_source
         assert executors[move.target].is_open
@@ -296,7 +296,7 @@ def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
     moves = level_idle(executors, shards, stop_gap=0.1, budget=budget, per_executor=limit)
     assert len(moves) <= budget
     open_seats = [spec for spec in executors if spec.is_open]
-    held = {shard.key for own in shards.values() for shard in own if not shard.is_movable}
+    held = {shard.key for own in shards.values() for shard in own if shard.hold is not None}
     assert not held & {move.key for move in moves}
     total = sum(load_of(shards, spec.name) for spec in executors)
     assert all(move.load <= total * 1e-4 for move in moves)

@@ -20,6 +20,7 @@ from tests.core.builders import (
     create,
     namespace_of,
 )
+from tests.core.invariants import check_invariants
 from tests.core.ownership_model import Holder, OwnershipModel
 from tests.core.test_properties import initial_state, walk
 
@@ -73,7 +74,7 @@ class RecoveryModel:
     def run(self) -> str:
         """Describe the first double ownership, if any."""
         for at, step in enumerate(self.steps()):
-            faults = self.state.check_invariants()
+            faults = check_invariants(self.state)
             contested = self.ownership.contested()
             if faults or contested:
                 return f"seed {self.seed}, step {at}: {faults} {contested} after {step}"

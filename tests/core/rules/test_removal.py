@@ -29,6 +29,7 @@ from tests.core.builders import (
     start,
 )
 from tests.core.heartbeats import build_heartbeat
+from tests.core.invariants import check_invariants
 from tests.core.test_properties import WALKS, find_overlap, initial_state, walk
 
 SHARDS = 7
@@ -67,7 +68,7 @@ def finish_removal(state: ClusterState, executor: str = "e1") -> int:
     steps = 0
     while (record := namespace_of(state).executors.get(executor)) is not None and record.ending:
         continue_removal(state)
-        assert state.check_invariants() == []
+        assert check_invariants(state) == []
         steps += 1
     return steps
 
@@ -280,7 +281,7 @@ def test_invariants_hold_with_small_batches(
         state = initial_state()
         for command in walk(seed, state):
             state.apply(command)
-            assert state.check_invariants() == [], (seed, command)
+            assert check_invariants(state) == [], (seed, command)
             under_way += any(executor.ending for executor in namespace_of(state).executors.values())
     assert under_way > WALKS
 

@@ -10,6 +10,7 @@ from coordinator.core.model.events import Event, EventKind, position_at
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import NS, namespace_of
+from tests.core.invariants import check_invariants
 from tests.core.test_properties import initial_state, walk
 from tests.store.encoding import decode_entry, encode_entry
 
@@ -51,7 +52,7 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
     seen = position_at(namespace_of(state).revision)
     outcome = state.apply(decode_entry(encode_entry(entry)))
     is_undo = isinstance(entry, c.UndoAction)
-    assert not is_undo or state.check_invariants() == []
+    assert not is_undo or check_invariants(state) == []
     if isinstance(outcome, c.Refused):
         # The action expired, its executor is gone, or the shard had no owner.
         assert not is_undo or outcome.reason in {c.Reason.CONFLICT, c.Reason.EXECUTOR_NOT_FOUND}

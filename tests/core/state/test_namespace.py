@@ -7,7 +7,6 @@ import pytest
 from coordinator.core.model.events import Event, EventKind, position_at
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, CloseCause, Executor, TargetKind
-from coordinator.core.state.invariants import check_namespace
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import (
@@ -26,6 +25,7 @@ from tests.core.builders import (
     start,
     update,
 )
+from tests.core.invariants import check_namespace
 
 # Reads.
 

@@ -1,15 +1,34 @@
-"""Consistency checks that a namespace must pass after every command."""
+"""Consistency checks that the replicated state must pass after every command."""
 
 from coordinator.core.model.events import revision_of
 from coordinator.core.model.shard import HANDOFF_STATES, Fate, Shard, ShardState
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state_machine import ClusterState
 
 _INDEXES = (
     *("_owned", "_incoming", "_reserved", "imported"),
     *("placeable", "in_flight", "pinned", "expiring", "strikes", "ending"),
     *("memory", "temporary", "_with_ceiling"),
 )
+
+
+def check_invariants(state: ClusterState) -> list[str]:
+    """Return the invariants that the state violates."""
+    errors: list[str] = []
+    for name, namespace in state.namespaces.items():
+        errors.extend(f"{name}: {message}" for message in check_namespace(namespace))
+        newest = max((s.epoch for s in namespace.shards.values()), default=0)
+        if newest >= state.next_epoch:
+            errors.append(f"{name}: epoch {newest} was never handed out")
+        if namespace.revision >= state.next_revision:
+            errors.append(f"{name}: revision {namespace.revision} was never handed out")
+    errors.extend(
+        f"{member.node}: revision {member.revision} was never handed out"
+        for member in state.moved.values()
+        if member.revision >= state.next_revision
+    )
+    return errors
 
 
 def check_namespace(namespace: NamespaceState) -> list[str]:
