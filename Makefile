@@ -4,22 +4,23 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 ARGS   ?=
 PYTEST := $(BIN)/python -m pytest
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
 
 # Tests start hundreds of interpreters. Without cached bytecode each one compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster certs test test-all test-long test-slow test-compat test-wheel test-recipes lint types contracts format sim system installed browser bench fuzz fuzz-api lock audit bill cover rewrite build clean
+.PHONY: help setup demo cluster test test-long test-slow test-compat test-wheel test-recipes lint types format browser bench fuzz lock audit cover rewrite
 
 help: ## show this help
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(VENV)/.done ## create .venv and install the development dependencies
 
 $(VENV)/.done: pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0])'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[server,cli,dev]'
+	@$(INSTALL) '.[server,cli,dev]'
 	@touch $@
 
 demo: setup ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
@@ -29,13 +30,8 @@ cluster: setup ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-
 	@for n in 1 2 3; do $(BIN)/shard-coordinator --config configs/node-$$n.toml & pids="$$pids $$!"; done; \
 	trap "kill $$pids" INT TERM HUP; wait; wait
 
-certs: ## write a private CA and Raft TLS certificates for n1, n2 and n3 to certs/ (ARGS="FOLDER NODE ...")
-	@configs/certs.sh $(ARGS)
-
 test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARGS="-n 0" uses one process)
 	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
-
-test-all: test test-long test-compat test-wheel ## run test, test-long, test-compat and test-wheel
 
 test-long: setup ## run the long tests: clusters of real processes, simulations and examples
 	@$(PYTEST) -m "long and not slow" --numprocesses 2 --dist loadfile $(ARGS)
@@ -51,60 +47,41 @@ test-wheel: setup ## install and run the wheel with the lowest and highest allow
 	@$(BIN)/python -m tests.wheel
 
 test-recipes: setup ## run docs/recipes.md with the real libraries and their clients (needs chromium)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[recipes]'
+	@$(INSTALL) '.[recipes]'
 	@$(PYTEST) tests/recipes $(ARGS)
 
 lint: setup ## check lint rules and formatting with ruff
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
 
-types: setup ## check types with mypy
-	@$(BIN)/mypy
-
-contracts: setup ## check the import rules between layers
-	@$(BIN)/lint-imports
+types: setup ## check types with mypy, and the import rules between layers
+	@$(BIN)/mypy && $(BIN)/lint-imports
 
 format: setup ## format the code and apply ruff's fixes
 	@$(BIN)/ruff check --fix-only --quiet . ; $(BIN)/ruff format .
 
-sim: setup ## run the deterministic simulator (ARGS="--scope consensus|system --seeds 0-199")
-	@$(BIN)/python -m tests.sim $(ARGS)
-
-system: setup ## run all of tests/system, including slow tests (partitions need root, iproute2 and iptables)
-	@$(PYTEST) tests/system $(ARGS)
-
-installed: setup ## test the systemd and container installs (needs root, debootstrap, systemd-container and buildah)
-	@$(PYTEST) tests/installed $(ARGS)
-
 browser: setup ## test the dashboard and write screenshots/ (needs chromium; accessibility checks need npm)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[browser]'
+	@$(INSTALL) '.[browser]'
 	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
 bench: setup ## run the benchmarks (up to two hours), write bench/results/ and update docs/benchmarks.md (ARGS=--quick: small sizes)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
+	@$(INSTALL) '.[bench]'
 	@$(BIN)/python -m bench all $(ARGS)
 
 fuzz: setup ## run coverage-guided fuzzing for one minute (ARGS="--seconds N --json")
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
+	@$(INSTALL) '.[fuzz]'
 	@$(BIN)/python -m tests.fuzz $(ARGS)
 
-fuzz-api: setup ## send 20,000 requests generated from /openapi.json to three nodes (ARGS="--cases N --json")
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
-	@$(BIN)/python -m tests.fuzz_api $(ARGS)
-
 lock: setup ## write the server's pinned dependencies and their hashes to configs/requirements.lock
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[audit]'
+	@$(INSTALL) '.[audit]'
 	@$(BIN)/uv pip compile --quiet --no-header --universal --generate-hashes --python-version 3.11 --index-url https://pypi.org/simple \
 	  --extra server --extra cli --output-file configs/requirements.lock pyproject.toml $(ARGS)
 
 audit: setup ## run security lint rules, and check the lock file against pyproject.toml and known vulnerabilities (uses pypi.org)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[audit]'
+	@$(INSTALL) '.[audit]'
 	@$(BIN)/ruff check . # includes the security rules (S)
 	@$(BIN)/python -m tests.supply check
 	@$(BIN)/pip-audit --strict --require-hashes --disable-pip --requirement configs/requirements.lock $(ARGS)
-
-bill: setup ## write the software bill of materials to dist/bill.cdx.json
-	@mkdir -p dist && $(BIN)/python -m tests.supply bill > dist/bill.cdx.json
 
 cover: setup ## run the core tests and require 100% branch coverage
 	@$(BIN)/coverage run --source=coordinator/core -m pytest -q -m "not slow" --timeout 300 tests/core
@@ -112,9 +89,3 @@ cover: setup ## run the core tests and require 100% branch coverage
 
 rewrite: setup ## regenerate the traces in tests/scenarios and the reference pages; review the diff
 	@REWRITE=1 $(PYTEST) -q tests/scenarios tests/metrics/test_reference.py tests/docs/test_api.py tests/docs/test_configuration.py tests/docs/test_cli.py tests/client/cli/test_operations_page.py
-
-build: setup ## build the wheel into dist/
-	@$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
-
-clean: ## remove .venv, build output and tool caches
-	@rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage

@@ -8,9 +8,10 @@ from typing import Final
 
 from tests.sim.disk import Fault
 from tests.sim.faults import Event
-from tests.sim.system.members import MemberChanges
-from tests.sim.system.nodes import NodeHost, transfer
 from tests.sim.system.actions import ACTIONS, OperatorActions
+from tests.sim.system.members import MemberChanges
+from tests.sim.system.network import SimNetwork
+from tests.sim.system.nodes import NodeHost, transfer
 from tests.sim.system.programs import (
     NAMESPACE,
     CallbackFaults,
@@ -20,7 +21,6 @@ from tests.sim.system.programs import (
 )
 from tests.sim.system.replicas import Replicas
 from tests.sim.system.script import AIMS, DISKS, MEMORY, NODES
-from tests.sim.system.network import SimNetwork
 from tests.sim.world import World
 
 AIM_INTERVAL_S: Final = 0.05

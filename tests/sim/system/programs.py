@@ -15,9 +15,9 @@ from shard_coordinator.lease import LeaseState
 from shard_coordinator.transport import Response
 from tests.sim.system.counters import Counters
 from tests.sim.system.loop import Machine, Process
-from tests.sim.system.transport import RequestFaults, SimTransport
 from tests.sim.system.network import SimNetwork
 from tests.sim.system.ownership import OwnershipChecker, TableChecker
+from tests.sim.system.transport import RequestFaults, SimTransport
 
 NAMESPACE: Final = "jobs"
 RESTART_S: Final = (0.05, 1.5)
