@@ -33,9 +33,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if part := config.getoption("--part"):
         number, count = map(int, part.split("/"))
-        kept = items[number % count :: count]
-        config.hook.pytest_deselected(items=list(set(items).difference(kept)))
-        items[:] = kept
+        selected = items[number % count :: count]
+        config.hook.pytest_deselected(items=list(set(items).difference(selected)))
+        items[:] = selected
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -76,24 +76,26 @@ class FencingStore:
 
     def accepted(self) -> list[Write]:
         """Return the accepted writes."""
-        return [one for one in self.writes() if not one.is_refused]
+        return [write for write in self.writes() if not write.is_refused]
 
     def refused(self) -> list[Write]:
         """Return the writes rejected for a stale epoch."""
-        return [one for one in self.writes() if one.is_refused]
+        return [write for write in self.writes() if write.is_refused]
 
     def faults(self) -> list[str]:
         """List the violations: a decreasing epoch, or two writers at one epoch."""
-        found: list[str] = []
-        by_shard = sorted(self.accepted(), key=lambda one: (one.namespace, one.shard, one.number))
+        violations: list[str] = []
+        by_shard = sorted(
+            self.accepted(), key=lambda write: (write.namespace, write.shard, write.number)
+        )
         for before, after in itertools.pairwise(by_shard):
             if (before.namespace, before.shard) != (after.namespace, after.shard):
                 continue
             if after.epoch < before.epoch:
-                found.append(f"epoch falls: {before} {after}")
+                violations.append(f"epoch falls: {before} {after}")
             elif after.epoch == before.epoch and after.writer != before.writer:
-                found.append(f"two writers: {before} {after}")
-        return found
+                violations.append(f"two writers: {before} {after}")
+        return violations
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[sqlite3.Cursor]:

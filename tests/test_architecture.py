@@ -72,8 +72,8 @@ WHOLE_CORE = (
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
     """msgspec itself loads `uuid`. The import contracts keep the core from importing that."""
     loaded = loaded_by(WHOLE_CORE) - loaded_by("import msgspec")
-    strangers = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
-    assert {name for name in strangers if not f"{name}.".startswith("coordinator.core.")} == {
+    third_party = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
+    assert {name for name in third_party if not f"{name}.".startswith("coordinator.core.")} == {
         "coordinator"
     }
     for forbidden in ("asyncio", "socket", "random", "logging", "threading", "uuid"):
@@ -98,7 +98,7 @@ def test_import_contracts_hold() -> None:
 def test_only_the_tests_of_the_benchmarks_import_them() -> None:
     graph = grimp.build_graph("tests", "bench", cache_dir=None)
     importers = {
-        found["importer"] for found in graph.find_matching_direct_imports("tests.** -> bench.**")
+        entry["importer"] for entry in graph.find_matching_direct_imports("tests.** -> bench.**")
     }
     assert importers
     assert {name for name in importers if not name.startswith("tests.bench.")} == set()
@@ -106,7 +106,7 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
 
 def modules_of(source: str) -> list[Path]:
     base = ROOT / source.replace(".", "/")
-    return [one for one in MODULES if one == base.with_suffix(".py") or base in one.parents]
+    return [path for path in MODULES if path == base.with_suffix(".py") or base in path.parents]
 
 
 CLIENT_NEEDS = {
@@ -130,8 +130,10 @@ CLIENT_NEEDS = {
 
 def test_importing_the_client_loads_only_what_its_install_brings() -> None:
     tops = {name.split(".")[0] for name in loaded_by("import shard_coordinator")}
-    strangers = {one for one in tops - sys.stdlib_module_names if not one.startswith("_cython_")}
-    assert strangers - {"shard_coordinator"} <= CLIENT_NEEDS
+    third_party = {
+        name for name in tops - sys.stdlib_module_names if not name.startswith("_cython_")
+    }
+    assert third_party - {"shard_coordinator"} <= CLIENT_NEEDS
 
 
 def test_every_module_can_be_imported_by_itself() -> None:
@@ -184,13 +186,13 @@ def fields(record: Record) -> dict[str, tuple[set[str], bool]]:
     """Of each field on the wire: the JSON kinds that it may have, and whether it must be there."""
     info = shapes.type_info(record)
     assert isinstance(info, shapes.StructType)
-    return {one.encode_name: (kinds(one.type), one.required) for one in info.fields}
+    return {field.encode_name: (kinds(field.type), field.required) for field in info.fields}
 
 
 def kinds(shape: shapes.Type) -> set[str]:
     match shape:
         case shapes.UnionType():
-            return {kind for one in shape.types for kind in kinds(one)}
+            return {kind for member_type in shape.types for kind in kinds(member_type)}
         case shapes.Metadata():
             return kinds(shape.type)
         case shapes.StrType() | shapes.EnumType() | shapes.LiteralType():
@@ -220,7 +222,7 @@ REQUESTS: list[tuple[Record, Record, set[str]]] = [
     (protocol.Acks, data_plane.AcksRequest, set()),
 ]
 
-ANSWERS: list[tuple[Record, Record]] = [
+RESPONSES: list[tuple[Record, Record]] = [
     (protocol.HeartbeatAnswer, data_plane.HeartbeatResponse),
     (protocol.Assignment, data_plane.AssignmentRecord),
     (protocol.AssignmentsAnswer, data_plane.AssignmentsResponse),
@@ -283,7 +285,7 @@ ANSWERS: list[tuple[Record, Record]] = [
 
 
 @pytest.mark.parametrize(
-    ("sent", "read", "unsent"), REQUESTS, ids=[one[1].__name__ for one in REQUESTS]
+    ("sent", "read", "unsent"), REQUESTS, ids=[item[1].__name__ for item in REQUESTS]
 )
 def test_what_a_client_sends_a_node_reads(sent: Record, read: Record, unsent: set[str]) -> None:
     out, into = fields(sent), fields(read)
@@ -295,7 +297,7 @@ def test_what_a_client_sends_a_node_reads(sent: Record, read: Record, unsent: se
     assert not any(into[name][1] for name in unsent)
 
 
-@pytest.mark.parametrize(("read", "sent"), ANSWERS, ids=[one[1].__name__ for one in ANSWERS])
+@pytest.mark.parametrize(("read", "sent"), RESPONSES, ids=[item[1].__name__ for item in RESPONSES])
 def test_what_a_node_answers_a_client_reads(read: Record, sent: Record) -> None:
     into, out = fields(read), fields(sent)
     leaves_out = sent.__struct_config__.omit_defaults
@@ -307,14 +309,14 @@ def test_what_a_node_answers_a_client_reads(read: Record, sent: Record) -> None:
 
 
 def test_every_record_of_a_client_is_in_one_of_the_tables() -> None:
-    tabled = {one[0] for one in REQUESTS} | {one[0] for one in ANSWERS}
+    tabled = {item[0] for item in REQUESTS} | {item[0] for item in RESPONSES}
     known = {
-        one
+        cls
         for module in (protocol, views, outlooks)
-        for one in vars(module).values()
-        if isinstance(one, type)
-        and issubclass(one, msgspec.Struct)
-        and one.__module__ == module.__name__
+        for cls in vars(module).values()
+        if isinstance(cls, type)
+        and issubclass(cls, msgspec.Struct)
+        and cls.__module__ == module.__name__
     }
     # A policy goes out as the core's own record.
     policies = {views.Policy, views.BalancerPolicy, views.HandoffPolicy, views.Pool}
@@ -328,10 +330,10 @@ def test_every_record_of_a_client_is_in_one_of_the_tables() -> None:
         (views.BalancerPolicy, policy.BalancerPolicy),
         (views.HandoffPolicy, policy.HandoffPolicy),
     ],
-    ids=lambda one: one.__name__,
+    ids=lambda cls: cls.__name__,
 )
 def test_a_client_reads_every_field_of_a_policy(read: Record, sent: type) -> None:
     info = shapes.type_info(sent)
     assert isinstance(info, shapes.DataclassType)
-    out = {one.encode_name: kinds(one.type) for one in info.fields}
+    out = {field.encode_name: kinds(field.type) for field in info.fields}
     assert {name: possible for name, (possible, _) in fields(read).items()} == out

@@ -26,8 +26,8 @@ PATHS = {route.path for route in ROUTES if route.method == "GET"}
 # -- Kubernetes ----------------------------------------------------------------------------------
 
 OBJECTS: dict[tuple[str, str], dict[str, Any]] = {
-    (one["kind"], one["metadata"]["name"]): one
-    for one in yaml.safe_load_all(KUBERNETES.read_text())
+    (item["kind"], item["metadata"]["name"]): item
+    for item in yaml.safe_load_all(KUBERNETES.read_text())
 }
 SET = OBJECTS["StatefulSet", "shard-coordinator"]["spec"]
 POD = SET["template"]["spec"]
@@ -42,7 +42,7 @@ def settings_of(pod: str) -> Settings:
     for variable in CONTAINER["env"]:
         if "value" in variable:
             environ[variable["name"]] = re.sub(
-                r"\$\((\w+)\)", lambda found: environ[found[1]], variable["value"]
+                r"\$\((\w+)\)", lambda match: environ[match[1]], variable["value"]
             )
     text = OBJECTS["ConfigMap", "shard-coordinator"]["data"]["node.toml"]
     return parse_settings(text, environ)
@@ -79,9 +79,9 @@ def test_ports_are_the_same_in_settings_container_services_and_policy() -> None:
     raft = int(settings.node.raft_bind.rpartition(":")[2])
     ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
     assert ports == {"api": settings.api_address[1], "raft": raft}
-    for (kind, _), one in OBJECTS.items():
+    for (kind, _), item in OBJECTS.items():
         if kind == "Service":
-            for port in one["spec"]["ports"]:
+            for port in item["spec"]["ports"]:
                 assert port["port"] == ports[port["targetPort"]]
     rules = OBJECTS["NetworkPolicy", "shard-coordinator"]["spec"]["ingress"]
     open_to = {port["port"]: "from" in rule for rule in rules for port in rule["ports"]}
@@ -99,8 +99,8 @@ def test_peers_are_found_by_names_that_exist_before_anyone_is_ready() -> None:
 
 def test_everything_selects_the_same_pods_and_one_may_be_missing() -> None:
     assert SET["selector"]["matchLabels"] == LABELS
-    for (kind, name), one in OBJECTS.items():
-        spec = one.get("spec", {})
+    for (kind, name), item in OBJECTS.items():
+        spec = item.get("spec", {})
         selector = spec.get("selector") or spec.get("podSelector")
         if selector is not None:
             assert selector.get("matchLabels", selector) == LABELS, (kind, name)
@@ -126,9 +126,9 @@ def test_probes_ask_what_they_are_for() -> None:
 
 def test_every_file_that_is_named_is_mounted_and_the_journal_is_kept() -> None:
     settings = settings_of(PODS[0])
-    mounts = {one["mountPath"]: one["name"] for one in CONTAINER["volumeMounts"]}
-    volumes = {one["name"] for one in POD["volumes"]}
-    volumes |= {one["metadata"]["name"] for one in SET["volumeClaimTemplates"]}
+    mounts = {mount["mountPath"]: mount["name"] for mount in CONTAINER["volumeMounts"]}
+    volumes = {volume["name"] for volume in POD["volumes"]}
+    volumes |= {template["metadata"]["name"] for template in SET["volumeClaimTemplates"]}
     assert set(mounts.values()) == volumes
     security = settings.security
     for path in (

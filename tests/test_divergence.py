@@ -16,7 +16,7 @@ from coordinator.store.codec import FORMATS, Formats
 from tests.api.nodes import api_client
 from tests.client.cli_run import run
 from tests.store.encoding import encode_entry
-from tests.test_upgrade import EVERY, Fleet, same
+from tests.test_upgrade import EVERY, Fleet, have_same_state
 from tests.waiting import until
 from tests.windows import close_window
 
@@ -95,8 +95,12 @@ class Cluster(Fleet):
         """Wait until every node has found both peers equal in a new round."""
         rounds = {self.comparison(name).round for name in self.nodes}
 
-        def is_equal(one):
-            return one.round not in rounds and len(one.reports) == 3 and not one.differing
+        def is_equal(comparison):
+            return (
+                comparison.round not in rounds
+                and len(comparison.reports) == 3
+                and not comparison.differing
+            )
 
         await until(lambda: all(is_equal(self.comparison(name)) for name in self.nodes))
 
@@ -148,7 +152,7 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
     set_wall_clock(monkeypatch, until_ms)
     await until(lambda: not any(cluster.jobs(name).pinned for name in cluster.nodes))
     assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [c.Applied] * 20
-    await until(lambda: same(cluster))
+    await until(lambda: have_same_state(cluster))
     assert store.state.format == used
 
 
@@ -163,8 +167,8 @@ async def test_equal_nodes_raise_no_alarm_and_keep_their_format(cluster, caplog)
     leader = await until(cluster.leader)
     store = cluster.nodes[leader].store
     assert store.state.format == 1
-    shown = (await cluster.request(leader, "GET", "/v1/cluster")).body["nodes"]
-    assert [node["has_same_state"] for node in shown if node["node"] != leader] == [True, True]
+    nodes = (await cluster.request(leader, "GET", "/v1/cluster")).body["nodes"]
+    assert [node["has_same_state"] for node in nodes if node["node"] != leader] == [True, True]
     await store.execute(c.RecoverCluster(cluster_id="next", epoch_base=1, at_ms=0))
     await cluster.agrees()
     assert "state_diverged" not in caplog.text
@@ -208,7 +212,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
 
     await cluster.repair("n3")
     await cluster.agrees()
-    await until(lambda: same(cluster))
+    await until(lambda: have_same_state(cluster))
     assert await cluster.status_of("n3", "/readyz") == 200
     assert (await cluster.check()).status != 2
     assert state.cluster_id == second_id
@@ -246,7 +250,7 @@ async def test_an_outvoted_leader_resigns_and_serves_nothing_of_its_own(cluster)
 @pytest.mark.usefixtures("_frequent_rounds")
 async def test_without_a_majority_all_nodes_serve_and_the_leader_repairs_them(cluster):
     await cluster.begin()
-    await until(lambda: same(cluster))
+    await until(lambda: have_same_state(cluster))
     for name in ("n2", "n3"):
         cluster.nodes[name].store.state.former[name] = 1.0
     await until(lambda: all(len(cluster.comparison(name).differing) == 2 for name in cluster.nodes))
@@ -258,4 +262,4 @@ async def test_without_a_majority_all_nodes_serve_and_the_leader_repairs_them(cl
     await until(lambda: cluster.comparison("n3").is_outvoted)
     await cluster.repair("n3")
     await cluster.agrees()
-    await until(lambda: same(cluster))
+    await until(lambda: have_same_state(cluster))

@@ -35,33 +35,33 @@ WATCHDOG_S = 0.6
 
 
 @dataclass
-class Running:
+class NodeProcess:
     """A node process and the socket that receives its notifications."""
 
     process: asyncio.subprocess.Process
     config: Path
     ports: tuple[int, int]
     manager: socket.socket
-    words: list[str] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
     log: bytearray = field(default_factory=bytearray)
 
     def write(self, level: str, extra: str = "") -> None:
         raft, api = self.ports
         self.config.write_text(SETTINGS.format(raft=raft, api=api, level=level) + extra)
 
-    def received(self, word: str) -> bool:
+    def received(self, prefix: str) -> bool:
         while True:
             try:
-                self.words.append(self.manager.recv(4096).decode())
+                self.messages.append(self.manager.recv(4096).decode())
             except BlockingIOError:
-                return any(said.startswith(word) for said in self.words)
+                return any(message.startswith(prefix) for message in self.messages)
 
     def logged(self, event: str) -> bool:
         return event.encode() in self.log
 
 
 @asynccontextmanager
-async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIterator[Running]:
+async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIterator[NodeProcess]:
     raft, api = free_ports(2)
     config = tmp_path / "n1.toml"
     text = SETTINGS.format(raft=raft, api=api, level="info") + f'format = "{form}"\n'
@@ -79,7 +79,7 @@ async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIte
             },
             stderr=asyncio.subprocess.PIPE,
         )
-        node = Running(process, config, (raft, api), manager)
+        node = NodeProcess(process, config, (raft, api), manager)
         reading = asyncio.ensure_future(_read(node))
         try:
             await until(lambda: node.received("READY=1"))
@@ -91,7 +91,7 @@ async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIte
             await reading
 
 
-async def _read(node: Running) -> None:
+async def _read(node: NodeProcess) -> None:
     assert node.process.stderr is not None
     while line := await node.process.stderr.readline():
         node.log += line
@@ -101,12 +101,12 @@ async def test_a_node_says_when_it_is_ready_alive_reloading_and_stopping(tmp_pat
     async with running(tmp_path) as node:
         async with (
             aiohttp.ClientSession() as session,
-            session.get(f"http://127.0.0.1:{node.ports[1]}/livez") as answer,
+            session.get(f"http://127.0.0.1:{node.ports[1]}/livez") as response,
         ):
-            assert answer.status == 200, "ready means that it answers"
+            assert response.status == 200, "ready means that it answers"
         await until(lambda: node.received("WATCHDOG=1"))
         await until(lambda: node.received("STATUS=n1: leader, leader n1, term"))
-        node.words.clear()
+        node.messages.clear()
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: node.received("RELOADING=1") and node.received("READY=1"))
         node.process.send_signal(signal.SIGTERM)
@@ -140,7 +140,7 @@ async def test_json_lines_name_their_request_and_never_a_secret(tmp_path: Path) 
         async with aiohttp.ClientSession() as session:
             await until(lambda: node.logged("leader_elected"))
             await session.put(f"{base}/v1/namespaces/orders", json={"kind": "open"})
-            beat = {
+            heartbeat = {
                 "incarnation": "i1",
                 "sequence": 1,
                 "joining": True,
@@ -154,8 +154,8 @@ async def test_json_lines_name_their_request_and_never_a_secret(tmp_path: Path) 
                 "Authorization": f"Bearer {secret}",
             }
             url = f"{base}/v1/namespaces/orders/executors/e1/heartbeat"
-            async with session.post(url, json=beat, headers=headers) as answer:
-                assert answer.status == 200
+            async with session.post(url, json=heartbeat, headers=headers) as response:
+                assert response.status == 200
         reader, writer = await asyncio.open_connection("127.0.0.1", node.ports[1])
         writer.write(f"GET /\x01 HTTP/1.1\r\nAuthorization: Bearer {secret}\x00\r\n\r\n".encode())
         assert b"400" in await reader.readline()

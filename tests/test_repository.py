@@ -16,10 +16,10 @@ def test_no_secret_is_in_the_repository():
         pytest.skip("this is no checkout")
     token = re.compile(rb"shc_[A-Za-z0-9_-]{43}")
     private = b"-----BEGIN " + b"PRIVATE KEY"
-    found = [
+    offending = [
         name.decode()
         for name in listed
         if name and (path := root / name.decode()).is_file()
         if private in (data := path.read_bytes()) or token.search(data)
     ]
-    assert found == []
+    assert offending == []

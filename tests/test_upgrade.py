@@ -76,18 +76,18 @@ class Fleet:
 
 @pytest.fixture
 async def fleet():
-    made = Fleet()
+    created = Fleet()
     try:
-        for name in made.settings:
-            await made.start(name, OLD)
-        for name in made.settings:
-            await made.is_ready(name)
-        yield made
+        for name in created.settings:
+            await created.start(name, OLD)
+        for name in created.settings:
+            await created.is_ready(name)
+        yield created
     finally:
-        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+        await asyncio.gather(*(node.stop() for node in created.nodes.values()))
 
 
-def as_written(node):
+def encoded_state(node):
     return b"".join(encode_snapshot(node.store.state.image()))
 
 
@@ -103,9 +103,9 @@ async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_nod
     for count, name in enumerate(names):
         if count:
             leader = await fleet.led_by(*names[:count])
-            refused = await fleet.request(leader, "POST", f"{ns}/balance/resume", {})
-            assert (refused.status, refused.reason) == (409, "conflict")
-            assert "Upgrade every node first" in refused.body["detail"]
+            response = await fleet.request(leader, "POST", f"{ns}/balance/resume", {})
+            assert (response.status, response.reason) == (409, "conflict")
+            assert "Upgrade every node first" in response.body["detail"]
             dry = await fleet.request(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
             assert dry.status == 409
         await fleet.upgrade(name)
@@ -122,34 +122,34 @@ async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_nod
     await fleet.is_ready(away)
     leader = await fleet.led_by(*names)
     assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 200
-    shown = (await fleet.request(leader, "GET", "/v1/cluster")).body
-    assert shown["format"] == FORMAT + 1
-    assert [node["formats"] for node in shown["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
+    current = (await fleet.request(leader, "GET", "/v1/cluster")).body
+    assert current["format"] == FORMAT + 1
+    assert [node["formats"] for node in current["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
 
     # All nodes hold the same bytes, those that came by a snapshot as well.
-    await until(lambda: same(fleet))
-    written = as_written(fleet.nodes[leader])
-    assert written[:40] == as_written(fleet.nodes[away])[:40]
+    await until(lambda: have_same_state(fleet))
+    written = encoded_state(fleet.nodes[leader])
+    assert written[:40] == encoded_state(fleet.nodes[away])[:40]
 
     # From here on an old version is refused, and says so.
     caplog.set_level(logging.WARNING)
     await fleet.stop(away)
     await fleet.start(away, OLD)
-    told = f"{away} reads formats 1 to 1, and this cluster uses 2: {away} needs a newer version"
-    await until(lambda: is_said(caplog, told))
+    expected = f"{away} reads formats 1 to 1, and this cluster uses 2: {away} needs a newer version"
+    await until(lambda: is_logged(caplog, expected))
     await asyncio.sleep(0.5)
     assert not fleet.nodes[away].consensus.status().has_quorum
     assert (await fleet.request(away, "GET", "/readyz")).status == 503
     await fleet.upgrade(away)
-    await until(lambda: same(fleet))
+    await until(lambda: have_same_state(fleet))
 
 
-async def is_said(caplog, words):
-    return words in caplog.text
+async def is_logged(caplog, expected):
+    return expected in caplog.text
 
 
-async def same(fleet):
-    return len({as_written(node) for node in fleet.nodes.values()}) == 1
+async def have_same_state(fleet):
+    return len({encoded_state(node) for node in fleet.nodes.values()}) == 1
 
 
 def test_an_old_version_does_not_apply_what_others_read():

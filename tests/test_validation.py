@@ -148,13 +148,13 @@ CA_CHANGES = {
 
 
 def cases(table):
-    return pytest.mark.parametrize(("spoil", "message"), table.values(), ids=table)
+    return pytest.mark.parametrize(("corrupt", "message"), table.values(), ids=table)
 
 
 @cases(UNUSABLE | FAULTY)
-def test_check_names_the_fault(check, spoil, message):
+def test_check_names_the_fault(check, corrupt, message):
     assert check() == (0, "")
-    spoil()
+    corrupt()
     status, output = check()
     assert status == 2
     assert message in output
@@ -170,8 +170,8 @@ def test_check_reports_all_files_at_once(check):
 
 
 @cases(UNUSABLE)
-async def test_a_node_does_not_start_with_an_unusable_file(spoil, message):
-    spoil()
+async def test_a_node_does_not_start_with_an_unusable_file(corrupt, message):
+    corrupt()
     with pytest.raises(InvalidFilesError, match=message):
         Node(settings())
     assert not (NODE.parent / "journal").exists()
@@ -187,8 +187,8 @@ def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
 
 
 @cases(FAULTY)
-async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(spoil, message, caplog):
-    spoil()
+async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(corrupt, message, caplog):
+    corrupt()
     async with running(settings()) as (node,):
         assert message in faults(node)
         assert "credentials_unusable" in caplog.text
@@ -199,8 +199,8 @@ async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(spoil, me
 @pytest.mark.long
 async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
     async with leading() as node:
-        for name, (spoil, message) in (UNUSABLE | FAULTY | CA_CHANGES).items():
-            spoil()
+        for name, (corrupt, message) in (UNUSABLE | FAULTY | CA_CHANGES).items():
+            corrupt()
             await until(lambda message=message: message in faults(node))
             result = await cluster_check(node)  # a new connection, with the old token and CA
             assert result.status == 1, name

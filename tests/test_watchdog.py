@@ -24,13 +24,13 @@ class FakeNotifier:
 
     watchdog_s: float | None = WATCHDOG_S
     is_enabled: bool = True
-    words: list[str] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
 
     def alive(self) -> None:
-        self.words.append("alive")
+        self.messages.append("alive")
 
     def status(self, text: str) -> None:
-        self.words.append(text)
+        self.messages.append(text)
 
 
 def make_watchdog(notifier: FakeNotifier, **changes: object) -> Watchdog:
@@ -41,7 +41,7 @@ def make_watchdog(notifier: FakeNotifier, **changes: object) -> Watchdog:
 def feeds(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
     for number in range(round(seconds / TICK_S)):
         watchdog.notify(100.0 + number * TICK_S)
-    return notifier.words.count("alive")
+    return notifier.messages.count("alive")
 
 
 def test_the_watchdog_is_fed_several_times_within_its_time() -> None:
@@ -66,20 +66,23 @@ def test_without_peers_leader_or_disk_it_lives_all_the_same() -> None:
 def test_no_pings_without_a_watchdog() -> None:
     notifier = FakeNotifier(watchdog_s=None)
     assert feeds(make_watchdog(notifier), notifier, WATCHDOG_S) == 0
-    assert len(notifier.words) == 1
+    assert len(notifier.messages) == 1
 
 
 def test_the_status_is_reported_when_it_changes() -> None:
     notifier = FakeNotifier(watchdog_s=None)
-    seen = [replace(STATUS, term=1)]
-    watchdog = Watchdog(NodeStats(), cast("Notifier", notifier), lambda: seen[0], "n1")
+    statuses = [replace(STATUS, term=1)]
+    watchdog = Watchdog(NodeStats(), cast("Notifier", notifier), lambda: statuses[0], "n1")
     for at in (1.0, 2.0, 3.0):
         watchdog.notify(at)
-    seen[0] = replace(STATUS, term=2, disk_fault="no space")
+    statuses[0] = replace(STATUS, term=2, disk_fault="no space")
     watchdog.notify(4.0)
-    assert notifier.words == [describe("n1", replace(STATUS, term=1)), describe("n1", seen[0])]
-    assert "term 2" in notifier.words[1]
-    assert "no space" in notifier.words[1]
+    assert notifier.messages == [
+        describe("n1", replace(STATUS, term=1)),
+        describe("n1", statuses[0]),
+    ]
+    assert "term 2" in notifier.messages[1]
+    assert "no space" in notifier.messages[1]
 
 
 async def test_a_loop_that_is_held_up_shows_in_the_lag() -> None:

@@ -15,11 +15,11 @@ async def until(condition: Callable[[], Any], within_s: float = PATIENCE_S) -> A
     """Return the first truthy result of a sync or async condition, or raise TimeoutError."""
     ends_at = time.monotonic() + within_s
     while True:
-        answer = condition()
-        if inspect.isawaitable(answer):
-            answer = await answer
-        if answer:
-            return answer
+        result = condition()
+        if inspect.isawaitable(result):
+            result = await result
+        if result:
+            return result
         if time.monotonic() >= ends_at:
             raise TimeoutError(f"not within {within_s:g} s")
         await asyncio.sleep(LOOK_EVERY_S)

@@ -15,14 +15,14 @@ ARGUMENTS = [
     "--disable-component-update",
     "--disable-sync",
 ]
-Shot = Callable[[Any, str], Coroutine[Any, Any, None]]
+Screenshot = Callable[[Any, str], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture(scope="session")
 def chromium_path() -> str:
     for name in ("chromium", "chromium-browser", "google-chrome"):
-        if found := shutil.which(name):
-            return found
+        if executable := shutil.which(name):
+            return executable
     pytest.skip("no Chromium is installed (Debian: apt install chromium)")
 
 
@@ -81,7 +81,7 @@ async def window(browser: Any) -> AsyncIterator[Callable[..., Coroutine[Any, Any
 
 
 @pytest.fixture
-def shot(request: pytest.FixtureRequest) -> Shot:
+def screenshot(request: pytest.FixtureRequest) -> Screenshot:
     """Save a screenshot if `--screenshots` names a folder."""
     folder = request.config.getoption("--screenshots")
     if folder:

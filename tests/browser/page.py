@@ -15,7 +15,7 @@ MARKS = [
     pytest.mark.asyncio(loop_scope="session"),
 ]
 
-Open = Callable[..., Coroutine[Any, Any, Window]]
+OpenPage = Callable[..., Coroutine[Any, Any, Window]]
 
 
 async def text(window: Window, selector: str) -> str:
@@ -42,7 +42,7 @@ async def overflowing(window: Window) -> list[str]:
     return result
 
 
-async def live(window: Window) -> None:
+async def wait_until_live(window: Window) -> None:
     await window.page.wait_for_selector("#status.live")
     await wait_for_script(window, "document.querySelectorAll('#executors tr').length > 0")
 

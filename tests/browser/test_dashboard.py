@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.browser.conftest import Shot
+from tests.browser.conftest import Screenshot
 from tests.browser.fleet import (
     LARGE,
     NAMESPACE,
@@ -23,7 +23,15 @@ from tests.browser.fleet import (
     executors,
     large_fleet,
 )
-from tests.browser.page import MARKS, Open, live, serious_violations, table, text, wait_for_script
+from tests.browser.page import (
+    MARKS,
+    OpenPage,
+    serious_violations,
+    table,
+    text,
+    wait_for_script,
+    wait_until_live,
+)
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -45,14 +53,16 @@ def format_number(value: float) -> str:
     return "0" if value == 0 else f"{value:#.3g}".rstrip(".")
 
 
-async def test_values_match_the_api(window: Open, fleet: Fleet, shot: Shot):
+async def test_values_match_the_api(window: OpenPage, fleet: Fleet, screenshot: Screenshot):
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
 
     async def is_same() -> bool:
         balance = await fleet.get(f"{NS}/balance")
-        shown = {name: await text(page, f"#now-{name}") for name in ("hottest", "mean", "coldest")}
-        return shown == {name: format_number(balance[name]) for name in shown}
+        displayed = {
+            name: await text(page, f"#now-{name}") for name in ("hottest", "mean", "coldest")
+        }
+        return displayed == {name: format_number(balance[name]) for name in displayed}
 
     await until(is_same, 30.0)
     balance = await fleet.get(f"{NS}/balance")
@@ -77,26 +87,26 @@ async def test_values_match_the_api(window: Open, fleet: Fleet, shot: Shot):
     assert page.errors == []
     for name in ("pools-card", "executors-pool", "executors-memory", "capacity-waiting"):
         assert await page.page.is_hidden(f"#{name}")
-    await shot(page.page, "small-light")
+    await screenshot(page.page, "small-light")
 
 
-async def test_a_move_arrives_by_long_poll(window: Open, fleet: Fleet):
+async def test_a_move_arrives_by_long_poll(window: OpenPage, fleet: Fleet):
     page = await window(fleet.nodes.urls[1])
-    await live(page)
+    await wait_until_live(page)
     await page.page.wait_for_selector("#events tr")
     # Without the periodic requests, only the long poll can deliver the move.
     await page.page.route(lambda url: "wait=" not in url, lambda _: None)
     shard = await fleet.operator.shard(NAMESPACE, "route-001")
     target = "executor-1" if shard.executor != "executor-1" else "executor-2"
     await fleet.operator.move_shard(NAMESPACE, "route-001", to=target, reason="to see it")
-    shown = f"route-001: {shard.executor} → {target}"
-    await page.page.wait_for_selector(f"#tile-move-more:text-is('{shown}')")
+    displayed = f"route-001: {shard.executor} → {target}"
+    await page.page.wait_for_selector(f"#tile-move-more:text-is('{displayed}')")
     assert page.errors == []
 
 
-async def test_drain_shows_progress_author_and_reason(window: Open, fleet: Fleet):
+async def test_drain_shows_progress_author_and_reason(window: OpenPage, fleet: Fleet):
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
     await fleet.operator.drain_executor(NAMESPACE, "executor-4", reason="new kernel")
     await wait_for_script(
         page, "document.querySelector('#drains .badge')?.textContent === 'drained'"
@@ -112,10 +122,12 @@ async def test_drain_shows_progress_author_and_reason(window: Open, fleet: Fleet
     assert page.errors == []
 
 
-async def test_holds_show_their_remedy_and_clear(window: Open, tmp_path: Path, shot: Shot):
+async def test_holds_show_their_remedy_and_clear(
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
+):
     async with cluster(tmp_path) as fleet, executors(fleet, lease_ttl_s=10.0):
         page = await window(fleet.nodes.urls[0])
-        await live(page)
+        await wait_until_live(page)
         (hold,) = (await fleet.get(f"{NS}/balance/placement"))["holds"]
         assert hold["message"] in await text(page, "#holds li")
         command = f"shardctl namespace update {NAMESPACE} --set balancer.mode=on"
@@ -133,47 +145,47 @@ async def test_holds_show_their_remedy_and_clear(window: Open, tmp_path: Path, s
         await page.page.wait_for_selector("#banner:has-text('Mass failure in flights')")
         await page.page.wait_for_selector("#tile-executors-more:text-is('6 active, 6 silent')")
         await page.page.wait_for_selector("#tile-balancer:text-is('waiting')")
-        await shot(page.page, "holds-light")
+        await screenshot(page.page, "holds-light")
         assert page.errors == []
 
 
-async def test_history_survives_a_reload(window: Open, fleet: Fleet):
+async def test_history_survives_a_reload(window: OpenPage, fleet: Fleet):
     async def has_history() -> bool:
         return len((await fleet.get(f"{NS}/balance/series"))["points"]) > 1
 
     await until(has_history, 60.0)
     page = await window(fleet.nodes.urls[2])
-    await live(page)
-    began = time.time()
+    await wait_until_live(page)
+    started_at = time.time()
     data = (await fleet.get(f"{NS}/balance/series"))["points"]
     await page.page.reload()
-    await live(page)
+    await wait_until_live(page)
     await page.page.click("#chart-table summary")
     await wait_for_script(page, "document.querySelectorAll('#chart-rows tr').length > 2")
     line = await page.page.get_attribute("path.line.hottest", "d")
     assert line is not None
     assert len(re.findall(r"[ML]", line)) >= len(data) - 1
     first = time.strptime(data[0]["at"][:19], "%Y-%m-%dT%H:%M:%S")
-    assert time.mktime(first) - time.timezone < began
+    assert time.mktime(first) - time.timezone < started_at
     assert page.errors == []
 
 
-async def test_request_rate_is_bounded(window: Open, fleet: Fleet):
+async def test_request_rate_is_bounded(window: OpenPage, fleet: Fleet):
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
     requested: list[str] = []
     page.page.on("request", lambda request: requested.append(request.url.partition("/v1/")[2]))
-    began = time.monotonic()
+    started_at = time.monotonic()
     await asyncio.sleep(10.0)
     # Three requests every 2 s, three every 5 s, and the rest less often.
-    assert len(requested) < 4 * (time.monotonic() - began), requested
+    assert len(requested) < 4 * (time.monotonic() - started_at), requested
     assert len([item for item in requested if "wait=" in item]) <= 2
     assert not any("/shards" in item for item in requested)
 
 
-async def test_keyboard_navigation(window: Open, fleet: Fleet, shot: Shot):
+async def test_keyboard_navigation(window: OpenPage, fleet: Fleet, screenshot: Screenshot):
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
     await page.page.focus("#map")
     await page.page.keyboard.press("ArrowRight")
     first = await text(page, "#map-readout")
@@ -187,7 +199,7 @@ async def test_keyboard_navigation(window: Open, fleet: Fleet, shot: Shot):
     body = await text(page, "#detail-body")
     assert "Why here:" in body
     assert f"shardctl -n {NAMESPACE} shard inspect {title.removeprefix('Shard ')}" in body
-    await shot(page.page, "shard-light")
+    await screenshot(page.page, "shard-light")
     await page.page.keyboard.press("Escape")
     assert not await page.page.is_visible("#detail")
     await page.page.focus("#chart")
@@ -211,12 +223,12 @@ async def test_keyboard_navigation(window: Open, fleet: Fleet, shot: Shot):
     assert page.errors_except("404") == []
 
 
-async def test_user_supplied_names_stay_text(window: Open, fleet: Fleet):
+async def test_user_supplied_names_stay_text(window: OpenPage, fleet: Fleet):
     name = "<img src=x onerror=document.title='owned'>"
     await fleet.operator.declare_shards(NAMESPACE, [name])
     await fleet.operator.drain_shard(NAMESPACE, name, reason="<b>&amp; why</b>")
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
     await wait_for_script(
         page, "name => document.querySelector('#events').textContent.includes(name)", name
     )
@@ -232,12 +244,12 @@ async def test_user_supplied_names_stay_text(window: Open, fleet: Fleet):
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 async def test_axe_finds_no_serious_violations(
-    window: Open, fleet: Fleet, axe: str, shot: Shot, *, dark: bool
+    window: OpenPage, fleet: Fleet, axe: str, screenshot: Screenshot, *, dark: bool
 ):
     page = await window(fleet.nodes.urls[0], dark=dark, bypass_csp=True)
-    await live(page)
+    await wait_until_live(page)
     await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
-    await shot(page.page, f"small-{'dark' if dark else 'light'}")
+    await screenshot(page.page, f"small-{'dark' if dark else 'light'}")
     await page.page.evaluate(axe)
     for opened in (False, True):
         if opened:
@@ -248,11 +260,13 @@ async def test_axe_finds_no_serious_violations(
         assert await serious_violations(page) == []
 
 
-async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path: Path, shot: Shot):
+async def test_failover_to_another_node_and_total_outage(
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
+):
     async with cluster(tmp_path) as fleet, executors(fleet, count=4, shards=40):
         gone = await fleet.follower()
         page = await window(fleet.nodes.api[gone])
-        await live(page)
+        await wait_until_live(page)
         await wait_for_script(page, "document.querySelectorAll('#nodes tr').length === 3")
         await fleet.nodes.kill(gone)
         await wait_for_script(
@@ -271,14 +285,14 @@ async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path:
         # The page still updates after the failover.
         await fleet.operator.drain_shard(NAMESPACE, "route-003", reason="after the failover")
         await page.page.wait_for_selector("#events:has-text('after the failover')")
-        await shot(page.page, "node-lost-light")
+        await screenshot(page.page, "node-lost-light")
         requested = (await text(page, "#status")).rpartition(" ")[2]
         other = next(name for name in fleet.nodes.running if name != requested)
         await fleet.nodes.kill(other)
         await page.page.wait_for_selector("#status.lost")
         await page.page.wait_for_selector("#banner:has-text('lost contact with the leader')")
         await page.page.wait_for_selector("#fleet.stale")
-        await shot(page.page, "no-leader-light")
+        await screenshot(page.page, "no-leader-light")
         await fleet.nodes.kill(requested)
         await wait_for_script(
             page, "document.querySelector('#status').textContent === 'Disconnected'"
@@ -287,28 +301,32 @@ async def test_failover_to_another_node_and_total_outage(window: Open, tmp_path:
         assert page.errors_except(*CONNECTION_ERRORS) == []
 
 
-async def test_empty_cluster_shows_how_to_start(window: Open, tmp_path: Path, shot: Shot):
+async def test_empty_cluster_shows_how_to_start(
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
+):
     async with cluster(tmp_path) as fleet:
         page = await window(fleet.nodes.urls[0])
         await page.page.wait_for_selector("#status.live")
         await page.page.wait_for_selector("#empty:not([hidden])")
         assert "shardctl namespace create" in await text(page, "#empty")
-        await shot(page.page, "empty-light")
+        await screenshot(page.page, "empty-light")
         await fleet.operator.create_namespace(NAMESPACE, kind="open")
         await page.page.wait_for_selector("#executors-none:not([hidden])")
         assert await text(page, "#executors-none") == "No executor has joined."
-        await shot(page.page, "no-executors-light")
+        await screenshot(page.page, "no-executors-light")
         assert page.errors == []
 
 
-async def test_token_is_requested_and_never_stored(window: Open, tmp_path: Path, shot: Shot):
+async def test_token_is_requested_and_never_stored(
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
+):
     keys = Keys(tmp_path)
     token = keys.add("wall", role="viewer")
     extra = keys.settings + "\n[namespaces.flights]\nkind = 'open'\n"
     async with running(*settings_of(extra=extra)) as (node,):
         page = await window(node.settings.api_url)
         await page.page.wait_for_selector("#login[open]")
-        await shot(page.page, "login-light")
+        await screenshot(page.page, "login-light")
         await page.page.fill("#token", "wrong")
         await page.page.press("#token", "Enter")
         await page.page.wait_for_selector("#login-wrong:not([hidden])")
@@ -316,17 +334,19 @@ async def test_token_is_requested_and_never_stored(window: Open, tmp_path: Path,
         await page.page.press("#token", "Enter")
         await page.page.wait_for_selector("#status.live")
         await page.page.wait_for_selector("#executors-none:not([hidden])")
-        kept = await page.page.evaluate(
+        storage = await page.page.evaluate(
             "JSON.stringify([{...localStorage}, {...sessionStorage}, document.cookie,"
             " location.href, document.documentElement.outerHTML])"
         )
-        assert token not in kept
+        assert token not in storage
         await page.page.reload()
         await page.page.wait_for_selector("#login[open]")
         assert page.errors_except("401") == []
 
 
-async def test_namespace_token_sees_the_nodes_but_no_other_namespace(window: Open, tmp_path: Path):
+async def test_namespace_token_sees_the_nodes_but_no_other_namespace(
+    window: OpenPage, tmp_path: Path
+):
     keys = Keys(tmp_path)
     token = keys.add("team", role="viewer", namespaces=["flights"])
     extra = keys.settings + "".join(
@@ -344,13 +364,13 @@ async def test_namespace_token_sees_the_nodes_but_no_other_namespace(window: Ope
         assert page.errors_except("401") == []
 
 
-async def test_large_fleet(window: Open, tmp_path: Path, shot: Shot):
+async def test_large_fleet(window: OpenPage, tmp_path: Path, screenshot: Screenshot):
     async with cluster(tmp_path) as fleet, large_fleet(fleet, 1_000, 100_000):
         sizes: dict[str, int] = {}
         page = await window("about:blank")
         page.page.on("response", lambda response: sizes.update(_size(response)))
         await page.page.goto(f"{fleet.nodes.urls[0]}/#ns={LARGE}")
-        await live(page)
+        await wait_until_live(page)
         assert await text(page, "#tile-executors") == "1,000"
         assert await text(page, "#tile-shards") == "100,000"
         assert await text(page, "#executors-range") == "1 to 25 of 1,000"
@@ -368,7 +388,7 @@ async def test_large_fleet(window: Open, tmp_path: Path, shot: Shot):
         assert max(sizes.values()) < 1_000_000, sizes
         assert not any("/shards?" in path for path in sizes)
         assert await page.page.locator("*").count() < 3_000
-        await shot(page.page, "large-light")
+        await screenshot(page.page, "large-light")
         assert page.errors == []
 
 

@@ -10,8 +10,8 @@ from coordinator.core.rules import expiry
 from coordinator.leader import divergence
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.browser.conftest import Shot, Window
-from tests.browser.page import MARKS, Open, overflowing, table, text
+from tests.browser.conftest import Screenshot, Window
+from tests.browser.page import MARKS, OpenPage, overflowing, table, text
 from tests.test_divergence import Cluster
 from tests.waiting import until
 
@@ -22,14 +22,14 @@ async def wait_for_health(page: Window, *expected: str) -> None:
     """Wait until each node's health contains the expected text."""
 
     async def matches() -> bool:
-        shown = [row["Health"] for row in (await table(page, "nodes")).values()]
-        return len(shown) == len(expected) and all(map(str.__contains__, shown, expected))
+        displayed = [row["Health"] for row in (await table(page, "nodes")).values()]
+        return len(displayed) == len(expected) and all(map(str.__contains__, displayed, expected))
 
     await until(matches, 60.0)
 
 
 async def test_an_empty_cluster_shows_the_faults_of_every_node(
-    window: Open, tmp_path: Path, shot: Shot
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
 ):
     shared = Keys(tmp_path, wall={"role": "viewer"})
     own = tmp_path / "n3.toml"
@@ -50,7 +50,7 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         await wait_for_health(page, "no faults", "no faults", "reload refused")
         await page.page.wait_for_selector("#banner:has-text('Faults on n3.')")
         assert await overflowing(page) == []
-        await shot(page.page, "refused-reload-narrow")
+        await screenshot(page.page, "refused-reload-narrow")
 
         own.write_text(shared.path.read_text())
         shared.add("new", role="viewer")
@@ -64,7 +64,7 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
 
 
 async def test_divergence_is_shown(
-    window: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shot: Shot
+    window: OpenPage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screenshot: Screenshot
 ):
     monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)
     monkeypatch.setattr(divergence, "RETRY_S", 0.2)
@@ -77,12 +77,12 @@ async def test_divergence_is_shown(
         page = await window(cluster.settings["n1"].api_url)
         await wait_for_health(page, "state than n3", "state than n3", "is outvoted")
         await page.page.wait_for_selector("#status.bad")
-        await shot(page.page, "diverged-light")
+        await screenshot(page.page, "diverged-light")
     finally:
         await asyncio.gather(*(node.stop() for node in cluster.nodes.values()))
 
 
-async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: Open):
+async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: OpenPage):
     async with running(*settings_of(3)) as nodes:
         page = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))
         await page.page.wait_for_selector("#advice:has-text('check the other nodes')")

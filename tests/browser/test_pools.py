@@ -7,9 +7,17 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.browser.conftest import Shot
+from tests.browser.conftest import Screenshot
 from tests.browser.fleet import NAMESPACE, POLICY, TIMEOUT_S, Fleet, cluster
-from tests.browser.page import MARKS, Open, live, overflowing, serious_violations, table, text
+from tests.browser.page import (
+    MARKS,
+    OpenPage,
+    overflowing,
+    serious_violations,
+    table,
+    text,
+    wait_until_live,
+)
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -68,9 +76,11 @@ async def _is_placed(fleet: Fleet) -> bool:
     return bool(body["vacant"] == 4 and body["unmeasured"] == 0)
 
 
-async def test_pools_show_waiting_shards_with_their_reason(window: Open, fleet: Fleet, shot: Shot):
+async def test_pools_show_waiting_shards_with_their_reason(
+    window: OpenPage, fleet: Fleet, screenshot: Screenshot
+):
     page = await window(fleet.nodes.urls[0])
-    await live(page)
+    await wait_until_live(page)
     pools = await table(page, "pools")
     columns = ("Executors", "Available", "Needed", "Shards", "Memory", "Waiting")
     assert {name: [row[column] for column in columns] for name, row in pools.items()} == {
@@ -90,7 +100,7 @@ async def test_pools_show_waiting_shards_with_their_reason(window: Open, fleet: 
     assert f"Without the largest zone, {ZONE}, 22 shards would wait" in await text(
         page, "#capacity-text"
     )
-    await shot(page.page, "pools-light")
+    await screenshot(page.page, "pools-light")
 
     await page.page.click("#pools tr:first-child button")
     await page.page.wait_for_selector("#detail[open] .facts")
@@ -101,9 +111,11 @@ async def test_pools_show_waiting_shards_with_their_reason(window: Open, fleet: 
     assert page.errors == []
 
 
-async def test_executors_show_their_pool_and_ceilings(window: Open, fleet: Fleet, shot: Shot):
+async def test_executors_show_their_pool_and_ceilings(
+    window: OpenPage, fleet: Fleet, screenshot: Screenshot
+):
     page = await window(fleet.nodes.urls[1], width=420)
-    await live(page)
+    await wait_until_live(page)
     await page.page.fill("#executors-filter", "default")
     assert set(await table(page, "executors")) == {"us-a", "us-b", "us-c"}
     await page.page.fill("#executors-filter", "")
@@ -113,7 +125,7 @@ async def test_executors_show_their_pool_and_ceilings(window: Open, fleet: Fleet
     await page.page.keyboard.press("ArrowRight")
     assert " in pool default — " in await text(page, "#map-readout")
     assert await overflowing(page) == []
-    await shot(page.page, "pools-narrow")
+    await screenshot(page.page, "pools-narrow")
     await page.page.click("#executors button:text-is('eu-b')")
     await page.page.wait_for_selector("#detail[open] .facts")
     facts = await text(page, "#detail .facts")
@@ -122,32 +134,32 @@ async def test_executors_show_their_pool_and_ceilings(window: Open, fleet: Fleet
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-async def test_pools_are_accessible(window: Open, fleet: Fleet, axe: str, *, dark: bool):
+async def test_pools_are_accessible(window: OpenPage, fleet: Fleet, axe: str, *, dark: bool):
     page = await window(fleet.nodes.urls[0], dark=dark, bypass_csp=True)
-    await live(page)
+    await wait_until_live(page)
     await page.page.evaluate(axe)
     assert await serious_violations(page) == []
 
 
 async def test_misplaced_shards_are_shown_until_the_rule_goes(
-    window: Open, fleet: Fleet, shot: Shot
+    window: OpenPage, fleet: Fleet, screenshot: Screenshot
 ):
     page = await window(fleet.nodes.urls[2], dark=True)
-    await live(page)
+    await wait_until_live(page)
     us = {"name": "us", "prefixes": ["us/"], "zones": ["nowhere"]}
     stricter = {"pools": [*POOLS, us], "max_shards_per_executor": 8}
     await fleet.operator.change_policy(NAMESPACE, stricter)
     await page.page.wait_for_selector("#pools .bad:has-text('16 shards run in another pool until')")
     await page.page.wait_for_selector("#pools .bad:has-text('1 executor is above a ceiling')")
     assert await text(page, "#executors td.bad") == "10 of 8"
-    await shot(page.page, "misplaced-dark")
+    await screenshot(page.page, "misplaced-dark")
     await fleet.operator.change_policy(NAMESPACE, LIMITS)
     await page.page.wait_for_selector("#executors td.bad", state="detached")
     assert set(await table(page, "pools")) == {"acme", "batch", "default", "eu"}
     assert page.errors == []
 
 
-async def test_nothing_is_added_without_limits(window: Open, fleet: Fleet):
+async def test_nothing_is_added_without_limits(window: OpenPage, fleet: Fleet):
     await fleet.operator.create_namespace("plain", kind="open")
     page = await window(f"{fleet.nodes.urls[0]}/#ns={NAMESPACE}")
     await page.page.wait_for_selector("#pools-card")

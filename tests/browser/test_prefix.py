@@ -12,7 +12,7 @@ import pytest
 from shard_coordinator import Operator
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.browser.page import MARKS, Open, text
+from tests.browser.page import MARKS, OpenPage, text
 from tests.ports import free_port
 from tests.system.test_proxies import make_certificate, proxy_arguments
 from tests.waiting import until
@@ -28,7 +28,7 @@ def _is_listening(port: int) -> bool:
 
 
 @pytest.mark.skipif(not NGINX, reason="nginx is not installed")
-async def test_every_request_stays_below_the_prefix(window: Open, tmp_path: Path):
+async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: Path):
     ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
     settings = settings_of(
         3,
@@ -63,7 +63,7 @@ async def test_every_request_stays_below_the_prefix(window: Open, tmp_path: Path
                 await page.page.wait_for_selector("#detail[open] .facts")
                 assert await text(page, "#detail-title") == "Shard a/b c"
                 assert await page.page.is_hidden("#banner")
-                assert [one for one in requested if not one.startswith(url)] == []
+                assert [request for request in requested if not request.startswith(url)] == []
                 assert page.errors_except("401") == []
                 await page.page.close()
             finally:

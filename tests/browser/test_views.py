@@ -8,16 +8,16 @@ import pytest_asyncio
 from shard_coordinator import Operator
 from tests.api.admin.test_charts import create_with_loads
 from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
-from tests.browser.conftest import Shot, Window
+from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import (
     MARKS,
-    Open,
-    live,
+    OpenPage,
     overflowing,
     serious_violations,
     table,
     text,
     wait_for_script,
+    wait_until_live,
 )
 
 pytestmark = MARKS
@@ -50,9 +50,9 @@ async def url(api: ApiClient) -> str:
     return f"{api.base}/#ns={name}"
 
 
-async def opened(window: Open, url: str, **options) -> Window:
+async def opened(window: OpenPage, url: str, **options) -> Window:
     page = await window(url, **options)
-    await live(page)
+    await wait_until_live(page)
     await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
     return page
 
@@ -63,7 +63,7 @@ async def bars(page: Window) -> list[str]:
     )
 
 
-async def test_columns_are_named_below_their_middle(window: Open, url: str):
+async def test_columns_are_named_below_their_middle(window: OpenPage, url: str):
     page = await opened(window, url)
     names = page.page.locator("#map-names li")
     assert await names.all_text_contents() == [
@@ -100,7 +100,7 @@ async def test_columns_are_named_below_their_middle(window: Open, url: str):
     ids=["capacity", "above the high mark", "overloaded", "only a high mark", "no capacity"],
 )
 async def test_bars_are_scaled_to_capacity(
-    window: Open, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
+    window: OpenPage, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
 ):
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
     name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
@@ -115,7 +115,7 @@ LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 async def test_a_drained_executor_has_its_own_colour_and_a_label(
-    window: Open, url: str, shot: Shot, *, dark: bool
+    window: OpenPage, url: str, screenshot: Screenshot, *, dark: bool
 ):
     page = await opened(window, url, dark=dark)
     colours = dict(
@@ -129,7 +129,7 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     expected = [int(part) for part in drained.removeprefix("rgb(").rstrip(")").split(",")]
     drawn = await page.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
     assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
-    await shot(page.page, f"views-{'dark' if dark else 'light'}")
+    await screenshot(page.page, f"views-{'dark' if dark else 'light'}")
     await page.page.focus("#map")
     for _ in LOADS:
         await page.page.keyboard.press("ArrowRight")
@@ -138,7 +138,7 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     assert await text(page, "#detail-title") == "Executor old"
 
 
-async def test_heaviest_shards_are_sortable(window: Open, url: str):
+async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
     page = await opened(window, url)
     rows = await table(page, "heaviest")
     by_load = ["k10", ARABIC, LONG_KEY, "k9", OVERRIDE, HEBREW]
@@ -165,7 +165,7 @@ async def test_heaviest_shards_are_sortable(window: Open, url: str):
     assert page.errors == []
 
 
-async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Open, url: str):
+async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: OpenPage, url: str):
     async def as_released(route):
         body = await (await route.fetch()).json()
         del body["heaviest"]
@@ -174,14 +174,16 @@ async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Ope
     page = await window("about:blank")
     await page.page.route("**/balance/placement", as_released)
     await page.page.goto(url)
-    await live(page)
+    await wait_until_live(page)
     assert await page.page.is_hidden("#heaviest-card")
     assert page.errors == []
     await page.page.unroute_all(behavior="ignoreErrors")
 
 
 @pytest.mark.parametrize("width", [320, 390, 768, 900, 1360])
-async def test_no_value_needs_sideways_scrolling(window: Open, url: str, shot: Shot, width: int):
+async def test_no_value_needs_sideways_scrolling(
+    window: OpenPage, url: str, screenshot: Screenshot, width: int
+):
     page = await opened(window, url, width=width)
     await page.page.click("#chart-table summary")
     await page.page.wait_for_selector("#chart-rows tr")
@@ -191,13 +193,13 @@ async def test_no_value_needs_sideways_scrolling(window: Open, url: str, shot: S
             "cell => getComputedStyle(cell, '::before').content"
         )
         assert "Utilisation" in label
-    await shot(page.page, f"views-{width}")
+    await screenshot(page.page, f"views-{width}")
     await page.page.click("#heaviest button:has-text('tenant/')")
     await page.page.wait_for_selector("#detail[open] .facts")
     assert await overflowing(page) == []
 
 
-async def test_narrow_page_is_accessible(window: Open, url: str, axe: str):
+async def test_narrow_page_is_accessible(window: OpenPage, url: str, axe: str):
     page = await opened(window, url, width=390, bypass_csp=True)
     await page.page.evaluate(axe)
     assert await serious_violations(page) == []
@@ -225,7 +227,7 @@ REORDERED = """() => {
 
 
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
-    window: Open, api: ApiClient, url: str, shot: Shot
+    window: OpenPage, api: ApiClient, url: str, screenshot: Screenshot
 ):
     page = await opened(window, url)
     name = url.rpartition("=")[2]
@@ -245,8 +247,8 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
         assert await text(page, "#detail-title") == f"Shard {key}"
         assert await page.page.evaluate(REORDERED) == []
     assert f"shard inspect '{HEBREW}'" in await text(page, "#detail .command code")
-    await shot(page.page, "right-to-left")
-    shown = await page.page.locator("#heaviest bdi[data-code]").last.evaluate(
+    await screenshot(page.page, "right-to-left")
+    displayed = await page.page.locator("#heaviest bdi[data-code]").last.evaluate(
         "control => getComputedStyle(control, '::before').content"
     )
-    assert "u202e" in shown
+    assert "u202e" in displayed

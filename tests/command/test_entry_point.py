@@ -35,7 +35,7 @@ def test_a_part_that_is_missing_is_one_line_that_says_what_to_install(package: s
 
 def test_what_may_be_missing_is_what_the_extra_has() -> None:
     extra = PROJECT["optional-dependencies"]["server"]
-    names = {one.split(">")[0].split("=")[0].replace("-", "_") for one in extra}
+    names = {requirement.split(">")[0].split("=")[0].replace("-", "_") for requirement in extra}
     assert names - {"aiohttp"} == command._NEEDED  # the extra only narrows its version range
     assert PROJECT["scripts"]["shard-coordinator"] == "coordinator.command:main"
 

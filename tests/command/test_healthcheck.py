@@ -33,7 +33,7 @@ async def test_tokens_and_tls_do_not_keep_it_from_asking(tmp_path: Path) -> None
 
 
 @pytest.fixture
-def mute() -> Iterator[Settings]:
+def unresponsive_port() -> Iterator[Settings]:
     """A port that accepts connections but never responds, like a stalled node."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -44,8 +44,8 @@ def mute() -> Iterator[Settings]:
         )
 
 
-def test_an_unresponsive_port_fails(mute: Settings) -> None:
-    assert not is_alive(mute, timeout_s=0.2)
+def test_an_unresponsive_port_fails(unresponsive_port: Settings) -> None:
+    assert not is_alive(unresponsive_port, timeout_s=0.2)
 
 
 async def test_a_wildcard_is_asked_on_this_machine() -> None:

@@ -20,9 +20,9 @@ NOW = datetime(2026, 11, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)
 
 
-def create_token(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[str, str]:
+def create_token(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[str, str]:
     """The token and the line."""
-    assert main(["new", *words], NOW) == 0
+    assert main(["new", *args], NOW) == 0
     token, line = capsys.readouterr().out.splitlines()
     return token, line
 
@@ -38,13 +38,13 @@ def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], r
 
 
 def test_limits_and_an_end_are_in_the_line(capsys: pytest.CaptureFixture[str]):
-    words = ["--role", "executor", "--label", "a.b@c", "--namespace", "n", "--namespace", "m-*"]
-    words += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
-    token, line = create_token(capsys, *words)
-    book = parse_tokens(f"[tokens]\n{line}")
-    known = book.find_token(token, NOW_MS + 129_599_000)
+    args = ["--role", "executor", "--label", "a.b@c", "--namespace", "n", "--namespace", "m-*"]
+    args += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
+    token, line = create_token(capsys, *args)
+    token_store = parse_tokens(f"[tokens]\n{line}")
+    known = token_store.find_token(token, NOW_MS + 129_599_000)
     assert known is not None
-    assert book.find_token(token, NOW_MS + 129_600_000) is None
+    assert token_store.find_token(token, NOW_MS + 129_600_000) is None
     assert known.requests_per_s == 50
     assert known.caller.namespaces.patterns == ("n", "m-*")
     assert known.caller.executors.patterns == ("e-*",)
@@ -55,19 +55,19 @@ def test_a_token_goes_into_a_file_of_its_users_alone_and_overwrites_none(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ):
     path = tmp_path / "token"
-    words = ["new", "--role", "viewer", "--label", "one", "--out", str(path)]
-    assert main(words, NOW) == 0
+    args = ["new", "--role", "viewer", "--label", "one", "--out", str(path)]
+    assert main(args, NOW) == 0
     (line,) = capsys.readouterr().out.splitlines()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     token = path.read_text().strip()
     assert parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS) is not None
-    assert main(words, NOW) == 1
+    assert main(args, NOW) == 1
     assert "cannot be created: File exists" in capsys.readouterr().err
     assert path.read_text().strip() == token
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "expected"),
     [
         (["--label", "a"], "--role"),
         (["--role", "viewer"], "--label"),
@@ -84,14 +84,14 @@ def test_a_token_goes_into_a_file_of_its_users_alone_and_overwrites_none(
     ],
 )
 def test_a_line_that_the_file_would_not_take_is_not_made(
-    capsys: pytest.CaptureFixture[str], words: list[str], told: str
+    capsys: pytest.CaptureFixture[str], args: list[str], expected: str
 ):
     with pytest.raises(SystemExit) as ended:
-        main(["new", *words], NOW)
+        main(["new", *args], NOW)
     assert ended.value.code == 2
-    shown = capsys.readouterr()
-    assert told in shown.err
-    assert PREFIX not in shown.out
+    output = capsys.readouterr()
+    assert expected in output.err
+    assert PREFIX not in output.out
 
 
 def test_the_readmes_tokens_are_made_as_it_says(tmp_path: Path):
@@ -137,9 +137,9 @@ def test_a_check_looks_into_the_file_of_tokens_and_repeats_no_secret(
 
     assert checked(f"[tokens]\n{line}\n") == 0
     assert checked(f'[tokens]\n{line}\n"spare" = "{token}"\n') == 2
-    told = capsys.readouterr().err
-    assert "tokens.spare: must be a table" in told
-    assert token not in told
+    output = capsys.readouterr().err
+    assert "tokens.spare: must be a table" in output
+    assert token not in output
 
 
 @pytest.mark.parametrize("days", ["1e9", "inf", "nan", "0", "-1"])

@@ -49,7 +49,9 @@ def interface_breaks(old, new, path=""):
         return data_changes(old, new, path)
     if "anyOf" in new and "anyOf" not in old:
         shared = {key: value for key, value in new.items() if key != "anyOf"}
-        return min((interface_breaks(old, shared | one, path) for one in new["anyOf"]), key=len)
+        return min(
+            (interface_breaks(old, shared | variant, path) for variant in new["anyOf"]), key=len
+        )
     breaks = [
         f"{path}/{key}: new and required"
         for key, value in new.items()

@@ -22,9 +22,9 @@ def import_modules(*packages):
     """Import the packages and every module below them."""
     modules = [importlib.import_module(name) for name in packages]
     return modules + [
-        importlib.import_module(found.name)
+        importlib.import_module(module_info.name)
         for package in modules
-        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+        for module_info in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]
 
 
@@ -51,13 +51,15 @@ def log_facts(node):
 def parameters(function):
     """Map each parameter to its position and whether it is required or accepted by keyword."""
     return {
-        {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, one.name): {
-            **({"position": position} if one.kind <= one.POSITIONAL_OR_KEYWORD else {}),
-            **({"keyword": True} if one.kind != one.POSITIONAL_ONLY else {}),
-            "required": one.default is one.empty
-            and one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD},
+        {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(
+            parameter.kind, parameter.name
+        ): {
+            **({"position": position} if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD else {}),
+            **({"keyword": True} if parameter.kind != parameter.POSITIONAL_ONLY else {}),
+            "required": parameter.default is parameter.empty
+            and parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD},
         }
-        for position, one in enumerate(inspect.signature(function).parameters.values())
+        for position, parameter in enumerate(inspect.signature(function).parameters.values())
     }
 
 
@@ -101,15 +103,15 @@ def click_interface(command):
     """Describe a click command and its subcommands."""
     described = {}
     arguments = [one for one in command.params if one.param_type_name == "argument"]
-    for one in command.params:
-        names = [f"argument {arguments.index(one)}"] if one in arguments else one.opts
-        for name in (*names, *one.secondary_opts):
+    for param in command.params:
+        names = [f"argument {arguments.index(param)}"] if param in arguments else param.opts
+        for name in (*names, *param.secondary_opts):
             described[name] = {
-                "required": one.required,
-                "is_flag": getattr(one, "is_flag", False),
-                "choices": list(getattr(one.type, "choices", ())),
-                **({"envvar": one.envvar} if one.envvar else {}),
-                **({"repeatable": True} if one.multiple or one.nargs < 0 else {}),
+                "required": param.required,
+                "is_flag": getattr(param, "is_flag", False),
+                "choices": list(getattr(param.type, "choices", ())),
+                **({"envvar": param.envvar} if param.envvar else {}),
+                **({"repeatable": True} if param.multiple or param.nargs < 0 else {}),
             }
     children = getattr(command, "commands", {})
     return {

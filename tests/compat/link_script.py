@@ -70,7 +70,7 @@ async def exchange_frames(name):
         channel.close(Kind.END)
         owner.say_goodbye()
 
-    tasks = [asyncio.create_task(one) for one in (owner.run(), caller.run(), serve())]
+    tasks = [asyncio.create_task(work) for work in (owner.run(), caller.run(), serve())]
     await forward(
         caller, "zürich", SCOPE | scope, unread.get, asyncio.Queue().put, first=requests[0]
     )

@@ -34,7 +34,7 @@ def comparable(value):
             case ("default", _) | ("pattern", str()) | ("required", list()):
                 pass
             case "parameters", list():
-                result[key] = {f"{one['in']} {one['name']}": comparable(one) for one in item}
+                result[key] = {f"{item['in']} {item['name']}": comparable(item) for item in item}
             case "prefixItems", list():
                 result[key] = dict(enumerate(comparable(item)))
             case _:
@@ -43,12 +43,12 @@ def comparable(value):
 
 
 def schemas_used_in(recorded, section):
-    pending = [one.get(section) for path in recorded["paths"].values() for one in path.values()]
+    pending = [item.get(section) for path in recorded["paths"].values() for item in path.values()]
     names = set()
     while pending:
-        found = set(re.findall(r"#/components/schemas/(\w+)", json.dumps(pending))) - names
-        pending = [recorded["components"]["schemas"][name] for name in found]
-        names |= found
+        referenced = set(re.findall(r"#/components/schemas/(\w+)", json.dumps(pending))) - names
+        pending = [recorded["components"]["schemas"][name] for name in referenced]
+        names |= referenced
     assert names
     return sorted(names)
 

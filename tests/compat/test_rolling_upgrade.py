@@ -191,5 +191,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
         assert store.refused() == []
         async with Router(nodes.urls, namespace="jobs") as router:
             await router.ready(timeout_s=20)
-            owners = {(one.key, one.executor, one.epoch) for one in router.owners().values()}
+            owners = {
+                (owner.key, owner.executor, owner.epoch) for owner in router.owners().values()
+            }
         assert {(write.shard, write.writer, write.epoch) for write in store.accepted()} == owners

@@ -5,17 +5,17 @@ from coordinator.demo.ownership import Activity, tenures_of
 from shard_coordinator.views import EventView, ShardView
 
 
-def note(kind, at, executor, epoch):
+def activity(kind, at, executor, epoch):
     return Activity(kind, at, executor, "1", "k", epoch, at + 3.0)
 
 
 TENURES = tenures_of(
     [
-        note("start", 0.0, "a", 1),
-        note("stop", 9.0, "a", 1),
-        note("start", 10.0, "b", 2),
-        note("stop", 19.0, "b", 2),
-        note("start", 20.0, "c", 3),
+        activity("start", 0.0, "a", 1),
+        activity("stop", 9.0, "a", 1),
+        activity("start", 10.0, "b", 2),
+        activity("stop", 19.0, "b", 2),
+        activity("start", 20.0, "c", 3),
     ]
 )
 FIRST, LAST = moves_of(TENURES, 0.0, 100.0)

@@ -29,8 +29,8 @@ LOOKUPS = [
 WHY = "it was placed here when executor-1 was lost: its lease expired"
 
 
-def findings(**changes):
-    found = Measurements(
+def build_measurements(**changes):
+    measurements = Measurements(
         before=Balance(spread=0.4, hottest=1.9, mean=1.0, best_possible=0.0),
         after=Balance(spread=0.03, hottest=1.04, mean=1.0, best_possible=0.01, static_hash=0.41),
         balancing_from=1.0,
@@ -46,29 +46,29 @@ def findings(**changes):
         inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=WHY)},
     )
     for name, value in changes.items():
-        setattr(found, name, value)
-    return found
+        setattr(measurements, name, value)
+    return measurements
 
 
-def summary(found=None, notes=NOTES, lookups=LOOKUPS):
-    return summarise(found or findings(), tenures_of(notes), list(lookups), 60.0)
+def summary(measurements=None, notes=NOTES, lookups=LOOKUPS):
+    return summarise(measurements or build_measurements(), tenures_of(notes), list(lookups), 60.0)
 
 
 def test_a_run_in_which_nothing_was_lost_is_good_and_has_every_promised_key():
-    told = summary()
-    assert told.faults == []
-    assert told.ok
-    assert (told.spread_before, told.spread_after, told.best_possible) == (0.4, 0.03, 0.01)
-    assert (told.spread_hash, told.hottest_before, told.hottest_after) == (0.41, 1.9, 1.04)
-    assert (told.lookups, told.lost_lookups, told.overlaps) == (42, 0, 0)
-    assert (told.moves, told.moves_before_drain, told.moves_total) == (0, 0, 1)
-    assert told.moves_after_leader_loss == 0
-    assert (told.moves_explained, told.example_shard, told.example_why) == (1, "k", WHY)
-    assert (told.drains_completed, told.failover_s, told.crash_recovery_s) == (1, 0.2, 3.0)
+    result = summary()
+    assert result.faults == []
+    assert result.ok
+    assert (result.spread_before, result.spread_after, result.best_possible) == (0.4, 0.03, 0.01)
+    assert (result.spread_hash, result.hottest_before, result.hottest_after) == (0.41, 1.9, 1.04)
+    assert (result.lookups, result.lost_lookups, result.overlaps) == (42, 0, 0)
+    assert (result.moves, result.moves_before_drain, result.moves_total) == (0, 0, 1)
+    assert result.moves_after_leader_loss == 0
+    assert (result.moves_explained, result.example_shard, result.example_why) == (1, "k", WHY)
+    assert (result.drains_completed, result.failover_s, result.crash_recovery_s) == (1, 0.2, 3.0)
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({"after": Balance(hottest=1.3, mean=1.0)}, "the fleet was not balanced after balancing"),
         ({"scaled": None}, "the fleet was not balanced after the scale-out"),
@@ -84,16 +84,16 @@ def test_a_run_in_which_nothing_was_lost_is_good_and_has_every_promised_key():
         ({"inspected": {}}, "no explanation of why k moved from executor-1 to executor-2"),
     ],
 )
-def test_what_did_not_come_to_its_end_is_a_fault(changes, said):
-    told = summary(findings(**changes))
-    assert said in told.faults
-    assert not told.ok
+def test_what_did_not_come_to_its_end_is_a_fault(changes, expected):
+    result = summary(build_measurements(**changes))
+    assert expected in result.faults
+    assert not result.ok
 
 
 def test_a_run_that_ended_early_asked_nothing_and_complains_of_nothing_else():
-    told = summary(findings(failover_s=None, inspected_at=None, inspected={}))
-    assert told.faults == ["writes did not resume after the leader was killed"]
-    assert (told.moves_total, told.moves_explained) == (1, 0)
+    result = summary(build_measurements(failover_s=None, inspected_at=None, inspected={}))
+    assert result.faults == ["writes did not resume after the leader was killed"]
+    assert (result.moves_total, result.moves_explained) == (1, 0)
 
 
 def test_a_lost_look_up_an_overlap_or_no_look_up_at_all_is_a_fault():
@@ -107,14 +107,14 @@ def test_a_lost_look_up_an_overlap_or_no_look_up_at_all_is_a_fault():
 
 
 def test_people_see_before_and_after_and_every_fault():
-    told = summary(findings(drains_completed=0))
-    paper = io.StringIO()
-    show(told, Console(file=paper, width=100))
-    assert "0.40" in paper.getvalue()
-    assert "0.03" in paper.getvalue()
-    assert "explained 1 of 1 moves" in paper.getvalue()
-    assert "executor-1 was lost" in " ".join(paper.getvalue().split())
-    assert "FAULT: 0 of 1 drains completed" in paper.getvalue()
+    result = summary(build_measurements(drains_completed=0))
+    stream = io.StringIO()
+    show(result, Console(file=stream, width=100))
+    assert "0.40" in stream.getvalue()
+    assert "0.03" in stream.getvalue()
+    assert "explained 1 of 1 moves" in stream.getvalue()
+    assert "executor-1 was lost" in " ".join(stream.getvalue().split())
+    assert "FAULT: 0 of 1 drains completed" in stream.getvalue()
 
 
 def test_the_picture_shows_every_executor_the_figures_and_what_happened():
@@ -127,11 +127,11 @@ def test_the_picture_shows_every_executor_the_figures_and_what_happened():
     display.balance = Balance(executors=shares, hottest=0.5, mean=0.4, coldest=0.25, spread=0.2)
     display.spreads.extend([0.4, 0.2])
     display.add_event("balancer on")
-    paper = io.StringIO()
-    Console(file=paper, width=100).print(frame(display))
-    seen = paper.getvalue()
+    stream = io.StringIO()
+    Console(file=stream, width=100).print(frame(display))
+    output = stream.getvalue()
     for text in ("executor-1", "50%", "30 shards", "killed", "n1 leader", "balancer on", "0.200"):
-        assert text in seen
+        assert text in output
 
 
 def test_a_time_that_is_too_short_is_refused_before_anything_starts(capsys):

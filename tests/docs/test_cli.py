@@ -39,9 +39,11 @@ def table(heading, rows):
 
 def click_row(command, paths):
     context = click.Context(command)
-    options = [one for one in command.params if isinstance(one, click.Option)]
+    options = [param for param in command.params if isinstance(param, click.Option)]
     assert [option.name for option in options if not option.help] == [], paths[0]
-    required = [f"{one.opts[0]} {one.make_metavar(context)}" for one in options if one.required]
+    required = [
+        f"{option.opts[0]} {option.make_metavar(context)}" for option in options if option.required
+    ]
     usage = [paths[0], *command.collect_usage_pieces(context)[1:], *required]
     aliases = "".join(f" Alias: `{path}`." for path in paths[1:])
     return " ".join(usage), command.help.partition("\n\n")[0] + aliases

@@ -39,7 +39,8 @@ def to_click(parser):
             group.params.append(_option(action))
         elif not action.choices:
             return click.Command(
-                None, params=[_option(one) for one in parser._actions if one.option_strings]
+                None,
+                params=[_option(action) for action in parser._actions if action.option_strings],
             )
         else:
             group.commands |= {name: to_click(sub) for name, sub in action.choices.items()}
@@ -47,7 +48,7 @@ def to_click(parser):
 
 
 PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(node_parser())}
-SUBCOMMANDS = [one._parser() for one in (cert, dev, demo, init)] + [token_parser()]
+SUBCOMMANDS = [parser._parser() for parser in (cert, dev, demo, init)] + [token_parser()]
 for subcommand in SUBCOMMANDS:
     PROGRAMS["shard-coordinator"].add_command(to_click(subcommand), subcommand.prog.split()[1])
 

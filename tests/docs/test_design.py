@@ -29,7 +29,7 @@ def defined() -> set[str]:
         for path in (ROOT / package).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text())):
                 if isinstance(node, ast.ClassDef):
-                    names |= {node.name, *(f"{node.name}.{one}" for one in members(node))}
+                    names |= {node.name, *(f"{node.name}.{member}" for member in members(node))}
                 elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     names.add(node.name)
                 elif isinstance(node, ast.Name | ast.Attribute):
@@ -42,20 +42,20 @@ def defined() -> set[str]:
 def targets(node: ast.Assign | ast.AnnAssign) -> set[str]:
     listed = node.targets if isinstance(node, ast.Assign) else [node.target]
     return {
-        one.id if isinstance(one, ast.Name) else one.attr
-        for one in listed
-        if isinstance(one, ast.Name | ast.Attribute)
+        target.id if isinstance(target, ast.Name) else target.attr
+        for target in listed
+        if isinstance(target, ast.Name | ast.Attribute)
     }
 
 
 def members(node: ast.ClassDef) -> set[str]:
-    found: set[str] = set()
-    for one in ast.walk(node):
-        if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef):
-            found.add(one.name)
-        elif isinstance(one, ast.Assign | ast.AnnAssign):
-            found |= targets(one)
-    return found
+    pids: set[str] = set()
+    for command in ast.walk(node):
+        if isinstance(command, ast.FunctionDef | ast.AsyncFunctionDef):
+            pids.add(command.name)
+        elif isinstance(command, ast.Assign | ast.AnnAssign):
+            pids |= targets(command)
+    return pids
 
 
 @pytest.mark.parametrize("page", PAGES, ids=relative)

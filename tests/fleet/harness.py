@@ -83,13 +83,17 @@ class Fleet:
 
     @property
     def working(self) -> list[Process]:
-        return [one for one in self._processes if one.is_working]
+        return [process for process in self._processes if process.is_working]
 
     @property
     def serving(self) -> list[Process]:
         """The processes that should share the load."""
         failing = self.workload.failing_executors
-        return [one for one in self.working if not one.is_retiring and one.name not in failing]
+        return [
+            process
+            for process in self.working
+            if not process.is_retiring and process.name not in failing
+        ]
 
     # Actions
 
@@ -178,9 +182,9 @@ class Fleet:
         """Run this until the scenario ends. An error in it fails the run."""
         self._tasks.append(asyncio.create_task(work))
 
-    def event(self, what: str) -> None:
+    def event(self, description: str) -> None:
         """Deadlines count from the last event, figures from the first."""
-        self._log(f"== {what}")
+        self._log(f"== {description}")
         self._event_at, self._level_since = self.cluster.now(), None
         if not self.first_event.is_set():
             self.first_event.set()
@@ -195,8 +199,8 @@ class Fleet:
             self._log(f"UNMET {otherwise}")
             self._unmet.append(otherwise)
 
-    def at_most(self, limit: float, value: float, what: str) -> None:
-        self.require(value <= limit + _ROUNDING, f"{what}: {value:.4g}, allowed {limit:g}")
+    def at_most(self, limit: float, value: float, description: str) -> None:
+        self.require(value <= limit + _ROUNDING, f"{description}: {value:.4g}, allowed {limit:g}")
 
     async def wait(self, seconds: float) -> None:
         """Until this long after the last event."""
@@ -239,7 +243,7 @@ class Fleet:
                 process.kill()
             for task in self._tasks:
                 task.cancel()
-            tasks = [*self._tasks, *(one.task for one in self._processes)]
+            tasks = [*self._tasks, *(process.task for process in self._processes)]
             for outcome in await asyncio.gather(*tasks, return_exceptions=True):
                 if isinstance(outcome, Exception):
                     raise outcome
@@ -273,7 +277,7 @@ class Fleet:
 
     def _sample(self) -> None:
         now, demand, serving = self.cluster.now(), self.workload.demand.values(), self.serving
-        loads = {one: one.load for one in self.working}
+        loads = {process: process.load for process in self.working}
         hottest = max(loads.values(), default=0.0)
         self.peak_load = max(self.peak_load, hottest)
         self._ratio = hottest and hottest / best_possible(demand, max(1, len(serving)))
@@ -286,11 +290,16 @@ class Fleet:
             self._sampled[process] = (process.starts, load)
             if process.starts > starts and load > before:
                 # An executor that joined after these shards were assigned could not take them.
-                known = sum(one.joined_at <= now - HANDOFF_S for one in serving) or len(loads)
+                known = sum(process.joined_at <= now - HANDOFF_S for process in serving) or len(
+                    loads
+                )
                 share = load / best_possible(demand, known)
                 self.peak_shares[process.name] = max(share, self.peak_shares.get(process.name, 0))
         if self._trace is not None:
-            cells = (f"{one.name}={load:.0%}/{len(one.running)}" for one, load in loads.items())
+            cells = (
+                f"{process.name}={load:.0%}/{len(process.running)}"
+                for process, load in loads.items()
+            )
             line = f"x{self._ratio:.2f} down={self._down()} {' '.join(cells)}"
             if line != self._traced:
                 self._traced = line

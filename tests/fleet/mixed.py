@@ -43,7 +43,7 @@ async def _scale_out(fleet: Fleet) -> None:
 async def _loss(fleet: Fleet) -> None:
     rng, serving = fleet.rng, fleet.serving
     lost = rng.sample(serving, rng.choice((1, rng.randint(1, len(serving)))))
-    fleet.event(f"killed: {' '.join(one.name for one in lost)}")
+    fleet.event(f"killed: {' '.join(process.name for process in lost)}")
     for process in lost:
         process.kill()
     needed = max(2, math.ceil(sum(fleet.workload.demand.values()) / USED_MAX))

@@ -28,7 +28,7 @@ async def no_loads(fleet: Fleet) -> None:
     fleet.workload.reporting = "none"
     await _one_starts_early(fleet, SHARDS_PER_EXECUTOR)
     await fleet.level_within(120, stays_s=1)
-    fewest = min(len(one.running) for one in fleet.serving)
+    fewest = min(len(process.running) for process in fleet.serving)
     fleet.require(fewest * LEVEL >= SHARDS_PER_EXECUTOR, f"an executor has only {fewest} shards")
 
 
@@ -58,7 +58,7 @@ async def mostly_idle(fleet: Fleet) -> None:
     fleet.event("scale-out")
     fleet.join(size - size // 2)
     await fleet.level_within(120, stays_s=0)
-    counts = [len(one.running) for one in fleet.serving]
+    counts = [len(process.running) for process in fleet.serving]
     fleet.at_most(0.2 * SHARDS_PER_EXECUTOR, max(counts) - min(counts), "difference in shards")
 
 
@@ -108,7 +108,7 @@ async def hot_shard(fleet: Fleet) -> None:
     fleet.event(f"{key} goes to 0.7")
     fleet.workload.demand[key] = 0.7
     await fleet.wait(180)
-    fleet.at_most(1, max(one.load for one in fleet.working), "highest load after 180 s")
+    fleet.at_most(1, max(process.load for process in fleet.working), "highest load after 180 s")
     await fleet.level_within(300)
 
 
@@ -277,7 +277,7 @@ async def slow_drain(fleet: Fleet) -> None:
     """One of 4 executors is drained of about 251 shards whose starts take 20 s."""
     size = fleet.case.size or 4
     await fleet.warm_up(size, shards=251 * size)
-    process = max(fleet.serving, key=lambda one: len(one.running))
+    process = max(fleet.serving, key=lambda process: len(process.running))
     fleet.workload.start_s = 20.0
     fleet.event(f"{process.name} is drained of {len(process.running)} shards")
     await fleet.drain(process)
@@ -292,9 +292,11 @@ async def undeclared_capacity(fleet: Fleet, unit: float = 40.0) -> None:
     workload.reporting, workload.unit, workload.declares_capacity = "add_load", unit, False
     await fleet.warm_up(fleet.case.size or 8)
     views = await fleet.operator.executors(NAMESPACE)
-    shown = sum(view.utilisation is not None for view in views)
-    shown += sum(one.has_capacity for one in (await fleet.operator.balance(NAMESPACE)).executors)
-    fleet.at_most(0, shown, "utilisations shown")
+    reported = sum(view.utilisation is not None for view in views)
+    reported += sum(
+        executor.has_capacity for executor in (await fleet.operator.balance(NAMESPACE)).executors
+    )
+    fleet.at_most(0, reported, "utilisations shown")
     process = fleet.rng.choice(fleet.serving)
     fleet.event(f"{process.name} is drained")
     await fleet.drain(process)

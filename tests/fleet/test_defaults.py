@@ -33,8 +33,8 @@ def check(scenario, case):
 @pytest.mark.parametrize(
     "scenario",
     [
-        pytest.param(one, marks=[pytest.mark.long] if one.__name__ in COSTLY else [])
-        for one in (*RECOVERY, *STABILITY)
+        pytest.param(scenario, marks=[pytest.mark.long] if scenario.__name__ in COSTLY else [])
+        for scenario in (*RECOVERY, *STABILITY)
     ],
 )
 def test_a_small_fleet_meets_the_requirements(scenario):

@@ -15,8 +15,10 @@ from tests.fleet.process import NAMESPACE, STOP_S
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=6), st.integers(1, 3))
 def test_no_placement_beats_the_best_possible(loads, executors):
-    def hottest(places):
-        return max(sum(itertools.compress(loads, (one == at for one in places))) for at in places)
+    def hottest(placement):
+        return max(
+            sum(itertools.compress(loads, (where == at for where in placement))) for at in placement
+        )
 
     optimum = min(map(hottest, itertools.product(range(executors), repeat=len(loads))))
     assert max(*loads, sum(loads) / executors) <= best_possible(loads, executors) <= optimum

@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
 def running(log):
     lines = [line.split() for line in log.read_text().split("\n")[:-1]]
-    last = {key: what for _, what, key in lines if what in {"start", "stop"}}
-    return [int(key) for key, what in last.items() if what == "start"]
+    last = {key: event for _, event, key in lines if event in {"start", "stop"}}
+    return [int(key) for key, event in last.items() if event == "start"]
 
 
 @pytest.mark.parametrize("seed", [0, 1])

@@ -30,7 +30,7 @@ def fuzz(target: str, arguments: list[str]) -> None:
     atheris.Fuzz()
 
 
-def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, object]:
+def run(target: str, seeds: list[bytes], seconds: int, artifacts: Path) -> dict[str, object]:
     """Fuzz one target in a subprocess for the given time."""
     with tempfile.TemporaryDirectory() as corpus:
         for number, seed in enumerate(seeds):
@@ -40,7 +40,7 @@ def run(target: str, seeds: list[bytes], seconds: int, kept: Path) -> dict[str, 
                 *(sys.executable, "-m", "tests.fuzz", "--target", target, "--"),
                 *(f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES_MAX}"),
                 *(f"-rss_limit_mb={MEMORY_MB_MAX}", f"-timeout={INPUT_S_MAX}"),
-                *("-print_final_stats=1", "-verbosity=1", f"-artifact_prefix={kept}/"),
+                *("-print_final_stats=1", "-verbosity=1", f"-artifact_prefix={artifacts}/"),
                 corpus,
             ],
             capture_output=True,

@@ -37,7 +37,7 @@ BY_TYPE: Final[dict[type, Any]] = {tuple: (), int: 7, bool: True, bytes: b"x", s
 
 def valid_messages() -> list[dict[str, Any]]:
     """Return each message kind with only its required fields and with all fields."""
-    made = []
+    messages = []
     for kind, required in REQUIRED_FIELDS.items():
         least: dict[str, Any] = {"type": kind}
         for field, kinds in required.items():
@@ -45,8 +45,8 @@ def valid_messages() -> list[dict[str, Any]]:
         most = {**least, "stamp": 3}
         for field, kinds in OPTIONAL_FIELDS.get(kind, {}).items():
             most[field] = SPECIAL.get(field, BY_TYPE.get(kinds[0]))
-        made += [least, most]
-    return made
+        messages += [least, most]
+    return messages
 
 
 def framed(body: bytes) -> bytes:

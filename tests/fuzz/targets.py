@@ -84,8 +84,8 @@ class Owner:
     def hello_to(self, _peer: str) -> Hello:
         return HELLO
 
-    def on_rejected(self, _peer: str, refusal: Rejection) -> None:
-        self.events.append(refusal.reason)
+    def on_rejected(self, _peer: str, rejection: Rejection) -> None:
+        self.events.append(rejection.reason)
 
     def add_unidentified(self, _link: Link) -> None:
         pass

@@ -85,7 +85,7 @@ def faults_in(folder: Path, names: list[str]) -> list[str]:
 
 async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Run rounds until enough cases are sent, and return the summary."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     counts: Counter[str] = Counter()
     unexpected: list[dict[str, Any]] = []
     async with Processes(folder) as processes:
@@ -107,9 +107,9 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
                 ]
             )
             seed += len(nodes.names)
-            for each in reports:
-                counts.update(each["counts"])
-                unexpected += each["unexpected"]
+            for report in reports:
+                counts.update(report["counts"])
+                unexpected += report["unexpected"]
             progress(f"{counts['cases']} cases, {len(unexpected)} findings")
             await nodes.ready(nodes.names)
         await nodes.first_write("after-all")
@@ -118,7 +118,9 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
     return {
         "cases": counts["cases"],
         "seeds": [arguments.seed, seed - 1],
-        "undocumented_5xx": sum(1 for each in unexpected if each["code"] in {"ST101", "network"}),
+        "undocumented_5xx": sum(
+            1 for failure in unexpected if failure["code"] in {"ST101", "network"}
+        ),
         "disagreements": len(unexpected),
         "beyond_any_schema": counts["beyond_any_schema"],
         "statuses": {
@@ -128,7 +130,7 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
         },
         "log_faults": faults_in(folder, nodes.names)[:SHOWN_MAX],
         "replicas_agree": is_agreed,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "findings": unexpected[:SHOWN_MAX],
     }
 

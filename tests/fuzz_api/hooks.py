@@ -89,7 +89,7 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
         counts["too_many_failures"] += 1  # repeated bad tokens are throttled before authentication
         return False
     is_refused = failure.code == REFUSED_THOUGH_VALID and response.status_code in {412, 422}
-    if is_refused and any(re.search(each, detail) for each in BEYOND):
+    if is_refused and any(re.search(pattern, detail) for pattern in BEYOND):
         counts["beyond_any_schema"] += 1
         return False
     unexpected.append(

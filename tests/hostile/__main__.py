@@ -47,20 +47,20 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
     parser.add_argument("--json", action="store_true", help="print the summary as JSON")
     arguments = parser.parse_args()
-    began = time.monotonic()
+    started_at = time.monotonic()
     failed = ""
     with World() as world:
-        Machine.world, Machine.played = world, _progress
+        Machine.world, Machine.on_progress = world, _progress
         try:
             play(arguments.sequences, arguments.seed)
         except AssertionError as fault:
             failed = "\n".join([str(fault), *getattr(fault, "__notes__", ())])
     summary = {
-        "sequences": Machine.ran.pop("sequences", 0),
-        "requests": Machine.ran.pop("requests", 0),
-        "answers": dict(Machine.ran.most_common()),
+        "sequences": Machine.counts.pop("sequences", 0),
+        "requests": Machine.counts.pop("requests", 0),
+        "answers": dict(Machine.counts.most_common()),
         "seed": arguments.seed,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "failed": failed,
     }
     if not arguments.json and failed:

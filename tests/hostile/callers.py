@@ -16,7 +16,7 @@ GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 PATIENCE_S = 20.0
 
 
-class Caller:
+class RawClient:
     """A TCP connection from a loopback address."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -69,9 +69,9 @@ class Caller:
 
 
 @contextlib.asynccontextmanager
-async def crowd() -> AsyncIterator[list[Caller]]:
+async def raw_clients() -> AsyncIterator[list[RawClient]]:
     """Yield a list of clients and close them on exit."""
-    callers: list[Caller] = []
+    callers: list[RawClient] = []
     try:
         yield callers
     finally:
@@ -80,14 +80,14 @@ async def crowd() -> AsyncIterator[list[Caller]]:
 
 
 @contextlib.asynccontextmanager
-async def listening(answer: Any = None, **limits: Any) -> AsyncIterator[tuple[Listener, int]]:
+async def listening(handler: Any = None, **limits: Any) -> AsyncIterator[tuple[Listener, int]]:
     """Run a listener with these limits that responds with `answer` or an empty 200."""
 
     async def empty(_: web.Request) -> web.StreamResponse:
         return web.Response()
 
     app = web.Application()
-    app.router.add_route("*", "/{any:.*}", answer or empty)
+    app.router.add_route("*", "/{any:.*}", handler or empty)
     (port,) = free_ports(1)
     listener = Listener(app, LimitSettings(**limits))
     await listener.start("127.0.0.1", port)

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from coordinator.core.model.types import EPOCH_MAX
 from tests.api.nodes import ApiResponse
-from tests.hostile.model import Life, Model, Table
+from tests.hostile.model import ExecutorProcess, Model, Table
 from tests.hostile.world import NODES, World
 
 SETTLED_S = 30.0
@@ -81,14 +81,14 @@ class Machine(RuleBasedStateMachine):
     """One namespace, from creation to deletion."""
 
     world: ClassVar[World]
-    ran: ClassVar[Counter[str]] = Counter()
-    played: ClassVar[Callable[[int], None]] = staticmethod(lambda _: None)
+    counts: ClassVar[Counter[str]] = Counter()
+    on_progress: ClassVar[Callable[[int], None]] = staticmethod(lambda _: None)
     """Called with the number of completed sequences."""
 
     def __init__(self) -> None:
         super().__init__()
         self.model = Model()
-        self.lives = 0
+        self.incarnations = 0
         self.path = ""
         self.read = Table()
 
@@ -102,37 +102,39 @@ class Machine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if self.path:
             self.world.forget(self.path)
-        self.ran["sequences"] += 1
-        type(self).played(self.ran["sequences"])
+        self.counts["sequences"] += 1
+        type(self).on_progress(self.counts["sequences"])
 
     # Requests.
 
     def request(
         self, node: int, method: str, at: str, body: Any = None, **more: Any
     ) -> ApiResponse:
-        answer = self.world.request(node, method, self.path + at, body, **more)
-        self.ran["requests"] += 1
-        self.ran[answer.reason or str(answer.status)] += 1
-        return answer
+        response = self.world.request(node, method, self.path + at, body, **more)
+        self.counts["requests"] += 1
+        self.counts[response.reason or str(response.status)] += 1
+        return response
 
     def table(self, node: int = 0) -> Table:
-        answer = self.request(node, "GET", "/routing?consistency=linearizable")
-        assert answer.status == 200, answer.raw
-        return Table().after(answer.body)
+        response = self.request(node, "GET", "/routing?consistency=linearizable")
+        assert response.status == 200, response.raw
+        return Table().updated_by(response.body)
 
-    def until(self, holds: Callable[[], bool], what: str) -> None:
+    def until(self, holds: Callable[[], bool], description: str) -> None:
         """Wait for the leader's background work: milliseconds, or longer on a busy machine."""
         ends_at = time.monotonic() + SETTLED_S
         while not holds():
-            assert time.monotonic() < ends_at, what
+            assert time.monotonic() < ends_at, description
             time.sleep(0.002)
 
-    def heartbeat(self, node: int, name: str, life: Life, **fields: Any) -> ApiResponse:
+    def heartbeat(
+        self, node: int, name: str, process: ExecutorProcess, **fields: Any
+    ) -> ApiResponse:
         body = {
-            "incarnation": life.incarnation,
-            "sequence": life.sequence,
+            "incarnation": process.incarnation,
+            "sequence": process.sequence,
             "host": f"h-{name[:2]}",
-            "shards": {key: {"epoch": epoch} for key, epoch in life.held.items()},
+            "shards": {key: {"epoch": epoch} for key, epoch in process.held.items()},
             **fields,
         }
         return self.request(node, "POST", f"/executors/{name}/heartbeat", body)
@@ -147,47 +149,47 @@ class Machine(RuleBasedStateMachine):
     def start(self, node: int, name: str) -> None:
         """Start an executor. Any previous process of that name is dead."""
         before = self.model.alive.get(name)
-        self.lives += 1
-        life = Life(f"i-{self.lives}")
+        self.incarnations += 1
+        process = ExecutorProcess(f"i-{self.incarnations}")
         proof = {} if before is None else {"predecessor_dead": before.incarnation}
-        answer = self.heartbeat(node, name, life, joining=True, **proof)
-        assert answer.status == 200, answer.raw
+        response = self.heartbeat(node, name, process, joining=True, **proof)
+        assert response.status == 200, response.raw
         if before is not None:
             self.model.end(name, "superseded")
-        life.term = answer.body["term"]
-        self.model.alive[name] = life
-        self.check_standing(name, answer)
+        process.term = response.body["term"]
+        self.model.alive[name] = process
+        self.check_status(name, response)
 
     @rule(node=nodes, name=names)
     def go_on(self, node: int, name: str) -> None:
-        life = self.model.alive.get(name)
-        if life is None:
+        process = self.model.alive.get(name)
+        if process is None:
             return
-        life.sequence += 1
-        answer = self.heartbeat(node, name, life)
-        assert answer.status == 200, answer.raw
-        life.term = answer.body["term"]
-        self.check_standing(name, answer)
+        process.sequence += 1
+        response = self.heartbeat(node, name, process)
+        assert response.status == 200, response.raw
+        process.term = response.body["term"]
+        self.check_status(name, response)
 
-    def check_standing(self, name: str, answer: ApiResponse) -> None:
-        status = answer.body["status"]
+    def check_status(self, name: str, response: ApiResponse) -> None:
+        status = response.body["status"]
         if name in self.model.drained:
             assert status in {"draining", "drained"}
         else:
             assert status == ("cordoned" if name in self.model.cordoned else "active")
-        assert answer.body["not_renewed"] == []
+        assert response.body["not_renewed"] == []
 
     @rule(node=nodes, name=names)
-    def obey(self, node: int, name: str) -> None:
+    def follow_assignments(self, node: int, name: str) -> None:
         """Start and stop shards as assigned, and report it."""
-        life = self.model.alive.get(name)
-        if life is None:
+        process = self.model.alive.get(name)
+        if process is None:
             return
-        lines = self.assignments(node, name, life)
+        lines = self.assignments(node, name, process)
         stopped = [line for line in lines if line["state"] == "release"]
-        life.held = {line["key"]: line["epoch"] for line in lines if line["state"] == "run"}
-        answer = self.acknowledge(node, name, life, released=stopped)
-        assert answer.status == 200, answer.raw
+        process.held = {line["key"]: line["epoch"] for line in lines if line["state"] == "run"}
+        response = self.acknowledge(node, name, process, released=stopped)
+        assert response.status == 200, response.raw
         for line in stopped:
             if line["key"] in self.model.retired:
                 assert self.is_gone(line["key"]), "a retired shard stays after its stop"
@@ -195,86 +197,92 @@ class Machine(RuleBasedStateMachine):
     def is_gone(self, key: str) -> bool:
         return self.request(0, "GET", f"{self.at(key)}?consistency=linearizable").status == 404
 
-    def assignments(self, node: int, name: str, life: Life) -> list[dict[str, Any]]:
-        answer = self.request(
+    def assignments(self, node: int, name: str, process: ExecutorProcess) -> list[dict[str, Any]]:
+        response = self.request(
             node,
             "GET",
-            f"/executors/{name}/assignments?incarnation={life.incarnation}&consistency=linearizable",
+            f"/executors/{name}/assignments?incarnation={process.incarnation}&consistency=linearizable",
         )
-        assert answer.status == 200, answer.raw
-        lines: list[dict[str, Any]] = answer.body["assignments"]
+        assert response.status == 200, response.raw
+        lines: list[dict[str, Any]] = response.body["assignments"]
         return lines
 
-    def acknowledge(self, node: int, name: str, life: Life, **told: Any) -> ApiResponse:
+    def acknowledge(
+        self, node: int, name: str, process: ExecutorProcess, **fields: Any
+    ) -> ApiResponse:
         claims = {
             kind: [{"key": line["key"], "epoch": line["epoch"]} for line in lines]
-            for kind, lines in told.items()
+            for kind, lines in fields.items()
         }
-        body = {"incarnation": life.incarnation, **claims}
+        body = {"incarnation": process.incarnation, **claims}
         return self.request(node, "POST", f"/executors/{name}/acks", body)
 
     @rule(node=nodes, name=names)
     def leave(self, node: int, name: str) -> None:
-        life = self.model.alive.get(name)
-        incarnation = "nobody" if life is None else life.incarnation
-        answer = self.request(node, "DELETE", f"/executors/{name}?incarnation={incarnation}")
-        if life is None:
-            assert answer.status in {404, 409}
+        process = self.model.alive.get(name)
+        incarnation = "nobody" if process is None else process.incarnation
+        response = self.request(node, "DELETE", f"/executors/{name}?incarnation={incarnation}")
+        if process is None:
+            assert response.status in {404, 409}
             return
-        assert answer.status == 204, answer.raw
+        assert response.status == 204, response.raw
         self.model.end(name, "left")
 
     # Forged requests.
 
     @rule(node=nodes, name=names)
     def replay_an_old_heartbeat(self, node: int, name: str) -> None:
-        life = self.model.alive.get(name)
-        if life is None or life.sequence < 2:
+        process = self.model.alive.get(name)
+        if process is None or process.sequence < 2:
             return
-        answer = self.heartbeat(node, name, Life(life.incarnation, life.sequence - 1))
-        if answer.status == 200:  # a new leader has seen no sequence number yet
-            assert answer.body["term"] != life.term
-            life.term = answer.body["term"]
+        response = self.heartbeat(
+            node, name, ExecutorProcess(process.incarnation, process.sequence - 1)
+        )
+        if response.status == 200:  # a new leader has seen no sequence number yet
+            assert response.body["term"] != process.term
+            process.term = response.body["term"]
         else:
-            assert answer.reason == "stale_sequence"
+            assert response.reason == "stale_sequence"
 
-    @rule(node=nodes, which=st.integers(0, 20), says=st.sampled_from(["beat", "ack", "look", "go"]))
-    def speak_after_the_end(self, node: int, which: int, says: str) -> None:
+    @rule(
+        node=nodes, which=st.integers(0, 20), action=st.sampled_from(["beat", "ack", "look", "go"])
+    )
+    def speak_after_the_end(self, node: int, which: int, action: str) -> None:
         """Any request from a closed incarnation is told that it is closed."""
-        if not self.model.over:
+        if not self.model.closed:
             return
-        ended = sorted(self.model.over)
+        ended = sorted(self.model.closed)
         name, incarnation = ended[which % len(ended)]
-        life = Life(incarnation, sequence=9)
-        match says:
+        process = ExecutorProcess(incarnation, sequence=9)
+        match action:
             case "beat":
-                answer = self.heartbeat(node, name, life, joining=bool(which % 2))
+                response = self.heartbeat(node, name, process, joining=bool(which % 2))
             case "ack":
-                answer = self.acknowledge(node, name, life)
+                response = self.acknowledge(node, name, process)
             case "look":
                 at = f"/executors/{name}/assignments?incarnation={incarnation}"
-                answer = self.request(node, "GET", f"{at}&consistency=linearizable")
+                response = self.request(node, "GET", f"{at}&consistency=linearizable")
             case _:
-                if self.model.over[name, incarnation] == "left":
+                if self.model.closed[name, incarnation] == "left":
                     return  # repeating this request is idempotent
-                answer = self.request(
+                response = self.request(
                     node, "DELETE", f"/executors/{name}?incarnation={incarnation}"
                 )
-                assert answer.reason in {"incarnation_closed", "executor_not_found"}
+                assert response.reason in {"incarnation_closed", "executor_not_found"}
                 return
-        assert (answer.status, answer.reason) == (409, "incarnation_closed"), answer.raw
-        assert answer.body["cause"] == self.model.over[name, incarnation]
+        assert (response.status, response.reason) == (409, "incarnation_closed"), response.raw
+        assert response.body["cause"] == self.model.closed[name, incarnation]
 
     @rule(node=nodes, name=names, key=keys, epoch=epochs)
     def claim_what_was_never_given(self, node: int, name: str, key: str, epoch: int) -> None:
-        life = self.model.alive.get(name)
-        if life is None or life.held.get(key) == epoch:
+        process = self.model.alive.get(name)
+        if process is None or process.held.get(key) == epoch:
             return
         before = self.table()
-        life.sequence += 1
+        process.sequence += 1
         lie = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
-        answer = self.heartbeat(node, name, life, **lie)
-        assert answer.status in {200, 422}, answer.raw
+        response = self.heartbeat(node, name, process, **lie)
+        assert response.status in {200, 422}, response.raw
         self.owned_alike(before, self.table())
 
     @rule(
@@ -287,25 +295,25 @@ class Machine(RuleBasedStateMachine):
     def acknowledge_what_was_never_held(
         self, node: int, name: str, key: str, epoch: int, kind: str
     ) -> None:
-        life = self.model.alive.get(name)
+        process = self.model.alive.get(name)
         before = self.table()
-        if life is None or before.owners.get(key, ("", -1))[1] == epoch:
+        if process is None or before.owners.get(key, ("", -1))[1] == epoch:
             return
-        answer = self.acknowledge(node, name, life, **{kind: [{"key": key, "epoch": epoch}]})
-        assert answer.status == 200, answer.raw
+        response = self.acknowledge(node, name, process, **{kind: [{"key": key, "epoch": epoch}]})
+        assert response.status == 200, response.raw
         self.owned_alike(before, self.table())
 
     @rule(node=nodes, name=names, key=keys)
     def acknowledge_for_another(self, node: int, name: str, key: str) -> None:
         """Acknowledge with the correct epoch, but from an executor that is not the owner."""
-        life = self.model.alive.get(name)
+        process = self.model.alive.get(name)
         before = self.table()
         owner, epoch = before.owners.get(key, (name, 0))
-        if life is None or owner == name:
+        if process is None or owner == name:
             return
         line = {"key": key, "epoch": epoch}
-        answer = self.acknowledge(node, name, life, released=[line], prepared=[line])
-        assert answer.status == 200, answer.raw
+        response = self.acknowledge(node, name, process, released=[line], prepared=[line])
+        assert response.status == 200, response.raw
         self.owned_alike(before, self.table())
 
     def owned_alike(self, before: Table, after: Table) -> None:
@@ -322,8 +330,8 @@ class Machine(RuleBasedStateMachine):
     def send_junk(self, node: int, to: tuple[str, str], data: bytes, media: str) -> None:
         """Junk is rejected without a server error. `ApiClient` checks the response's schema."""
         method, at = to
-        answer = self.request(node, method, at, data=data, headers={"Content-Type": media})
-        assert 400 <= answer.status < 500, (method, at, data, answer.raw)
+        response = self.request(node, method, at, data=data, headers={"Content-Type": media})
+        assert 400 <= response.status < 500, (method, at, data, response.raw)
 
     # Operators.
 
@@ -332,28 +340,28 @@ class Machine(RuleBasedStateMachine):
         if self.model.retired & set(some):
             return  # the shard exists until its owner has stopped it
         fresh = set(some) - self.model.keys
-        answer = self.request(node, "POST", "/shards", {"keys": some})
-        assert answer.status == (201 if fresh else 200), answer.raw
-        assert answer.body["created"] == len(fresh)
-        assert answer.body["existing"] == len(set(some)) - len(fresh)
+        response = self.request(node, "POST", "/shards", {"keys": some})
+        assert response.status == (201 if fresh else 200), response.raw
+        assert response.body["created"] == len(fresh)
+        assert response.body["existing"] == len(set(some)) - len(fresh)
         self.model.keys |= fresh
 
     @rule(node=nodes, name=names, verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]))
     def order_executor(self, node: int, name: str, verb: str) -> None:
-        answer = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
+        response = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
         is_known = name in self.model.alive
         standing = self.model.cordoned if "cordon" in verb else self.model.drained
         if not is_known:
             if verb in {"cordon", "drain"} and name not in standing:
-                assert answer.reason == "executor_not_found", answer.raw
+                assert response.reason == "executor_not_found", response.raw
                 return
-            assert answer.status in {200, 202, 404}, answer.raw
-        elif answer.reason == "would_overload":
+            assert response.status in {200, 202, 404}, response.raw
+        elif response.reason == "would_overload":
             assert verb == "drain"
             assert not self.model.open - {name}, "others may be given its shards"
             return
         else:
-            assert answer.status in {200, 202}, answer.raw
+            assert response.status in {200, 202}, response.raw
         if verb in {"cordon", "drain"}:
             standing.add(name)
         else:
@@ -361,14 +369,14 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
     def order_shard(self, node: int, key: str, verb: str) -> None:
-        answer = self.request(node, "POST", f"{self.at(key)}/{verb}", {})
+        response = self.request(node, "POST", f"{self.at(key)}/{verb}", {})
         if key not in self.model.keys:
-            assert answer.reason == "shard_not_found", answer.raw
+            assert response.reason == "shard_not_found", response.raw
             return
         if key in self.model.retired:
-            assert answer.status in {200, 202, 409}, answer.raw
+            assert response.status in {200, 202, 409}, response.raw
             return
-        assert answer.status in {200, 202}, answer.raw
+        assert response.status in {200, 202}, response.raw
         match verb:
             case "drain":
                 self.model.parked.add(key)
@@ -379,40 +387,40 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, name=names)
     def pin(self, node: int, key: str, name: str) -> None:
-        answer = self.request(node, "POST", f"{self.at(key)}/pin", {"executor": name})
+        response = self.request(node, "POST", f"{self.at(key)}/pin", {"executor": name})
         if key not in self.model.keys:
-            assert answer.reason == "shard_not_found", answer.raw
+            assert response.reason == "shard_not_found", response.raw
         elif name not in self.model.alive:
-            assert answer.reason == "executor_not_found", answer.raw
+            assert response.reason == "executor_not_found", response.raw
         else:
-            assert answer.status in {200, 202}, answer.raw
+            assert response.status in {200, 202}, response.raw
             self.model.pins[key] = name
 
     @rule(node=nodes, key=keys, name=names)
     def move(self, node: int, key: str, name: str) -> None:
-        answer = self.request(node, "POST", f"{self.at(key)}/move", {"to": name})
+        response = self.request(node, "POST", f"{self.at(key)}/move", {"to": name})
         if key not in self.model.keys:
-            assert answer.reason == "shard_not_found", answer.raw
+            assert response.reason == "shard_not_found", response.raw
         elif key in self.model.parked | self.model.retired:
-            assert answer.reason == "shard_parked", answer.raw
+            assert response.reason == "shard_parked", response.raw
         elif name not in self.model.alive:
-            assert answer.reason == "executor_not_found", answer.raw
+            assert response.reason == "executor_not_found", response.raw
         elif name in self.model.open and self.model.pins.get(key, name) == name:
-            assert answer.status in {200, 202} or answer.reason == "conflict", answer.raw
+            assert response.status in {200, 202} or response.reason == "conflict", response.raw
         else:
             owner = self.table().owners.get(key, ("", 0))[0]
-            assert answer.reason == "conflict" or owner == name, answer.raw
+            assert response.reason == "conflict" or owner == name, response.raw
 
     @rule(node=nodes, key=keys)
     def retire(self, node: int, key: str) -> None:
-        answer = self.request(node, "DELETE", self.at(key))
+        response = self.request(node, "DELETE", self.at(key))
         if key not in self.model.keys:
-            assert answer.reason == "shard_not_found", answer.raw
+            assert response.reason == "shard_not_found", response.raw
             return
-        assert answer.status in {202, 204}, answer.raw
+        assert response.status in {202, 204}, response.raw
         self.model.parked.discard(key)
         self.model.pins.pop(key, None)
-        if answer.status == 204:
+        if response.status == 204:
             self.model.keys.discard(key)
             self.model.retired.discard(key)
         else:
@@ -420,12 +428,12 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, name=names)
     def evict(self, node: int, name: str) -> None:
-        answer = self.request(node, "POST", f"/executors/{name}/evict", {"force": True})
+        response = self.request(node, "POST", f"/executors/{name}/evict", {"force": True})
         if name not in self.model.alive:
-            assert answer.reason == "executor_not_found", answer.raw
+            assert response.reason == "executor_not_found", response.raw
             return
-        assert answer.status == 200, answer.raw
-        assert answer.body["evicted"]
+        assert response.status == 200, response.raw
+        assert response.body["evicted"]
         self.model.end(name, "evicted")
 
     @rule(node=nodes, other=nodes, key=keys, number=st.integers(0, 3))
@@ -453,8 +461,8 @@ class Machine(RuleBasedStateMachine):
             ("/shards", {"keys": [key]}),
             (f"{self.at(key)}/move", {"to": name}),
         )[which]
-        answer = self.request(node, "POST", f"{at}?dry_run=true", body)
-        assert answer.status == 200 or 400 <= answer.status < 500, answer.raw
+        response = self.request(node, "POST", f"{at}?dry_run=true", body)
+        assert response.status == 200 or 400 <= response.status < 500, response.raw
 
     # Routers.
 
@@ -465,30 +473,30 @@ class Machine(RuleBasedStateMachine):
             return  # the lookup would wait two seconds for an owner
         if self.model.pins.get(key) not in {None, *self.model.open}:
             return  # the lookup would wait here too
-        answer = self.request(node, "GET", at)
+        response = self.request(node, "GET", at)
         if key not in self.model.keys:
-            assert answer.reason == "shard_not_found", answer.raw
+            assert response.reason == "shard_not_found", response.raw
         elif key in self.model.parked:
-            assert answer.reason == "shard_parked" or answer.status == 200, answer.raw
+            assert response.reason == "shard_parked" or response.status == 200, response.raw
         elif key not in self.model.retired:
-            assert answer.status == 200, answer.raw
-            assert answer.body["key"] == key
-            assert answer.body["executor"] in self.model.alive
+            assert response.status == 200, response.raw
+            assert response.body["key"] == key
+            assert response.body["executor"] in self.model.alive
 
     @rule(node=nodes)
     def follow(self, node: int) -> None:
         """Reads are monotonic even when the reader switches nodes."""
         after = quote(self.read.cursor, safe="")
-        answer = self.request(node, "GET", f"/routing?after={after}")
-        if answer.status == 200:
-            told = self.read.after(answer.body)
-            assert told.revision >= self.read.revision
-            self.read = told
+        response = self.request(node, "GET", f"/routing?after={after}")
+        if response.status == 200:
+            updated = self.read.updated_by(response.body)
+            assert updated.revision >= self.read.revision
+            self.read = updated
         else:
-            assert answer.status == 304, answer.raw
-        whole = self.table(node)
-        if whole.cursor == self.read.cursor:
-            assert whole == self.read
+            assert response.status == 304, response.raw
+        snapshot = self.table(node)
+        if snapshot.cursor == self.read.cursor:
+            assert snapshot == self.read
 
     # Invariants.
 
@@ -500,7 +508,7 @@ class Machine(RuleBasedStateMachine):
             if self.is_gone(key):
                 self.model.keys.discard(key)
                 self.model.retired.discard(key)
-        self.model.look(self.table())
+        self.model.check(self.table())
 
     @rule(node=nodes)
     def give_everybody_work(self, node: int) -> None:
@@ -514,14 +522,14 @@ class Machine(RuleBasedStateMachine):
 
     def is_told(self, node: int) -> bool:
         before = self.table(node)
-        told = {
+        owners = {
             line["key"]: (name, line["epoch"])
-            for name, life in self.model.alive.items()
-            for line in self.assignments(node, name, life)
+            for name, process in self.model.alive.items()
+            for line in self.assignments(node, name, process)
             if line["state"] != "prepare"
         }
         ending = self.model.parked | self.model.retired  # still stopping, but no longer routed
-        return {key: at for key, at in told.items() if key not in ending} == before.owners
+        return {key: at for key, at in owners.items() if key not in ending} == before.owners
 
     @rule(node=nodes, name=names)
     def empty_a_drained_executor(self, node: int, name: str) -> None:
@@ -530,7 +538,7 @@ class Machine(RuleBasedStateMachine):
             return
 
         def is_empty() -> bool:
-            self.obey(node, name)
+            self.follow_assignments(node, name)
             return all(owner != name for owner, _ in self.table().owners.values())
 
         bound = [key for key, to in self.model.pins.items() if to not in self.model.open]

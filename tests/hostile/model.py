@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass
-class Life:
+class ExecutorProcess:
     """One incarnation, as its own process sees it."""
 
     incarnation: str
@@ -30,16 +30,16 @@ class Table:
     def revision(self) -> int:
         return int(self.cursor.rpartition(":")[2] or 0)
 
-    def after(self, told: dict[str, object]) -> "Table":
+    def updated_by(self, body: dict[str, object]) -> "Table":
         """Return this table with a routing response applied."""
         owners: dict[str, tuple[str, int]] = {
-            key: (owner, epoch) for key, (owner, epoch) in told["owners"].items()
+            key: (owner, epoch) for key, (owner, epoch) in body["owners"].items()
         }
-        cursor, moving = str(told["cursor"]), dict(told["moving"])
-        parked = frozenset(told["parked"])
-        if told["kind"] == "snapshot":
+        cursor, moving = str(body["cursor"]), dict(body["moving"])
+        parked = frozenset(body["parked"])
+        if body["kind"] == "snapshot":
             return Table(cursor, owners, moving, parked)
-        named = owners.keys() | parked | set(told["removed"])
+        named = owners.keys() | parked | set(body["removed"])
         left = {key: at for key, at in self.owners.items() if key not in named}
         still = {key: to for key, to in self.moving.items() if key not in named}
         return Table(cursor, left | owners, still | moving, (self.parked - named) | parked)
@@ -49,8 +49,8 @@ class Table:
 class Model:
     """The expected state after the requests so far."""
 
-    alive: dict[str, Life] = field(default_factory=dict)
-    over: dict[tuple[str, str], str] = field(default_factory=dict)
+    alive: dict[str, ExecutorProcess] = field(default_factory=dict)
+    closed: dict[tuple[str, str], str] = field(default_factory=dict)
     """Closed incarnations, with the cause reported to them."""
     cordoned: set[str] = field(default_factory=set)
     drained: set[str] = field(default_factory=set)
@@ -68,9 +68,9 @@ class Model:
         return set(self.alive) - self.cordoned - self.drained
 
     def end(self, name: str, cause: str) -> None:
-        self.over[name, self.alive.pop(name).incarnation] = cause
+        self.closed[name, self.alive.pop(name).incarnation] = cause
 
-    def look(self, table: Table) -> None:
+    def check(self, table: Table) -> None:
         """Check a table against all invariants and record its epochs."""
         for key, (owner, epoch) in table.owners.items():
             assert key in self.keys, f"{key!r} was never declared"
@@ -81,8 +81,8 @@ class Model:
                 if owner != before[0]:
                     assert epoch > before[1], f"{key!r} changed hands under one epoch {epoch}"
             self.epochs[key] = (owner, epoch)
-        told = [epoch for _, epoch in table.owners.values()]
-        assert len(told) == len(set(told)), "one epoch was given twice"
+        epochs = [epoch for _, epoch in table.owners.values()]
+        assert len(epochs) == len(set(epochs)), "one epoch was given twice"
         assert table.parked <= self.parked, "a key is parked that nobody parked"
         assert not table.parked & table.owners.keys()
         for key, target in table.moving.items():

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from coordinator.api.http.body_limits import CHUNK_BYTES, LARGE_BYTES, ResponseBudget
 from coordinator.api.http.problems import ApiError
-from tests.hostile.callers import GET, Caller, crowd, listening
+from tests.hostile.callers import GET, RawClient, listening, raw_clients
 from tests.waiting import until
 
 SIZE = 8 << 20
@@ -18,13 +18,13 @@ def memory_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
-def sender(outgoing: ResponseBudget, bodies: list[bytes]):
+def handler_for(outgoing: ResponseBudget, bodies: list[bytes]):
     """Return a handler that responds with each body in turn."""
-    given = iter(bodies)
+    remaining = iter(bodies)
 
     async def answer(request: web.Request) -> web.StreamResponse:
         try:
-            return outgoing.make_response(request, next(given), 200, {})
+            return outgoing.make_response(request, next(remaining), 200, {})
         except ApiError as refusal:
             return web.Response(status=refusal.kind.status)
 
@@ -34,8 +34,11 @@ def sender(outgoing: ResponseBudget, bodies: list[bytes]):
 async def test_large_response_arrives_complete():
     body = bytes(range(256)) * (SIZE // 256)
     outgoing = ResponseBudget(SIZE, 20.0)
-    async with listening(sender(outgoing, [body, b"small"])) as (_, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with (
+        listening(handler_for(outgoing, [body, b"small"])) as (_, port),
+        raw_clients() as callers,
+    ):
+        callers.append(caller := await RawClient.connect(port))
         head, _, arrived = (await caller.request()).partition(b"\r\n\r\n")
         arrived += await caller.read_exactly(SIZE - len(arrived))
         assert arrived == body
@@ -48,10 +51,13 @@ async def test_stalled_readers_share_one_copy_of_the_body():
     body = bytes(SIZE)
     outgoing = ResponseBudget(SIZE, 20.0)
     readers = 40
-    async with listening(sender(outgoing, [body] * readers)) as (_, port), crowd() as callers:
+    async with (
+        listening(handler_for(outgoing, [body] * readers)) as (_, port),
+        raw_clients() as callers,
+    ):
         before = memory_bytes()
         for _ in range(readers):
-            callers.append(caller := await Caller.connect(port, read_bytes=SMALL_WINDOW))
+            callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
             await caller.send(GET)
         await until(lambda: sum(outgoing._readers.values()) == readers)
         assert outgoing.bytes == SIZE
@@ -61,8 +67,11 @@ async def test_stalled_readers_share_one_copy_of_the_body():
 
 async def test_stalled_reader_is_disconnected_and_its_memory_freed():
     outgoing = ResponseBudget(SIZE, 0.2)
-    async with listening(sender(outgoing, [bytes(SIZE)])) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port, read_bytes=SMALL_WINDOW))
+    async with (
+        listening(handler_for(outgoing, [bytes(SIZE)])) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await caller.send(GET)
         await until(lambda: outgoing.bytes == SIZE)
         await until(lambda: listener.count == 0)
@@ -72,8 +81,11 @@ async def test_stalled_reader_is_disconnected_and_its_memory_freed():
 
 async def test_slow_reader_is_disconnected():
     outgoing = ResponseBudget(SIZE, 0.5)
-    async with listening(sender(outgoing, [bytes(SIZE)])) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port, read_bytes=SMALL_WINDOW))
+    async with (
+        listening(handler_for(outgoing, [bytes(SIZE)])) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await caller.send(GET)
         await until(lambda: listener.count == 1)
 
@@ -88,8 +100,11 @@ async def test_unread_small_responses_also_close_the_connection():
     async def answer(_: web.Request) -> web.Response:
         return web.Response(body=bytes(LARGE_BYTES))
 
-    async with listening(answer, answer_timeout_s=0.2) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port, read_bytes=SMALL_WINDOW))
+    async with (
+        listening(answer, answer_timeout_s=0.2) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await caller.send(GET * 60)
         await until(lambda: listener.count == 1)
         await until(lambda: listener.count == 0)
@@ -98,10 +113,10 @@ async def test_unread_small_responses_also_close_the_connection():
 async def test_requests_are_rejected_while_the_response_budget_is_full():
     first, second, third = bytes(SIZE), bytes(SIZE), bytes(SIZE)
     outgoing = ResponseBudget(SIZE + LARGE_BYTES, 20.0)
-    answer = sender(outgoing, [first, second, first, third])
-    async with listening(answer) as (_, port), crowd() as callers:
+    handler = handler_for(outgoing, [first, second, first, third])
+    async with listening(handler) as (_, port), raw_clients() as callers:
         for _ in range(4):
-            callers.append(await Caller.connect(port, read_bytes=SMALL_WINDOW))
+            callers.append(await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await callers[0].send(GET)
         await until(lambda: outgoing.bytes == SIZE)
         assert b" 429 " in await callers[1].request()
@@ -115,6 +130,6 @@ async def test_requests_are_rejected_while_the_response_budget_is_full():
 async def test_single_response_may_exceed_the_budget():
     outgoing = ResponseBudget(LARGE_BYTES, 20.0)
     body = bytes(LARGE_BYTES + CHUNK_BYTES)
-    async with listening(sender(outgoing, [body])) as (_, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(handler_for(outgoing, [body])) as (_, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         assert b" 200 " in await caller.request()

@@ -7,7 +7,7 @@ from tests.api.nodes import _RUNNING, api_client, ready, settings_of
 HOUR_MS = 3_600_000
 
 
-class Backwards(SystemClock):
+class BackwardClock(SystemClock):
     """A wall clock that starts at today's date and goes back an hour on each read."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class Backwards(SystemClock):
 
 async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries():
     (settings,) = settings_of()
-    node = Node(settings, clock=Backwards())
+    node = Node(settings, clock=BackwardClock())
     await node.start()
     _RUNNING.append(node)
     try:
@@ -34,8 +34,8 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
             for sequence in range(2, 6):
                 assert (await api.heartbeat(ns, "e1", sequence)).status == 200
             for verb in ("drain", "undrain", "cordon", "uncordon"):
-                answer = await api.post(f"{ns}/executors/e1/{verb}", {"reason": "odd"})
-                assert answer.status in {200, 202}, answer.raw
+                response = await api.post(f"{ns}/executors/e1/{verb}", {"reason": "odd"})
+                assert response.status in {200, 202}, response.raw
             await api.release(ns, "e1")
             for at in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
                 assert (await api.get(ns + at)).status == 200, at

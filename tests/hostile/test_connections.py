@@ -9,33 +9,33 @@ import pytest
 from aiohttp import web
 
 from coordinator.api.server.connection import HEADER_BYTES_MAX, HEADERS_MAX, HttpConnection
-from tests.hostile.callers import GET, Caller, crowd, listening
+from tests.hostile.callers import GET, RawClient, listening, raw_clients
 from tests.waiting import until
 
 
 async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
-    async with listening(connections=3) as (listener, port), crowd() as callers:
+    async with listening(connections=3) as (listener, port), raw_clients() as callers:
         for _ in range(3):
-            callers.append(await Caller.connect(port))
+            callers.append(await RawClient.connect(port))
             assert b" 200 " in await callers[-1].request()
-        callers.append(await Caller.connect(port))
-        told = await callers[-1].read_to_end()
-        assert told.startswith(b"HTTP/1.1 503 ")
-        assert b"Retry-After: 1" in told
+        callers.append(await RawClient.connect(port))
+        response = await callers[-1].read_to_end()
+        assert response.startswith(b"HTTP/1.1 503 ")
+        assert b"Retry-After: 1" in response
         assert listener.count == 3
         callers[0].close()
         await until(lambda: listener.count == 2)
-        callers.append(await Caller.connect(port))
+        callers.append(await RawClient.connect(port))
         assert b" 200 " in await callers[-1].request()
 
 
 async def test_silent_connections_are_evicted_for_new_ones():
-    async with listening(connections=3) as (listener, port), crowd() as silent:
+    async with listening(connections=3) as (listener, port), raw_clients() as silent:
         for _ in range(3):
-            silent.append(await Caller.connect(port))
+            silent.append(await RawClient.connect(port))
         await until(lambda: listener.count == 3)
         for number in range(3):
-            honest = await Caller.connect(port)
+            honest = await RawClient.connect(port)
             assert b" 200 " in await honest.request()
             silent.append(honest)
             assert await silent[number].read() == b""  # the oldest first
@@ -45,21 +45,21 @@ async def test_silent_connections_are_evicted_for_new_ones():
 async def test_one_address_cannot_take_all_slots():
     async with (
         listening(connections=6, connections_per_address=2) as (listener, port),
-        crowd() as all_,
+        raw_clients() as all_,
     ):
         for _ in range(2):
-            all_.append(await Caller.connect(port, "127.0.0.2"))
+            all_.append(await RawClient.connect(port, "127.0.0.2"))
             assert b" 200 " in await all_[-1].request()
         for _ in range(4):
-            all_.append(await Caller.connect(port, "127.0.0.2"))
+            all_.append(await RawClient.connect(port, "127.0.0.2"))
             assert (await all_[-1].read_to_end()).startswith(b"HTTP/1.1 503 ")
-        all_.append(await Caller.connect(port, "127.0.0.3"))
+        all_.append(await RawClient.connect(port, "127.0.0.3"))
         assert b" 200 " in await all_[-1].request()
         assert listener.count == 3
 
 
 @pytest.mark.parametrize(
-    "said",
+    "data",
     [
         b"",
         b"GET",
@@ -68,18 +68,18 @@ async def test_one_address_cannot_take_all_slots():
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nx",
     ],
 )
-async def test_slot_is_freed_however_a_connection_ends(said: bytes):
-    async with listening(connections_per_address=1) as (listener, port), crowd() as callers:
+async def test_slot_is_freed_however_a_connection_ends(data: bytes):
+    async with listening(connections_per_address=1) as (listener, port), raw_clients() as callers:
 
         async def is_answered() -> bool:
-            callers.append(honest := await Caller.connect(port))
-            told = await honest.request()
+            callers.append(honest := await RawClient.connect(port))
+            response = await honest.request()
             honest.close()
-            return b" 200 " in told
+            return b" 200 " in response
 
         for _ in range(3):
-            caller = await Caller.connect(port)
-            await caller.send(said)
+            caller = await RawClient.connect(port)
+            await caller.send(data)
             caller.close()
             await until(is_answered)
         await until(lambda: listener.count == 0)
@@ -91,8 +91,8 @@ async def test_slot_is_freed_however_a_connection_ends(said: bytes):
 async def test_header_timeout_also_applies_to_reused_connections(
     asked_before: int,
 ):
-    async with listening(header_timeout_s=0.1) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(header_timeout_s=0.1) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         for _ in range(asked_before):
             assert b" 200 " in await caller.request()
         await caller.send(b"GET / HTTP/1.1\r\nA")
@@ -101,8 +101,8 @@ async def test_header_timeout_also_applies_to_reused_connections(
 
 
 async def test_trickling_bytes_does_not_extend_the_timeout():
-    async with listening(header_timeout_s=0.3) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(header_timeout_s=0.3) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         await caller.send(b"GET / HTTP/1.1\r\n")
         await until(lambda: listener.count == 1)
 
@@ -115,8 +115,8 @@ async def test_trickling_bytes_does_not_extend_the_timeout():
 
 
 async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
-    async with listening(header_timeout_s=0.1) as (_, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(header_timeout_s=0.1) as (_, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         for _ in range(3):
             assert b" 200 " in await caller.request()
             await asyncio.sleep(0.2)
@@ -133,8 +133,8 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
     ids=["field", "fields", "whole"],
 )
 async def test_every_header_limit_is_enforced(header: bytes, asked_before: int):
-    async with listening() as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening() as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         for _ in range(asked_before):
             assert b" 200 " in await caller.request()
         begin = b"GET / HTTP/1.1\r\nHost: x\r\n"
@@ -146,64 +146,64 @@ async def test_every_header_limit_is_enforced(header: bytes, asked_before: int):
             await caller.send(b"\r\n")
         except ConnectionError:
             pass  # disconnected partway through
-        told = await caller.read_to_end()
-        assert told == b"" or told.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
+        response = await caller.read_to_end()
+        assert response == b"" or response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
         await until(lambda: listener.count == 0)
     assert HEADER_BYTES_MAX == 32_768
 
 
 async def test_a_long_request_line_is_refused():
-    async with listening() as (_, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
-        told = await caller.request(b"GET /" + b"a" * 8_200 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
-        assert b" 400 " in told.partition(b"\r\n")[0]
+    async with listening() as (_, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
+        response = await caller.request(b"GET /" + b"a" * 8_200 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert b" 400 " in response.partition(b"\r\n")[0]
 
 
 async def test_invalid_http_gets_an_api_error_and_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ):
     caplog.set_level(logging.INFO)
-    async with listening() as (_, port), crowd() as callers:
+    async with listening() as (_, port), raw_clients() as callers:
         caplog.clear()
         for junk in (
             b"\x16\x03\x01\r\n\r\n",
             b"GET / HTTP/1.1\r\nfor\tged: x\r\n\r\n",
             GET[:-2] + b"Host: y\r\n\r\n",
         ):
-            callers.append(caller := await Caller.connect(port))
+            callers.append(caller := await RawClient.connect(port))
             await caller.send(junk)
-            told = await caller.read_to_end()
-            assert b" 400 " in told.partition(b"\r\n")[0]
-            assert b"application/problem+json" in told
-            assert b"ged" not in told
+            response = await caller.read_to_end()
+            assert b" 400 " in response.partition(b"\r\n")[0]
+            assert b"application/problem+json" in response
+            assert b"ged" not in response
     assert caplog.records == []
 
 
 @pytest.mark.parametrize(
-    "said",
+    "data",
     [b"", GET, b"GET / HTTP/1.1\r\nA", b"\x16\x03\r\n\r\n", b"POST / HTTP/1.1\r\nHost: x\r\n"],
     ids=["nothing", "request", "half", "junk", "half_post"],
 )
-async def test_closed_connection_leaves_no_cyclic_garbage(said: bytes):
+async def test_closed_connection_leaves_no_cyclic_garbage(data: bytes):
     async with listening(connections_per_address=20) as (listener, port):
         gc.collect()
         gc.disable()
         try:
-            async with crowd() as callers:
+            async with raw_clients() as callers:
                 for _ in range(25):  # the last ones are rejected
-                    callers.append(caller := await Caller.connect(port))
-                    await caller.send(said)
-                    if said in {GET, b"\x16\x03\r\n\r\n"}:
+                    callers.append(caller := await RawClient.connect(port))
+                    await caller.send(data)
+                    if data in {GET, b"\x16\x03\r\n\r\n"}:
                         await caller.read()
-                await until(lambda: listener.count == 20 or said == b"\x16\x03\r\n\r\n")
+                await until(lambda: listener.count == 20 or data == b"\x16\x03\r\n\r\n")
             await until(lambda: listener.count == 0)
             await asyncio.sleep(0.05)
-            assert not [one for one in found_by_the_collector() if isinstance(one, HttpConnection)]
+            assert not [item for item in collected_garbage() if isinstance(item, HttpConnection)]
         finally:
             gc.enable()
 
 
-def found_by_the_collector() -> list[object]:
+def collected_garbage() -> list[object]:
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         gc.collect()
@@ -221,15 +221,15 @@ async def test_pipelined_requests_are_answered_in_order_with_backpressure():
         await asyncio.sleep(0.001)
         return web.Response(text=request.path)
 
-    async with listening(slow) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(slow) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         many = b"".join(b"GET /%03d HTTP/1.1\r\nHost: x\r\n\r\n" % n for n in range(200))
         sending = asyncio.ensure_future(caller.send(many))
-        told = b""
-        while told.count(b"HTTP/1.1 200") < 200:
-            told += await caller.read()
-            (conversation,) = (place._protocol for place in listener._slots)
-            assert len(conversation._messages) <= conversation._max_msg_queue_size
+        received = b""
+        while received.count(b"HTTP/1.1 200") < 200:
+            received += await caller.read()
+            (connection,) = (slot._protocol for slot in listener._slots)
+            assert len(connection._messages) <= connection._max_msg_queue_size
         await sending
     assert order == [f"/{n:03}" for n in range(200)]
 
@@ -239,7 +239,7 @@ async def test_truncated_body_frees_its_slot():
         return web.Response(text=str(len(await request.read())))
 
     async with listening(reading) as (listener, port):
-        caller = await Caller.connect(port)
+        caller = await RawClient.connect(port)
         await caller.send(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\nabc")
         caller.close()
         await until(lambda: listener.count == 0)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.runtime.fd_limits import RESERVED, max_connections, raise_limit
-from tests.hostile.callers import Caller, crowd
+from tests.hostile.callers import RawClient, raw_clients
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 
@@ -49,15 +49,15 @@ def test_descriptors_are_reserved_for_the_node(
 def test_the_limit_is_raised_as_far_as_it_is_needed_and_allowed(
     monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, now: int | None
 ):
-    given: list[int] = []
+    limits_set: list[int] = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
-    monkeypatch.setattr(resource, "setrlimit", lambda _, limits: given.append(limits[0]))
+    monkeypatch.setattr(resource, "setrlimit", lambda _, limits: limits_set.append(limits[0]))
     raise_limit(20_000)
-    assert given == ([] if now is None else [now])
+    assert limits_set == ([] if now is None else [now])
 
 
 async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
-    async with Processes(tmp_path) as processes, crowd() as callers:
+    async with Processes(tmp_path) as processes, raw_clients() as callers:
         nodes = Nodes(tmp_path, processes, size=1, program=FEW_FILES)
         try:
             await nodes.start_all()
@@ -65,7 +65,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             get = f"GET /livez HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n".encode()
             statuses = []
             for _ in range(FILES):
-                callers.append(caller := await Caller.connect(port))
+                callers.append(caller := await RawClient.connect(port))
                 statuses.append((await caller.request(get)).split()[1])
             assert statuses.count(b"200") >= FILES // 4
             assert statuses[-1] == b"503"
@@ -73,11 +73,11 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             for caller in callers:
                 caller.close()
             await asyncio.sleep(0.1)
-            callers.append(caller := await Caller.connect(port))
+            callers.append(caller := await RawClient.connect(port))
             assert b" 200 " in await caller.request(get)
         finally:
             await nodes.close()
-        said = (tmp_path / "n1.log").read_text()
-        assert "connections_bounded" in said
-        assert "Traceback" not in said
-        assert "Too many open files" not in said
+        log = (tmp_path / "n1.log").read_text()
+        assert "connections_bounded" in log
+        assert "Traceback" not in log
+        assert "Too many open files" not in log

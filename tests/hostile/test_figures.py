@@ -47,14 +47,14 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
                 for key, (owner, epoch) in owners.items()
                 if owner == name
             }
-            answer = await api.heartbeat(ns, name, sequence, shards=shards, **fields)
-            assert answer.status == 200, answer.raw
+            response = await api.heartbeat(ns, name, sequence, shards=shards, **fields)
+            assert response.status == 200, response.raw
     for at in QUESTIONS:
-        told = await api.get(ns + at)
-        assert told.status == 200, (at, told.raw)
-        json.loads(told.raw, parse_constant=no_constant)
-    asked = await api.post(f"{ns}/balance/what-if", {"executors": 3})
-    assert asked.status == 200, asked.raw
+        reply = await api.get(ns + at)
+        assert reply.status == 200, (at, reply.raw)
+        json.loads(reply.raw, parse_constant=no_constant)
+    result = await api.post(f"{ns}/balance/what-if", {"executors": 3})
+    assert result.status == 200, result.raw
     metrics = (await api.get("/metrics")).raw.decode()
     name = ns.rpartition("/")[2]
     for line in metrics.splitlines():
@@ -85,6 +85,6 @@ async def test_queries_succeed_with_extreme_policy_values(api: ApiClient, policy
         shards = {key: {"epoch": owner["epoch"], "load": HUGE}}
         assert (await api.heartbeat(name, owner["executor"], 2, shards=shards)).status == 200
     for at in QUESTIONS:
-        told = await api.get(name + at.replace("/shards/a", "/shards/b"))
-        assert told.status == 200, (at, told.raw)
-        json.loads(told.raw, parse_constant=no_constant)
+        response = await api.get(name + at.replace("/shards/a", "/shards/b"))
+        assert response.status == 200, (at, response.raw)
+        json.loads(response.raw, parse_constant=no_constant)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.hostile.__main__ import play
 from tests.hostile.machine import Machine
-from tests.hostile.model import Life, Model, Table
+from tests.hostile.model import ExecutorProcess, Model, Table
 from tests.hostile.world import World
 
 pytestmark = pytest.mark.long
@@ -15,7 +15,7 @@ def test_random_request_sequences_match_the_model():
     with World() as world:
         Machine.world = world
         play(4, first_seed=20_261, steps=20)
-    assert Machine.ran["sequences"] >= 4
+    assert Machine.counts["sequences"] >= 4
 
 
 def table(**owners: tuple[str, int]) -> Table:
@@ -23,13 +23,13 @@ def table(**owners: tuple[str, int]) -> Table:
 
 
 def model() -> Model:
-    known = Model(alive={"e1": Life("i"), "e2": Life("j")}, keys={"a", "b"})
-    known.look(table(a=("e1", 5)))
+    known = Model(alive={"e1": ExecutorProcess("i"), "e2": ExecutorProcess("j")}, keys={"a", "b"})
+    known.check(table(a=("e1", 5)))
     return known
 
 
 @pytest.mark.parametrize(
-    ("shown", "fault"),
+    ("routing_table", "expected"),
     [
         (table(a=("e1", 4)), "fell"),
         (table(a=("e2", 5)), "changed hands"),
@@ -39,14 +39,14 @@ def model() -> Model:
         (Table("c:1", parked=frozenset({"b"})), "nobody parked"),
     ],
 )
-def test_model_detects_violations(shown: Table, fault: str):
-    with pytest.raises(AssertionError, match=fault):
-        model().look(shown)
+def test_model_detects_violations(routing_table: Table, expected: str):
+    with pytest.raises(AssertionError, match=expected):
+        model().check(routing_table)
 
 
 def test_model_applies_routing_deltas():
     before = Table("c:1", {"a": ("e1", 5), "b": ("e1", 6), "d": ("e1", 7)}, {"a": "e2"})
-    told = {
+    body = {
         "kind": "delta",
         "cursor": "c:2",
         "owners": {"a": ["e2", 8]},
@@ -54,4 +54,4 @@ def test_model_applies_routing_deltas():
         "parked": ["b"],
         "removed": ["d"],
     }
-    assert before.after(told) == Table("c:2", {"a": ("e2", 8)}, {}, frozenset({"b"}))
+    assert before.updated_by(body) == Table("c:2", {"a": ("e2", 8)}, {}, frozenset({"b"}))

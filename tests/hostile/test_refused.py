@@ -10,14 +10,14 @@ from aiohttp import web
 from coordinator.api.server import connection, throttle
 from coordinator.api.server.connection import LINGER_BYTES
 from coordinator.api.server.listener import Listener
-from tests.hostile.callers import GET, Caller, crowd, listening
+from tests.hostile.callers import GET, RawClient, listening, raw_clients
 from tests.waiting import until
 
 MANY = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
 CHUNKED = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
-async def refusing(request: web.Request) -> web.Response:
+async def rejecting_handler(request: web.Request) -> web.Response:
     """Reject every body unread, and close the connection if its declared size is large."""
     if not request.can_read_body:
         return web.Response()
@@ -27,11 +27,11 @@ async def refusing(request: web.Request) -> web.Response:
     return response
 
 
-def sized(path: bytes, size: int) -> bytes:
+def post_header(path: bytes, size: int) -> bytes:
     return b"POST " + path + b" HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
 
 
-async def sent_until_nobody_listens(caller: Caller) -> int:
+async def sent_until_nobody_listens(caller: RawClient) -> int:
     """Return how many bytes of an endless body the client manages to send."""
     size = 0
     while True:
@@ -44,15 +44,15 @@ async def sent_until_nobody_listens(caller: Caller) -> int:
 
 
 async def test_client_receives_the_error_while_its_body_stays_unread():
-    async with listening(refusing) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(rejecting_handler) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         await caller.send(CHUNKED)
-        told = await caller.read_to_end()  # the server half-closes while we still send
-        assert told.startswith(b"HTTP/1.1 413 ")
-        assert b"Connection: close" in told
-        (one,) = (place._protocol for place in listener._slots)
-        assert one.transport is not None
-        assert not one.transport.is_reading()
+        response = await caller.read_to_end()  # the server half-closes while we still send
+        assert response.startswith(b"HTTP/1.1 413 ")
+        assert b"Connection: close" in response
+        (connection,) = (slot._protocol for slot in listener._slots)
+        assert connection.transport is not None
+        assert not connection.transport.is_reading()
         assert await sent_until_nobody_listens(caller) < 16 << 20  # both kernels' buffers
 
 
@@ -60,9 +60,9 @@ async def test_rejected_connection_lingers_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(connection, "LINGER_S", 0.05)
-    async with listening(refusing) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
-        await caller.send(sized(b"/", 1 << 30))
+    async with listening(rejecting_handler) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
+        await caller.send(post_header(b"/", 1 << 30))
         assert b" 413 " in await caller.read_to_end()
         await until(lambda: listener.count == 0)
         assert listener._lingering == {}
@@ -70,9 +70,9 @@ async def test_rejected_connection_lingers_only_briefly(
 
 @pytest.mark.parametrize("size", [1, LINGER_BYTES])
 async def test_rejecting_a_small_body_keeps_the_connection_usable(size: int):
-    async with listening(refusing) as (_, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
-        await caller.send(sized(b"/goes-on", size))
+    async with listening(rejecting_handler) as (_, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
+        await caller.send(post_header(b"/goes-on", size))
         assert b" 413 " in await caller.read()
         await caller.send(b"a" * size + GET)
         assert b" 200 " in await caller.read()
@@ -80,9 +80,9 @@ async def test_rejecting_a_small_body_keeps_the_connection_usable(size: int):
 
 async def test_rejected_body_is_not_read_beyond_the_discard_limit(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(connection, "LINGER_S", 0.3)
-    async with listening(refusing) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
-        await caller.send(sized(b"/goes-on", 1 << 30))
+    async with listening(rejecting_handler) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
+        await caller.send(post_header(b"/goes-on", 1 << 30))
         assert b" 413 " in await caller.read()
         for _ in range(4):
             await caller.send(MANY)
@@ -91,76 +91,85 @@ async def test_rejected_body_is_not_read_beyond_the_discard_limit(monkeypatch: p
 
 
 async def test_lingering_connections_are_evicted_first():
-    async with listening(refusing, connections=2) as (listener, port), crowd() as callers:
-        callers.append(silent := await Caller.connect(port))
+    async with (
+        listening(rejecting_handler, connections=2) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(silent := await RawClient.connect(port))
         await until(lambda: listener.count == 1)
-        callers.append(refused := await Caller.connect(port))
-        await refused.send(sized(b"/", 1 << 30))
-        assert b" 413 " in await refused.read_to_end()
-        callers.append(honest := await Caller.connect(port))
+        callers.append(rejected := await RawClient.connect(port))
+        await rejected.send(post_header(b"/", 1 << 30))
+        assert b" 413 " in await rejected.read_to_end()
+        callers.append(honest := await RawClient.connect(port))
         assert b" 200 " in await honest.request()
         assert b" 200 " in await silent.request()
         assert (listener.count, len(listener._lingering)) == (2, 0)
 
 
 async def test_shutdown_does_not_wait_for_lingering_connections():
-    async with crowd() as callers:
-        async with listening(refusing) as (_, port):
-            callers.append(refused := await Caller.connect(port))
-            await refused.send(sized(b"/", 1 << 30))
-            assert b" 413 " in await refused.read_to_end()
-            began = asyncio.get_running_loop().time()
-        assert asyncio.get_running_loop().time() - began < connection.LINGER_S / 2
+    async with raw_clients() as callers:
+        async with listening(rejecting_handler) as (_, port):
+            callers.append(rejected := await RawClient.connect(port))
+            await rejected.send(post_header(b"/", 1 << 30))
+            assert b" 413 " in await rejected.read_to_end()
+            started_at = asyncio.get_running_loop().time()
+        assert asyncio.get_running_loop().time() - started_at < connection.LINGER_S / 2
 
 
 # Throttling of addresses with many rejections.
 
 
 @pytest.fixture
-def few(monkeypatch: pytest.MonkeyPatch) -> int:
+def rejections_max(monkeypatch: pytest.MonkeyPatch) -> int:
     """Lower the number of rejections after which an address is throttled."""
     monkeypatch.setattr(throttle, "STRIKES_MAX", 5)
     return 5
 
 
-async def refused_often(port: int, source: str, times: int) -> None:
+async def get_rejected(port: int, source: str, times: int) -> None:
     for _ in range(times):
-        caller = await Caller.connect(port, source)
-        await caller.send(sized(b"/", 1 << 30))
+        caller = await RawClient.connect(port, source)
+        await caller.send(post_header(b"/", 1 << 30))
         assert b" 413 " in await caller.read_to_end()
         caller.close()
 
 
 async def test_only_new_connections_from_a_throttled_address_wait(
-    few: int, caplog: pytest.LogCaptureFixture
+    rejections_max: int, caplog: pytest.LogCaptureFixture
 ):
-    async with listening(refusing, suspects_per_s=0.001) as (listener, port), crowd() as callers:
-        callers.append(early := await Caller.connect(port, "127.0.0.2"))
+    async with (
+        listening(rejecting_handler, suspects_per_s=0.001) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(early := await RawClient.connect(port, "127.0.0.2"))
         assert b" 200 " in await early.request()
-        await refused_often(port, "127.0.0.2", few + 1)
-        callers.append(in_time := await Caller.connect(port, "127.0.0.2"))
+        await get_rejected(port, "127.0.0.2", rejections_max + 1)
+        callers.append(in_time := await RawClient.connect(port, "127.0.0.2"))
         assert b" 200 " in await in_time.request()  # admitted one at a time
         for _ in range(3):
-            callers.append(late := await Caller.connect(port, "127.0.0.2"))
+            callers.append(late := await RawClient.connect(port, "127.0.0.2"))
             await late.send(GET)
         await until(lambda: listener.held_back == 3)
-        callers.append(other := await Caller.connect(port, "127.0.0.3"))
+        callers.append(other := await RawClient.connect(port, "127.0.0.3"))
         assert b" 200 " in await other.request()
         assert b" 200 " in await early.request()  # open connections are unaffected
         late.close()
-    told = [record.getMessage() for record in caplog.records]
-    assert [line for line in told if "suspect" in line] == ["address_suspect address=127.0.0.2"]
+    messages = [record.getMessage() for record in caplog.records]
+    assert [line for line in messages if "suspect" in line] == ["address_suspect address=127.0.0.2"]
 
 
 @pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-def test_queued_connections_are_admitted_without_data_loss(few: int, new_loop: Any):
+def test_queued_connections_are_admitted_without_data_loss(rejections_max: int, new_loop: Any):
     async def all_are_answered() -> None:
-        async with listening(refusing, suspects_per_s=50) as (listener, port), crowd() as callers:
-            await refused_often(port, "127.0.0.2", few + 1)
+        async with (
+            listening(rejecting_handler, suspects_per_s=50) as (listener, port),
+            raw_clients() as callers,
+        ):
+            await get_rejected(port, "127.0.0.2", rejections_max + 1)
             for _ in range(5):
-                callers.append(caller := await Caller.connect(port, "127.0.0.2"))
+                callers.append(caller := await RawClient.connect(port, "127.0.0.2"))
                 await caller.send(GET[:10])
             await until(lambda: listener.held_back >= 2)
             for caller in callers:
@@ -173,21 +182,23 @@ def test_queued_connections_are_admitted_without_data_loss(few: int, new_loop: A
         runner.run(all_are_answered())
 
 
-async def one_that_waits(listener: Listener, port: int, callers: list[Caller], few: int) -> Caller:
+async def create_waiting_client(
+    listener: Listener, port: int, callers: list[RawClient], rejections_max: int
+) -> RawClient:
     """Return a queued client of a throttled address, after another one was admitted."""
-    await refused_often(port, "127.0.0.2", few + 1)
-    callers.append(first := await Caller.connect(port, "127.0.0.2"))
+    await get_rejected(port, "127.0.0.2", rejections_max + 1)
+    callers.append(first := await RawClient.connect(port, "127.0.0.2"))
     assert b" 200 " in await first.request()
-    callers.append(second := await Caller.connect(port, "127.0.0.2"))
+    callers.append(second := await RawClient.connect(port, "127.0.0.2"))
     await second.send(GET)
     await until(lambda: listener.held_back == 1)
     return second
 
 
-async def test_queued_connection_waits_at_most_the_header_timeout(few: int):
+async def test_queued_connection_waits_at_most_the_header_timeout(rejections_max: int):
     limits = {"suspects_per_s": 0.001, "header_timeout_s": 0.2}
-    async with listening(refusing, **limits) as (listener, port), crowd() as callers:
-        second = await one_that_waits(listener, port, callers, few)
+    async with listening(rejecting_handler, **limits) as (listener, port), raw_clients() as callers:
+        second = await create_waiting_client(listener, port, callers, rejections_max)
         strikes = listener._throttle._strikes.get("127.0.0.2", 0.0)
         assert await second.read() == b""
         assert listener.held_back == 0
@@ -200,11 +211,14 @@ async def test_rejections_and_forced_disconnects_count_toward_throttling(status:
     async def answer(_: web.Request) -> web.Response:
         return web.Response(status=status)
 
-    async with listening(answer, header_timeout_s=0.05) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with (
+        listening(answer, header_timeout_s=0.05) as (listener, port),
+        raw_clients() as callers,
+    ):
+        callers.append(caller := await RawClient.connect(port))
         assert str(status).encode() in await caller.request()
         assert listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time()) == 1
-        callers.append(slow := await Caller.connect(port))
+        callers.append(slow := await RawClient.connect(port))
         await slow.send(b"GET")
         assert await slow.read() == b""
         assert listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time()) == 2
@@ -215,10 +229,10 @@ async def test_normal_responses_do_not_count_toward_throttling(status: int):
     async def answer(_: web.Request) -> web.Response:
         return web.Response(status=status)
 
-    async with listening(answer) as (listener, port), crowd() as callers:
-        callers.append(caller := await Caller.connect(port))
+    async with listening(answer) as (listener, port), raw_clients() as callers:
+        callers.append(caller := await RawClient.connect(port))
         for _ in range(3):
             assert str(status).encode() in await caller.request()
-        callers.append(last := await Caller.connect(port))
+        callers.append(last := await RawClient.connect(port))
         assert str(status).encode() in await last.request(GET[:-2] + b"Connection: close\r\n\r\n")
         assert len(listener._throttle._strikes) == 0

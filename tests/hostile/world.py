@@ -17,8 +17,8 @@ from tests.windows import close_window
 
 T = TypeVar("T")
 NODES = 3
-ASK_S = 60.0
-LATER = {"no_leader", "outcome_unknown", "rate_limited", "recovering"}
+REQUEST_TIMEOUT_S = 60.0
+RETRY_REASONS = {"no_leader", "outcome_unknown", "rate_limited", "recovering"}
 POLICY = {
     "initial_hold_s": 0,
     "lease_ttl_s": 600,
@@ -48,7 +48,7 @@ class World:
     def __exit__(self, *_: object) -> None:
         self.run(self._context.aclose())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(ASK_S)
+        self._thread.join(REQUEST_TIMEOUT_S)
         self._loop.close()
 
     async def _start(self) -> None:
@@ -59,7 +59,7 @@ class World:
             await ready(caller)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ASK_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(REQUEST_TIMEOUT_S)
 
     def request(
         self,
@@ -77,26 +77,26 @@ class World:
         rejected for that reason, or with an unknown outcome, are retried with the same idempotency
         key.
         """
-        told = {"Idempotency-Key": f"w-{next(self._numbers)}", **(headers or {})}
-        ends_at = time.monotonic() + ASK_S
+        all_headers = {"Idempotency-Key": f"w-{next(self._numbers)}", **(headers or {})}
+        ends_at = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
-            answer = self.run(
-                self._callers[node].request(method, path, body, data=data, headers=told)
+            response = self.run(
+                self._callers[node].request(method, path, body, data=data, headers=all_headers)
             )
-            if answer.reason not in LATER or time.monotonic() > ends_at:
-                return answer
+            if response.reason not in RETRY_REASONS or time.monotonic() > ends_at:
+                return response
             time.sleep(0.05)
 
     def namespace(self) -> str:
         """Create an open namespace with its claim window closed, and return its path."""
         name = f"m{next(self._numbers)}"
         path = f"/v1/namespaces/{name}"
-        answer = self.request(0, "PUT", path, {"kind": "open", "policy": POLICY})
-        assert answer.status == 201, answer.raw
+        response = self.request(0, "PUT", path, {"kind": "open", "policy": POLICY})
+        assert response.status == 201, response.raw
         self.run(close_window(self._nodes, name))
         return path
 
     def forget(self, path: str) -> None:
         name = path.rpartition("/")[2]
-        answer = self.request(0, "DELETE", f"{path}?confirm={name}&force=true")
-        assert answer.status == 204, answer.raw
+        response = self.request(0, "DELETE", f"{path}?confirm={name}&force=true")
+        assert response.status == 204, response.raw

@@ -55,8 +55,8 @@ def make(folder: Path) -> Path:
 
 def steps(heading: str) -> str:
     """The first block of commands under a heading of the guide."""
-    _, found, section = GUIDE.partition(f"\n## {heading}\n")
-    assert found, heading
+    _, separator, section = GUIDE.partition(f"\n## {heading}\n")
+    assert separator, heading
     block = re.search(r"```bash\n(.*?)```", section, re.DOTALL)
     assert block is not None, heading
     return block[1]
@@ -120,15 +120,15 @@ def booted(system: Path) -> Iterator[Machine]:
 
 
 def _init_of(container: int) -> int:
-    found: list[int] = []
+    pids: list[int] = []
 
     def is_there() -> bool:
         children = Path(f"/proc/{container}/task/{container}/children").read_text().split()
-        found.extend(int(child) for child in children if _name(child) == "systemd")
-        return bool(found)
+        pids.extend(int(child) for child in children if _name(child) == "systemd")
+        return bool(pids)
 
     wait_for(is_there)
-    return found[0]
+    return pids[0]
 
 
 def _name(pid: str) -> str:

@@ -72,8 +72,8 @@ def find_node(parent: int) -> int | None:
     children = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     for line in children.splitlines():
         pid, program, *_ = line.split()
-        if found := int(pid) if "bin/python" in program else find_node(int(pid)):
-            return found
+        if node_pid := int(pid) if "bin/python" in program else find_node(int(pid)):
+            return node_pid
     return None
 
 
@@ -104,5 +104,5 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
 @pytest.mark.usefixtures("node")
 def test_image_defines_a_health_check(images: Images) -> None:
     image = steps("In a container").splitlines()[0].split()
-    told = images.do("inspect", f"localhost/{image[image.index('-t') + 1]}")
-    assert "--ping" in told.partition('"Healthcheck"')[2]
+    output = images.do("inspect", f"localhost/{image[image.index('-t') + 1]}")
+    assert "--ping" in output.partition('"Healthcheck"')[2]

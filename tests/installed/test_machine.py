@@ -17,13 +17,13 @@ READY = "curl --silent --fail --cacert /root/n1/api-ca.pem https://localhost:707
 @pytest.fixture(scope="module")
 def machine(debian: Path) -> Iterator[Machine]:
     """Install with the guide's commands, deferring those that need systemd until after boot."""
-    install, found, start = steps("On machines").partition("systemctl daemon-reload")
-    assert found
+    install, separator, start = steps("On machines").partition("systemctl daemon-reload")
+    assert separator
     # `init` runs once the package is installed, in place of the copy from the operator's machine.
-    before, found, after = install.partition("install -D -g")
-    assert found
+    before, separator, after = install.partition("install -D -g")
+    assert separator
     init = "/opt/shard-coordinator/bin/shard-coordinator init localhost --out ~/cluster"
-    install = f"{before}{init}\ncp -r ~/cluster/n1 ~\n{found}{after}"
+    install = f"{before}{init}\ncp -r ~/cluster/n1 ~\n{separator}{after}"
     script = debian / "install.sh"
     script.write_text(
         f"set -e\nexport HOME=/root PIP_CERT=/etc/ssl/certs/ca-certificates.crt\ncd /src\n{install}"

@@ -38,44 +38,44 @@ def record(template: str, *args: Any, name: str = OWN, level: int = logging.INFO
     return logging.LogRecord(name, level, "file.py", 1, template, args, None)
 
 
-def as_json(one: logging.LogRecord) -> dict[str, Any]:
-    line = JsonFormatter().format(one)
+def as_json(log_record: logging.LogRecord) -> dict[str, Any]:
+    line = JsonFormatter().format(log_record)
     assert "\n" not in line
     fields: dict[str, Any] = json.loads(line)
     return fields
 
 
-def as_text(one: logging.LogRecord) -> str:
-    return TextFormatter().format(one).partition(f"{one.name} ")[2]
+def as_text(log_record: logging.LogRecord) -> str:
+    return TextFormatter().format(log_record).partition(f"{log_record.name} ")[2]
 
 
 # -- events --------------------------------------------------------------------------------------
 
 
 def test_fields_are_the_arguments_whatever_spaces_and_signs_they_hold() -> None:
-    one = record(
+    log_record = record(
         "shard_parked key=%s why=%r count=%d gap_s=%.2f", 'a b="c"', "it's \n off", 3, 0.125
     )
-    told = as_json(one)
-    assert told["event"] == "shard_parked"
-    assert told["key"] == 'a b="c"'
-    assert told["why"] == "it's \\x0a off"
-    assert (told["count"], told["gap_s"]) == (3, 0.12)
-    assert as_text(one) == (
+    fields = as_json(log_record)
+    assert fields["event"] == "shard_parked"
+    assert fields["key"] == 'a b="c"'
+    assert fields["why"] == "it's \\x0a off"
+    assert (fields["count"], fields["gap_s"]) == (3, 0.12)
+    assert as_text(log_record) == (
         'shard_parked key="a b=\\"c\\"" why="it\'s \\\\x0a off" count=3 gap_s=0.12'
     )
 
 
 def test_plain_values_stay_plain_in_text() -> None:
-    one = record("leader_elected node=%s term=%d", "n1", 7)
-    assert as_text(one) == "leader_elected node=n1 term=7"
-    assert as_json(one)["term"] == 7
+    log_record = record("leader_elected node=%s term=%d", "n1", 7)
+    assert as_text(log_record) == "leader_elected node=n1 term=7"
+    assert as_json(log_record)["term"] == 7
 
 
 def test_a_name_in_the_events_place_is_the_event() -> None:
-    one = record("%s node=%s peer=%s why=%r", "link_refused", "n1", "n2", "other cluster")
-    assert as_json(one)["event"] == "link_refused"
-    assert as_text(one) == 'link_refused node=n1 peer=n2 why="other cluster"'
+    log_record = record("%s node=%s peer=%s why=%r", "link_refused", "n1", "n2", "other cluster")
+    assert as_json(log_record)["event"] == "link_refused"
+    assert as_text(log_record) == 'link_refused node=n1 peer=n2 why="other cluster"'
 
 
 @pytest.mark.parametrize(
@@ -87,21 +87,21 @@ def test_a_name_in_the_events_place_is_the_event() -> None:
     ],
 )
 def test_what_is_no_event_is_written_as_it_reads(template: str, args: tuple[object, ...]) -> None:
-    one = record(template, *args)
-    assert as_json(one)["message"] == one.getMessage()
+    log_record = record(template, *args)
+    assert as_json(log_record)["message"] == log_record.getMessage()
 
 
 def test_libraries_write_sentences() -> None:
-    one = record("Error handling request from %s", "127.0.0.1", name="aiohttp.server")
-    told = as_json(one)
-    assert told["message"] == "Error handling request from 127.0.0.1"
-    assert told["logger"] == "aiohttp.server"
+    log_record = record("Error handling request from %s", "127.0.0.1", name="aiohttp.server")
+    fields = as_json(log_record)
+    assert fields["message"] == "Error handling request from 127.0.0.1"
+    assert fields["logger"] == "aiohttp.server"
 
 
 def test_an_event_cannot_overwrite_what_every_line_has() -> None:
-    told = as_json(record("odd level=%s at=%s", "x", "y"))
-    assert told["level"] == "info"
-    assert told["at"] != "y"
+    fields = as_json(record("odd level=%s at=%s", "x", "y"))
+    assert fields["level"] == "info"
+    assert fields["at"] != "y"
 
 
 # -- bounds and secrets --------------------------------------------------------------------------
@@ -111,8 +111,8 @@ def test_a_value_from_outside_neither_forges_nor_floods_a_line() -> None:
     forged = (
         "x\r\n12:00:00.000 INFO coordinator.leader leader_elected node=n9\u2028\x85" + "y" * 9_999
     )
-    one = record("turned_away who=%s", forged)
-    for line in (TextFormatter().format(one), JsonFormatter().format(one)):
+    log_record = record("turned_away who=%s", forged)
+    for line in (TextFormatter().format(log_record), JsonFormatter().format(log_record)):
         assert len(line.splitlines()) == 1
         assert len(line) < 3 * VALUE_CHARACTERS_MAX
 
@@ -128,8 +128,8 @@ def test_a_value_from_outside_neither_forges_nor_floods_a_line() -> None:
 )
 @pytest.mark.parametrize("name", [OWN, "aiohttp.server"])
 def test_no_credential_reaches_the_log(text: str, name: str) -> None:
-    for one in (record(f"x {text}", name=name), record("x why=%s", text, name=name)):
-        for line in (TextFormatter().format(one), JsonFormatter().format(one)):
+    for log_record in (record(f"x {text}", name=name), record("x why=%s", text, name=name)):
+        for line in (TextFormatter().format(log_record), JsonFormatter().format(log_record)):
             assert "[removed]" in line
             for secret in ("shc_abcDEF", "s3cr3t", "czNjcjN0"):
                 assert secret not in line
@@ -145,24 +145,24 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
     try:
         deep(300)
     except ValueError as error:
-        one = record("request_failed route=%s", "/")
-        one.exc_info = (type(error), error, error.__traceback__)
-    line = JsonFormatter().format(one)
+        log_record = record("request_failed route=%s", "/")
+        log_record.exc_info = (type(error), error, error.__traceback__)
+    line = JsonFormatter().format(log_record)
     assert len(line) < 40_000
     assert "ValueError" in line
     assert "shc_abc" not in line
-    first, *below = TextFormatter().format(one).splitlines()
+    first, *below = TextFormatter().format(log_record).splitlines()
     assert "request_failed" in first
-    assert all(one.startswith("  | ") for one in below)
+    assert all(line.startswith("  | ") for line in below)
     assert "shc_abc" not in "".join(below)
 
 
 @pytest.mark.parametrize("nothing", [None, False])
 def test_a_line_without_a_traceback_says_so_by_none_or_by_false(nothing: object) -> None:
-    one = record("request_failed route=%s", "/")
-    one.exc_info = nothing
-    assert TextFormatter().format(one).endswith("request_failed route=/")
-    assert "traceback" not in json.loads(JsonFormatter().format(one))
+    log_record = record("request_failed route=%s", "/")
+    log_record.exc_info = nothing
+    assert TextFormatter().format(log_record).endswith("request_failed route=/")
+    assert "traceback" not in json.loads(JsonFormatter().format(log_record))
 
 
 # -- repeats -------------------------------------------------------------------------------------
@@ -203,9 +203,9 @@ def test_what_was_left_out_of_a_sentence_is_reported_too(sentence: str) -> None:
     for _ in range(LINES_MAX + 1):
         limiter.filter(record(sentence, name="aiohttp.server"))
     clock.now = WINDOW_S
-    one = record(sentence, name="aiohttp.server")
-    assert limiter.filter(one)
-    assert one.getMessage() == f"{sentence} left_out=1"
+    log_record = record(sentence, name="aiohttp.server")
+    assert limiter.filter(log_record)
+    assert log_record.getMessage() == f"{sentence} left_out=1"
 
 
 def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
@@ -215,7 +215,9 @@ def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
     limiter = LogRateLimiter(clock)
     log = LimitedLogger("coordinator.limited", limiter)
     built: list[logging.LogRecord] = []
-    monkeypatch.setattr(log.logger, "filters", [lambda one: not built.append(one), limiter])
+    monkeypatch.setattr(
+        log.logger, "filters", [lambda log_record: not built.append(log_record), limiter]
+    )
     caplog.set_level(logging.INFO, log.logger.name)
     for number in range(LINES_MAX + 50):
         log.info("order by=%s", number)
@@ -232,9 +234,9 @@ def test_arguments_by_name_are_left_as_they_are() -> None:
     for _ in range(LINES_MAX + 1):
         limiter.filter(record("%(key)s", {"key": "value"}, name="aiohttp.server"))
     clock.now = WINDOW_S
-    one = record("%(key)s", {"key": "value"}, name="aiohttp.server")
-    assert limiter.filter(one)
-    assert one.getMessage() == "value"
+    log_record = record("%(key)s", {"key": "value"}, name="aiohttp.server")
+    assert limiter.filter(log_record)
+    assert log_record.getMessage() == "value"
 
 
 def test_sentences_that_differ_each_time_are_not_remembered_for_ever() -> None:
@@ -257,28 +259,35 @@ def in_request() -> Iterator[None]:
 
 @pytest.mark.usefixtures("in_request")
 def test_every_line_of_a_request_names_it_and_its_trace() -> None:
-    one = record("executor_joined executor=%s", "e1")
-    assert ContextFilter(lambda: {"node": "n1", "term": 3, "revision": 9}).filter(one)
-    told = as_json(one)
-    assert (told["request_id"], told["node"], told["term"], told["revision"]) == ("r-1", "n1", 3, 9)
-    assert told["trace_id"] == "4bf92f3577b34da6a3ce929d0e0e4736"
-    assert as_text(one).startswith("executor_joined executor=e1 request_id=r-1 trace_id=4bf9")
+    log_record = record("executor_joined executor=%s", "e1")
+    assert ContextFilter(lambda: {"node": "n1", "term": 3, "revision": 9}).filter(log_record)
+    fields = as_json(log_record)
+    assert (fields["request_id"], fields["node"], fields["term"], fields["revision"]) == (
+        "r-1",
+        "n1",
+        3,
+        9,
+    )
+    assert fields["trace_id"] == "4bf92f3577b34da6a3ce929d0e0e4736"
+    assert as_text(log_record).startswith(
+        "executor_joined executor=e1 request_id=r-1 trace_id=4bf9"
+    )
 
 
 @pytest.mark.usefixtures("in_request")
 def test_an_event_that_names_its_request_names_it_once() -> None:
-    one = record("request_failed request_id=%s route=%s", "r-1", "/")
-    ContextFilter().filter(one)
-    assert as_text(one).count("r-1") == 1
+    log_record = record("request_failed request_id=%s route=%s", "r-1", "/")
+    ContextFilter().filter(log_record)
+    assert as_text(log_record).count("r-1") == 1
 
 
 async def test_what_a_handler_starts_goes_on_under_its_requests_id() -> None:
     lines: list[dict[str, Any]] = []
 
     async def commit() -> None:
-        one = record("decided")
-        ContextFilter().filter(one)
-        lines.append(as_json(one))
+        log_record = record("decided")
+        ContextFilter().filter(log_record)
+        lines.append(as_json(log_record))
 
     REQUEST_ID.set("r-2")
     await asyncio.get_running_loop().create_task(commit())
@@ -292,25 +301,25 @@ async def test_a_leaders_decisions_have_no_request_id(caplog: pytest.LogCaptureF
     in_request = REQUEST_ID.set("r-of-long-ago")
     try:
         async with running(*settings_of(extra=SEED)):
-            await until(lambda: any("decided" in one.getMessage() for one in caplog.records))
+            await until(lambda: any("decided" in record.getMessage() for record in caplog.records))
     finally:
         REQUEST_ID.reset(in_request)
-    decided = [one for one in caplog.records if "decided" in one.getMessage()]
-    assert all("request_id" not in as_json(one) for one in decided)
+    decided = [record for record in caplog.records if "decided" in record.getMessage()]
+    assert all("request_id" not in as_json(log_record) for log_record in decided)
 
 
 def test_the_context_callback_may_log_itself() -> None:
     binding = ContextFilter(lambda: {"nested": binding.filter(record("inner"))})
-    one = record("outer")
-    assert binding.filter(one)
-    assert as_json(one)["nested"] is True
+    log_record = record("outer")
+    assert binding.filter(log_record)
+    assert as_json(log_record)["nested"] is True
 
 
 @pytest.mark.parametrize("mark", ["\u202e", "\u2066", "\u200f", "\u2028", "\ud800", "\x85", "\x1b"])
 def test_a_key_from_outside_neither_turns_a_line_round_nor_breaks_it(mark: str) -> None:
-    shown = clean(f"a{mark}b")
-    assert shown.isprintable()
-    assert shown.encode("ascii")
+    cleaned = clean(f"a{mark}b")
+    assert cleaned.isprintable()
+    assert cleaned.encode("ascii")
     assert clean("\u043a\u043b\u044e\u0447 \u00e9") == "\u043a\u043b\u044e\u0447 \u00e9"
 
 
@@ -328,6 +337,6 @@ def test_any_number_gives_valid_json() -> None:
 
 
 def test_a_lone_surrogate_in_a_traceback_is_escaped() -> None:
-    one = record("failed")
-    one.exc_info = (ValueError, ValueError("bad \udcff"), None)
-    assert as_json(one)["traceback"] == "ValueError: bad \\udcff"
+    log_record = record("failed")
+    log_record.exc_info = (ValueError, ValueError("bad \udcff"), None)
+    assert as_json(log_record)["traceback"] == "ValueError: bad \\udcff"

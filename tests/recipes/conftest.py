@@ -41,8 +41,8 @@ class Service:
         lines = read_recipe(title).splitlines()
         self.namespace = re.search(r'namespace="(\w+)"', "".join(lines))[1]
         assert 0 < sum(line.endswith(ADDED) for line in lines) <= 3
-        kept = [line for line in lines if has_middleware or not line.endswith(ADDED)]
-        (self.servers.folder / "service.py").write_text("\n".join([*kept, ending]))
+        selected = [line for line in lines if has_middleware or not line.endswith(ADDED)]
+        (self.servers.folder / "service.py").write_text("\n".join([*selected, ending]))
         await asyncio.gather(*(self.add_worker(f"w{number}") for number in range(3)))
 
     async def add_worker(self, name="w3"):
@@ -52,7 +52,7 @@ class Service:
     async def move(self, key):
         """Move a shard, as balancing might after a scale-out."""
         owner = (await self.operator.shard(self.namespace, key)).executor
-        names = [one.executor for one in await self.operator.executors(self.namespace)]
+        names = [executor.executor for executor in await self.operator.executors(self.namespace)]
         to = max(name for name in names if name != owner)
         await self.operator.move_shard(self.namespace, key, to=to, reason="test")
 

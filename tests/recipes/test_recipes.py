@@ -80,7 +80,7 @@ async def test_socketio(service):
     async with contextlib.AsyncExitStack() as stack:
         kinds = [["polling"], ["websocket"], ["polling", "websocket"]] * 3
         counters = [
-            await stack.enter_async_context(socketio_counter(service, one)) for one in kinds
+            await stack.enter_async_context(socketio_counter(service, kind)) for kind in kinds
         ]
         await check_counting(service, counters)
 
@@ -190,9 +190,10 @@ async def edit_together(service, documents, within_s=20):
             await stack.enter_async_context(editing(service, document))
         with contextlib.suppress(TimeoutError):
             await until(
-                lambda: all(len(one["map"]) == len(documents) for one in documents), within_s
+                lambda: all(len(document["map"]) == len(documents) for document in documents),
+                within_s,
             )
-    return [len(one["map"]) for one in documents]
+    return [len(document["map"]) for document in documents]
 
 
 async def test_yjs(service):
@@ -235,7 +236,7 @@ async def test_a_polled_job(service):
         del service.ports["w0"]
         polls = (poll_job(http, job) for job in jobs.values())
         results = await asyncio.gather(*polls, return_exceptions=True)
-        lost = [one.status for one, n in zip(results, jobs, strict=True) if one != n**2]
+        lost = [result.status for result, n in zip(results, jobs, strict=True) if result != n**2]
         assert set(lost) == {404}
         assert len(lost) < len(jobs)
 

@@ -59,8 +59,8 @@ def test_a_key_of_roots_may_be_read_by_a_group_but_not_by_root_itself(
 
 def test_a_file_of_hashes_may_be_read_by_a_group_whoever_owns_it(tmp_path: Path) -> None:
     assert read_secure_file(written(tmp_path, 0o640), forbidden=WRITABLE_BY_OTHERS, bytes_max=6)
-    seen = Path(written(tmp_path, 0o640)).stat()
-    assert forbidden_bits(seen, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS
+    stat = Path(written(tmp_path, 0o640)).stat()
+    assert forbidden_bits(stat, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS
 
 
 @ROOTS

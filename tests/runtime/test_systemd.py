@@ -18,12 +18,12 @@ class Manager:
     socket: socket.socket
 
     def received(self) -> list[str]:
-        words: list[str] = []
+        messages: list[str] = []
         while True:
             try:
-                words.append(self.socket.recv(4096).decode())
+                messages.append(self.socket.recv(4096).decode())
             except BlockingIOError:
-                return words
+                return messages
 
 
 @pytest.fixture(params=["file", "abstract"])
@@ -42,13 +42,13 @@ def test_each_notification_is_one_datagram_of_the_protocol(manager: Manager) -> 
     notifier.alive()
     notifier.reloading()
     notifier.stopping()
-    words = manager.received()
-    assert words[:2] == ["READY=1", "WATCHDOG=1"]
-    first, second = words[2].split("\n")
+    messages = manager.received()
+    assert messages[:2] == ["READY=1", "WATCHDOG=1"]
+    first, second = messages[2].split("\n")
     assert first == "RELOADING=1"
     assert second.startswith("MONOTONIC_USEC=")
     assert int(second.partition("=")[2]) > 0
-    assert words[3:] == ["STOPPING=1"]
+    assert messages[3:] == ["STOPPING=1"]
     notifier.close()
     notifier.ready()  # a message after close() reopens the socket
     assert manager.received() == ["READY=1"]
@@ -58,10 +58,10 @@ def test_each_notification_is_one_datagram_of_the_protocol(manager: Manager) -> 
 def test_a_status_stays_one_line_whatever_is_in_it(manager: Manager) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": manager.address})
     notifier.status("n1: leader\nREADY=1\x00" + "x" * 1000)
-    (word,) = manager.received()
-    assert word.startswith("STATUS=n1: leader READY=1 x")
-    assert "\n" not in word
-    assert len(word) == len("STATUS=") + STATUS_CHARACTERS_MAX
+    (message,) = manager.received()
+    assert message.startswith("STATUS=n1: leader READY=1 x")
+    assert "\n" not in message
+    assert len(message) == len("STATUS=") + STATUS_CHARACTERS_MAX
     notifier.close()
 
 

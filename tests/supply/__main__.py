@@ -10,20 +10,20 @@ import sys
 
 from coordinator import __version__
 from tests.supply.bill import bill_of
-from tests.supply.lock import LOCK, asked_for, faults, read
+from tests.supply.lock import LOCK, faults, project_requirements, read
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.supply", description=__doc__)
     parser.add_argument("what", choices=("check", "bill"))
-    what = parser.parse_args().what
+    action = parser.parse_args().what
     pins = read(LOCK.read_text())
-    wrong = faults(pins, asked_for())
+    wrong = faults(pins, project_requirements())
     for line in wrong:
         sys.stderr.write(f"{LOCK.name}: {line}\n")
     if wrong:
         return 1
-    if what == "bill":
+    if action == "bill":
         sys.stdout.write(bill_of(pins, __version__))
     return 0
 

@@ -58,7 +58,7 @@ def _component(pin: Pin) -> dict[str, Any]:
                 "type": "distribution",
                 "url": f"{INDEX}/{pin.name}/",
                 "comment": "one SHA-256 a file that may be installed",
-                "hashes": [{"alg": "SHA-256", "content": each} for each in pin.hashes],
+                "hashes": [{"alg": "SHA-256", "content": digest} for digest in pin.hashes],
             }
         ],
     }

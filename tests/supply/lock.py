@@ -52,21 +52,21 @@ def read(text: str) -> list[Pin]:
 
     for line in text.splitlines():
         bare = line.strip()
-        if found := _PIN.fullmatch(bare):
+        if match := _PIN.fullmatch(bare):
             finish()
-            name, version = canonicalize_name(found[1]), found[2]
-            marker = found[3] or ""
-        elif found := _HASH.match(bare):
-            hashes.append(found[1])
+            name, version = canonicalize_name(match[1]), match[2]
+            marker = match[3] or ""
+        elif match := _HASH.match(bare):
+            hashes.append(match[1])
         elif bare.startswith("#"):
-            via += _brings(bare)
+            via += _required_by(bare)
         elif bare:
             raise ValueError(f"neither a pin nor a hash: {bare[:100]!r}")
     finish()
     return pins
 
 
-def _brings(comment: str) -> Iterator[str]:
+def _required_by(comment: str) -> Iterator[str]:
     text = comment.removeprefix("#").strip().removeprefix("via").strip()
     if text.startswith(PROJECT):
         yield PROJECT
@@ -74,7 +74,7 @@ def _brings(comment: str) -> Iterator[str]:
         yield canonicalize_name(text)
 
 
-def asked_for(pyproject: Path = ROOT / "pyproject.toml") -> list[Requirement]:
+def project_requirements(pyproject: Path = ROOT / "pyproject.toml") -> list[Requirement]:
     """Return the project's requirements, including those of `EXTRAS`."""
     project = tomllib.loads(pyproject.read_text())["project"]
     extras = project["optional-dependencies"]
@@ -85,26 +85,26 @@ def asked_for(pyproject: Path = ROOT / "pyproject.toml") -> list[Requirement]:
 def faults(pins: Sequence[Pin], wanted: Sequence[Requirement]) -> list[str]:
     """List the ways in which the pins fail to match the project's requirements."""
     by_name = {pin.name: pin for pin in pins}
-    told = [f"{pin.name} has no hash" for pin in pins if not pin.hashes]
-    told += [f"nobody asks for {pin.name}" for pin in pins if not pin.via]
-    told += [
+    problems = [f"{pin.name} has no hash" for pin in pins if not pin.hashes]
+    problems += [f"nobody asks for {pin.name}" for pin in pins if not pin.via]
+    problems += [
         f"{pin.name} comes with {source}, which is not pinned"
         for pin in pins
         for source in pin.via
         if source != PROJECT and source not in by_name
     ]
     names = {canonicalize_name(requirement.name) for requirement in wanted}
-    told += [
+    problems += [
         f"{pin.name} is no longer in pyproject.toml"
         for pin in pins
         if PROJECT in pin.via and pin.name not in names
     ]
     if len(by_name) != len(pins):
-        told.append("a package stands twice")
+        problems.append("a package stands twice")
     for requirement in wanted:
         pin = by_name.get(canonicalize_name(requirement.name))
         if pin is None:
-            told.append(f"{requirement.name} is not pinned")
+            problems.append(f"{requirement.name} is not pinned")
         elif not requirement.specifier.contains(pin.version, prereleases=True):
-            told.append(f"{pin.name} is {pin.version} where {requirement} is asked for")
-    return told
+            problems.append(f"{pin.name} is {pin.version} where {requirement} is asked for")
+    return problems

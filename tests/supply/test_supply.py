@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 
 from coordinator import __version__
 from tests.supply.bill import bill_of
-from tests.supply.lock import LOCK, PROJECT, ROOT, Pin, asked_for, faults, read
+from tests.supply.lock import LOCK, PROJECT, ROOT, Pin, faults, project_requirements, read
 
 A_HASH = "a" * 64
 
@@ -24,12 +24,12 @@ def pin(name: str = "aiohttp", version: str = "3.14.5", **changed: object) -> Pi
 
 def test_lock_matches_the_project_requirements():
     pins = read(LOCK.read_text())
-    assert faults(pins, asked_for()) == []
-    assert {"aiohttp", "pysyncobj", "uvloop", "click", "multidict"} <= {each.name for each in pins}
+    assert faults(pins, project_requirements()) == []
+    assert {"aiohttp", "pysyncobj", "uvloop", "click", "multidict"} <= {pin.name for pin in pins}
 
 
 @pytest.mark.parametrize(
-    ("pins", "fault"),
+    ("pins", "expected"),
     [
         ([], "aiohttp is not pinned"),
         ([pin(version="3.13.0")], "aiohttp is 3.13.0 where aiohttp"),
@@ -40,16 +40,18 @@ def test_lock_matches_the_project_requirements():
         ([pin(), pin()], "a package stands twice"),
     ],
 )
-def test_invalid_lock_is_reported_with_a_reason(pins: list[Pin], fault: str):
-    (told,) = faults(pins, [Requirement("aiohttp>=3.14,<4")])
-    assert fault in told
+def test_invalid_lock_is_reported_with_a_reason(pins: list[Pin], expected: str):
+    (problem,) = faults(pins, [Requirement("aiohttp>=3.14,<4")])
+    assert expected in problem
 
 
 def test_every_dependency_is_imported():
     graph = grimp.build_graph(
         "coordinator", "shard_coordinator", include_external_packages=True, cache_dir=None
     )
-    assert {one.name.replace("-", "_") for one in asked_for()} - graph.modules == set()
+    assert {
+        requirement.name.replace("-", "_") for requirement in project_requirements()
+    } - graph.modules == set()
 
 
 def test_lock_file_is_parsed():
@@ -80,13 +82,13 @@ def test_bill_lists_every_locked_package_with_hashes_and_dependents():
     pins = read(LOCK.read_text())
     bill = json.loads(bill_of(pins, __version__))
     assert (bill["bomFormat"], bill["specVersion"]) == ("CycloneDX", "1.6")
-    listed = {each["purl"]: each for each in bill["components"]}
+    listed = {component["purl"]: component for component in bill["components"]}
     assert len(listed) == len(pins)
-    for each in pins:
-        component = listed[f"pkg:pypi/{each.name}@{each.version}"]
+    for pin in pins:
+        component = listed[f"pkg:pypi/{pin.name}@{pin.version}"]
         (files,) = component["externalReferences"]
-        assert [told["content"] for told in files["hashes"]] == list(each.hashes)
-    brought = {other for told in bill["dependencies"] for other in told["dependsOn"]}
+        assert [entry["content"] for entry in files["hashes"]] == list(pin.hashes)
+    brought = {other for entry in bill["dependencies"] for other in entry["dependsOn"]}
     assert brought == set(listed)
     assert bill_of(pins, __version__) == bill_of(pins, __version__)
     assert bill_of(pins, "9.9") != bill_of(pins, __version__)
@@ -108,13 +110,23 @@ def test_wheel_build_is_reproducible(tmp_path: Path):
             shutil.copy(ROOT / name, source / name)
         for path in source.rglob("*"):
             os.utime(path, (1_000_000_000 + number, 1_000_000_000 + number))
-        made = tmp_path / f"wheel-{number}"
+        wheel_dir = tmp_path / f"wheel-{number}"
         subprocess.run(
-            [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", str(made), str(source)],
+            [
+                sys.executable,
+                "-m",
+                "pip",
+                "wheel",
+                "-q",
+                "--no-deps",
+                "-w",
+                str(wheel_dir),
+                str(source),
+            ],
             check=True,
             umask=umask,
             env={**os.environ, "SOURCE_DATE_EPOCH": "1767225600"},
         )
-        (wheel,) = made.iterdir()
+        (wheel,) = wheel_dir.iterdir()
         digests.append((wheel.name, hashlib.sha256(wheel.read_bytes()).hexdigest()))
     assert digests[0] == digests[1]

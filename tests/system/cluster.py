@@ -8,20 +8,20 @@ BEAT_S = 5.0
 
 
 async def term_of(nodes, name):
-    seen = await nodes.view(name)
-    assert seen is not None, f"{name} does not answer"
-    return seen.term
+    view = await nodes.view(name)
+    assert view is not None, f"{name} does not answer"
+    return view.term
 
 
 async def agree(nodes):
     """Whether all nodes have the same state at the same index."""
-    seen = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
-    if any(one is None or one.digest is None for one in seen):
+    views = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
+    if any(entry is None or entry.digest is None for entry in views):
         return False
-    return len({(one.applied_index, one.digest) for one in seen}) == 1
+    return len({(entry.applied_index, entry.digest) for entry in views}) == 1
 
 
-class Beats:
+class HeartbeatSender:
     """A manually driven executor that sends numbered heartbeats to any node."""
 
     def __init__(self, nodes, namespace="beats", executor="e1"):

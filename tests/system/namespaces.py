@@ -74,10 +74,10 @@ def _find(tool: str) -> str | None:
 
 
 def _tool(tool: str) -> str:
-    found = _find(tool)
-    if found is None:
+    executable = _find(tool)
+    if executable is None:
         raise FileNotFoundError(tool)
-    return found
+    return executable
 
 
 class Network:
@@ -139,7 +139,7 @@ class Network:
         """Remove the network now, instead of when its last process exits."""
         with contextlib.suppress(RuntimeError):  # it may not have been created
             _run("ip", "link", "del", self._outside)
-        for name in [one for one in self._processes.running if one.startswith("namespace-")]:
+        for name in [name for name in self._processes.running if name.startswith("namespace-")]:
             await self._processes.kill(name)
 
     def within(self, name: str) -> list[str]:
@@ -155,11 +155,11 @@ class Network:
         """Drop packets from `source` to `target`."""
         self._in(target, "iptables", "-A", "INPUT", "-s", self.address(source), "-j", "DROP")
 
-    def cut(self, one: str, *others: str) -> None:
+    def cut(self, first: str, *others: str) -> None:
         """Drop packets in both directions between `one` and each of the others."""
         for other in others:
-            self.cut_one_way(one, other)
-            self.cut_one_way(other, one)
+            self.cut_one_way(first, other)
+            self.cut_one_way(other, first)
 
     def heal(self) -> None:
         """Remove all partitions."""
@@ -224,11 +224,11 @@ def _namespace_of(process: str) -> Path:
 
 
 def _free_subnet() -> int:
-    taken = _run("ip", "-4", "addr")
+    addresses = _run("ip", "-4", "addr")
     first = os.getpid() % SUBNETS
     for number in range(SUBNETS):
         subnet = (first + number) % SUBNETS
-        if f"10.213.{subnet}." not in taken:
+        if f"10.213.{subnet}." not in addresses:
             return subnet
     raise RuntimeError("every subnet below 10.213 is taken")
 

@@ -42,10 +42,12 @@ class Recording:
         for past in self._series.values():
             past.extend(["_"] * (self._scrapes - len(past)))
 
-    def demand(self, folder: Path, *alerts: str) -> None:
+    def assert_firing(self, folder: Path, *alerts: str) -> None:
         """Fail unless these alerts fire at the end, and no others."""
         minutes = (self._scrapes - 1) * self._step
-        fires = [{"labels": f'{{alertname="{NAME}{one}"}}', "value": 1} for one in sorted(alerts)]
+        fires = [
+            {"labels": f'{{alertname="{NAME}{alert}"}}', "value": 1} for alert in sorted(alerts)
+        ]
         query = 'group by (alertname) (ALERTS{alertstate="firing"})'
         test = {
             "interval": f"{self._step}m",

@@ -83,7 +83,7 @@ class Rounds:
     async def begin(self) -> None:
         """Bootstrap the cluster."""
         await self.nodes.start_all()
-        self.cluster_id = (await self._seen("n1")).cluster_id
+        self.cluster_id = (await self._view("n1")).cluster_id
         if self.cluster_id is None:
             raise CheckFailed("a ready node knows no cluster id")
 
@@ -104,9 +104,9 @@ class Rounds:
             await asyncio.sleep(self.rng.uniform(0.0, 0.8))  # let the others continue or elect
         else:
             ended.set()
-        began = time.monotonic()
+        started_at = time.monotonic()
         await self._back(victims)
-        self.results.back_s.append(time.monotonic() - began)
+        self.results.back_s.append(time.monotonic() - started_at)
         ended.set()
         await asyncio.gather(*writers)
         await self._agree()
@@ -149,7 +149,7 @@ class Rounds:
         for namespace in list(self.acknowledged):
             await self._holds(namespace)
         self.results.acknowledged += sum(map(len, self.acknowledged.values()))
-        leaders = led(self.folder, self.nodes.names)
+        leaders = leaders_by_term(self.folder, self.nodes.names)
         self.results.terms = len(leaders)
         twice = {term: names for term, names in leaders.items() if len(names) > 1}
         if twice:
@@ -220,11 +220,11 @@ class Rounds:
             await asyncio.sleep(REST_S)
         raise CheckFailed(f"{namespace} cannot be checked: {last}")
 
-    async def _seen(self, name: str):
+    async def _view(self, name: str):
         for _ in range(100):
-            seen = await self.nodes.view(name, "?digest=true")
-            if seen is not None:
-                return seen
+            view = await self.nodes.view(name, "?digest=true")
+            if view is not None:
+                return view
             await asyncio.sleep(REST_S)
         raise CheckFailed(f"{name} does not answer")
 
@@ -232,24 +232,26 @@ class Rounds:
         """Wait until all nodes reach one index, checking that equal indexes have equal digests."""
         end = time.monotonic() + AGREE_S
         while True:
-            seen = [await self._seen(name) for name in self.nodes.names]
-            for one in seen:
-                if one.cluster_id != self.cluster_id:
+            views = [await self._view(name) for name in self.nodes.names]
+            for entry in views:
+                if entry.cluster_id != self.cluster_id:
                     raise CheckFailed(
-                        f"{one.node} is of cluster {one.cluster_id}, not {self.cluster_id}"
+                        f"{entry.node} is of cluster {entry.cluster_id}, not {self.cluster_id}"
                     )
-                known = self.digests.setdefault(one.applied_index, one.digest)
-                if known != one.digest:
-                    raise CheckFailed(f"{one.node} holds other bytes at index {one.applied_index}")
-            if len({one.applied_index for one in seen}) == 1:
-                self.results.compactions_seen += len({one.snapshot_index for one in seen} - {0})
+                known = self.digests.setdefault(entry.applied_index, entry.digest)
+                if known != entry.digest:
+                    raise CheckFailed(
+                        f"{entry.node} holds other bytes at index {entry.applied_index}"
+                    )
+            if len({one.applied_index for one in views}) == 1:
+                self.results.compactions_seen += len({one.snapshot_index for one in views} - {0})
                 return
             if time.monotonic() > end:
-                raise CheckFailed(f"the nodes stay apart: {[one.applied_index for one in seen]}")
+                raise CheckFailed(f"the nodes stay apart: {[one.applied_index for one in views]}")
             await asyncio.sleep(REST_S)
 
 
-def led(folder: Path, names: list[str]) -> dict[int, list[str]]:
+def leaders_by_term(folder: Path, names: list[str]) -> dict[int, list[str]]:
     """Return each term's leaders from the logs. A node elected twice in a term counts twice."""
     leaders: dict[int, list[str]] = defaultdict(list)
     for name in names:
@@ -266,7 +268,7 @@ def tracebacks(folder: Path, names: list[str]) -> list[str]:
         f"{name}: {line[:200]}"
         for name in names
         for line in (folder / f"{name}.log").read_text(errors="replace").splitlines()
-        if any(word in line for word in wrong)
+        if any(marker in line for marker in wrong)
     ]
 
 
@@ -278,23 +280,23 @@ def _check_logs(folder: Path, names: list[str]) -> None:
 async def run(mode: str, rounds: int, seed: int, folder: Path) -> Results:
     """Run the rounds, stopping at the first violation."""
     async with Processes(folder) as processes:
-        made = Rounds(mode, seed, folder, processes)
-        results = made.results
+        runner = Rounds(mode, seed, folder, processes)
+        results = runner.results
         try:
-            await made.begin()
+            await runner.begin()
             reported_at = time.monotonic()
             while results.rounds < rounds:
-                await made.round()
+                await runner.round()
                 if time.monotonic() - reported_at > 10.0 or results.rounds == rounds:
                     reported_at = time.monotonic()
-                    count = results.acknowledged + sum(map(len, made.acknowledged.values()))
+                    count = results.acknowledged + sum(map(len, runner.acknowledged.values()))
                     progress(f"round {results.rounds}/{rounds}  {count} acknowledged, none lost")
-            await made.finish()
-            _check_logs(folder, made.nodes.names)
+            await runner.finish()
+            _check_logs(folder, runner.nodes.names)
         except (CheckFailed, TimeoutError, RuntimeError) as broken:
             results.broken = f"round {results.rounds}: {broken}"
         finally:
-            await made.nodes.close()
+            await runner.nodes.close()
     return results
 
 
@@ -307,12 +309,14 @@ def main() -> int:
     parser.add_argument("--json", action="store_true", help="print the summary as a JSON line")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep logs and journals in DIR")
     args = parser.parse_args()
-    began = time.monotonic()
+    started_at = time.monotonic()
     with contextlib.ExitStack() as stack:
         folder = args.keep
         if folder is None:
-            made = stack.enter_context(tempfile.TemporaryDirectory(prefix="shard-coordinator-"))
-            folder = Path(made)
+            temporary = stack.enter_context(
+                tempfile.TemporaryDirectory(prefix="shard-coordinator-")
+            )
+            folder = Path(temporary)
         folder.mkdir(parents=True, exist_ok=True)
         results = asyncio.run(run(args.mode, args.rounds, args.seed, folder))
     back = sorted(results.back_s)
@@ -321,7 +325,7 @@ def main() -> int:
         "back_s": None,
         "ready_again_p50_s": round(percentile(back, 0.5), 2),
         "ready_again_max_s": round(max(back, default=0.0), 2),
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
     }
     del summary["back_s"]
     print(json.dumps(summary) if args.json else summary)

@@ -52,7 +52,9 @@ async def running(
             await fleet.place()
             # Assignment precedes the start. An owner killed in between would never have run the
             # shard.
-            assert await fleet.until(lambda: {one.key for one in fleet.tenures()} == set(keys), 20)
+            assert await fleet.until(
+                lambda: {tenure.key for tenure in fleet.tenures()} == set(keys), 20
+            )
             if routers:
                 await fleet.start_routers()
             yield fleet

@@ -14,10 +14,10 @@ API_NAME = "localhost"
 PROGRAM_S = 50
 
 
-def run_program(*words, **options):
+def run_program(*args, **options):
     """Run `shard-coordinator` with these arguments."""
     return subprocess.run(
-        [sys.executable, "-m", "coordinator", *words],
+        [sys.executable, "-m", "coordinator", *args],
         capture_output=True,
         text=True,
         timeout=PROGRAM_S,
@@ -43,18 +43,18 @@ class SecuredNodes(Nodes):
         }
         self.add("admin", "--role", "operator")
 
-    def add(self, label, *words):
+    def add(self, label, *args):
         """Create a token with `token new` and add it to the nodes' tokens file."""
         path = self.folder / f"{label}.token"
-        made = run_program("token", "new", "--label", label, "--out", str(path), *words)
-        assert made.returncode == 0, made.stderr
+        result = run_program("token", "new", "--label", label, "--out", str(path), *args)
+        assert result.returncode == 0, result.stderr
         self.secrets[label] = path.read_text().strip()
-        assert self.secrets[label] not in made.stdout + made.stderr
-        self.lines[label] = made.stdout
+        assert self.secrets[label] not in result.stdout + result.stderr
+        self.lines[label] = result.stdout
         self.write()
         return path
 
-    def withdraw(self, label):
+    def revoke(self, label):
         del self.lines[label]
         self.write()
 

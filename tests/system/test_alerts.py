@@ -19,7 +19,7 @@ pytestmark = [promtool, pytest.mark.slow, pytest.mark.timeout(300)]
 CALM: dict[str, object] = {"lease_ttl_s": 60, "heartbeat_interval_s": 20}
 
 
-def quiet(_shard: Shard) -> None:
+def noop(_shard: Shard) -> None:
     """Nothing to do."""
 
 
@@ -28,12 +28,12 @@ async def fleet(
     cluster: LocalCluster, count: int, **options: Any
 ) -> AsyncIterator[dict[str, Executor]]:
     async with contextlib.AsyncExitStack() as stack:
-        made = {}
+        executors = {}
         for number in range(1, count + 1):
             name = f"e{number}"
-            executor = cluster.executor(name, **{"on_start": quiet, "on_stop": quiet, **options})
-            made[name] = await stack.enter_async_context(executor)
-        yield made
+            executor = cluster.executor(name, **{"on_start": noop, "on_stop": noop, **options})
+            executors[name] = await stack.enter_async_context(executor)
+        yield executors
 
 
 async def test_draining_a_healthy_fleet_fires_no_alert(
@@ -48,14 +48,14 @@ async def test_draining_a_healthy_fleet_fires_no_alert(
         await cluster.operator().drain_executor("orders", "e1", reason="kernel")
         await cluster.until(lambda: "e1" not in cluster.owners().values())
         await recording.advance(15)
-        recording.demand(tmp_path)
+        recording.assert_firing(tmp_path)
 
 
 async def test_shards_without_executors_are_unassigned(tmp_path: Path) -> None:
     async with LocalCluster(namespace="orders", shard_count=3) as cluster:
         recording = Recording(cluster)
         await recording.advance(4)
-        recording.demand(tmp_path, "Unassigned")
+        recording.assert_firing(tmp_path, "Unassigned")
 
 
 async def test_half_of_a_fleet_gone_silent_is_a_mass_failure(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ async def test_half_of_a_fleet_gone_silent_is_a_mass_failure(tmp_path: Path) -> 
         for name in ("e1", "e2", "e3"):
             cluster.drop_heartbeats(name)
         await recording.advance(4)
-        recording.demand(tmp_path, "MassFailure", "HeartbeatsLate")
+        recording.assert_firing(tmp_path, "MassFailure", "HeartbeatsLate")
         for name in ("e1", "e2", "e3"):
             cluster.heal(name)
 
@@ -89,7 +89,7 @@ async def test_gradual_executor_loss_fires_only_executors_lost(
             await cluster.expire(name)
             await recording.advance(1)
         await recording.advance(3)
-        recording.demand(tmp_path, "ExecutorsLost")
+        recording.assert_firing(tmp_path, "ExecutorsLost")
 
 
 async def test_hung_stop_fires_handoff_stuck(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ async def test_hung_stop_fires_handoff_stuck(tmp_path: Path) -> None:
         target = "e2" if source == "e1" else "e1"
         await cluster.operator().move_shard("orders", "0", target, reason="test")
         await recording.advance(5)
-        recording.demand(tmp_path, "HandoffStuck")
+        recording.assert_firing(tmp_path, "HandoffStuck")
         stuck.set()
 
 
@@ -124,7 +124,7 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
         recording = Recording(cluster)
         await recording.advance(15)
         assert "3" not in cluster.owners()
-        recording.demand(tmp_path, "Poison")
+        recording.assert_firing(tmp_path, "Poison")
 
 
 async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
@@ -141,7 +141,7 @@ async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
         recording = Recording(cluster)
         await recording.advance(25)
         # More executors would not help, so CapacityShort must not fire.
-        recording.demand(tmp_path, "BlockedByFloor", "ExecutorsSaturated")
+        recording.assert_firing(tmp_path, "BlockedByFloor", "ExecutorsSaturated")
 
 
 async def test_undersized_fleet_fires_capacity_short(tmp_path: Path) -> None:
@@ -153,4 +153,4 @@ async def test_undersized_fleet_fires_capacity_short(tmp_path: Path) -> None:
     ):
         recording = Recording(cluster)
         await recording.advance(22)
-        recording.demand(tmp_path, "CapacityShort")
+        recording.assert_firing(tmp_path, "CapacityShort")

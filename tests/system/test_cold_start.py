@@ -63,25 +63,25 @@ async def placed(folder, lease_s):
 
 def running(fleet):
     """Map running shards to executors, from the executors' own records."""
-    return {one.key: one.executor for one in fleet.tenures() if one.ended_at is None}
+    return {tenure.key: tenure.executor for tenure in fleet.tenures() if tenure.ended_at is None}
 
 
 async def lose_all(fleet, *, for_s):
     """Kill every node, and start them again with nothing but their settings."""
-    former = fleet.router.cursor.cluster_id
+    old_cluster_id = fleet.router.cursor.cluster_id
     for name in fleet.nodes.names:
         await fleet.nodes.kill(name)
     await asyncio.sleep(for_s)
     await fleet.nodes.start_all()
-    return former
+    return old_cluster_id
 
 
-async def recovered(fleet, former, keys, lease_s):
+async def recovered(fleet, old_cluster_id, keys, lease_s):
     """Whether a new cluster's table names an owner for each of these shards."""
 
     def is_known():
         cursor = fleet.router.cursor
-        return cursor.cluster_id != former and set(keys) <= set(fleet.router.owners())
+        return cursor.cluster_id != old_cluster_id and set(keys) <= set(fleet.router.owners())
 
     return await fleet.until(is_known, lease_s + SLACK_S)
 
@@ -93,8 +93,8 @@ async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
     async with placed(tmp_path, lease_s) as fleet:
         before, epochs = running(fleet), fleet.router.owners()
         since = lease_now_s()
-        former = await lose_all(fleet, for_s=3 * lease_s)
-        assert await recovered(fleet, former, before, lease_s)
+        old_cluster_id = await lose_all(fleet, for_s=3 * lease_s)
+        assert await recovered(fleet, old_cluster_id, before, lease_s)
         assert await fleet.until(lambda: running(fleet) == before, SLACK_S)
         tenures = fleet.tenures()
         assert moves(tenures, since, lease_now_s()) == 0
@@ -111,24 +111,24 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
     async with placed(tmp_path, lease_s) as fleet:
         sleeper = "executor-4"
         before = running(fleet)
-        kept = {key: name for key, name in before.items() if name != sleeper}
+        unmoved = {key: name for key, name in before.items() if name != sleeper}
         await asyncio.sleep(1.0)  # let it record its lease deadline, which the overlap check uses
         since = lease_now_s()
         fleet.processes.send(sleeper, signal.SIGSTOP)
-        former = await lose_all(fleet, for_s=0.0)
+        old_cluster_id = await lose_all(fleet, for_s=0.0)
         # Unclaimed shards of an open namespace are lost, so declare them again.
         await fleet.operator.declare_shards(NAMESPACE, fleet.keys)
-        assert await recovered(fleet, former, before, lease_s)
+        assert await recovered(fleet, old_cluster_id, before, lease_s)
         fleet.processes.send(sleeper, signal.SIGCONT)
         assert await fleet.until(lambda: len(fleet.router.owners()) == SHARDS, SLACK_S)
         await asyncio.sleep(1.0)
         tenures = fleet.tenures()
         assert (overlaps(tenures), epoch_faults(tenures)) == ([], [])
         of_key = by_key(tenures)
-        for key, name in kept.items():
+        for key, name in unmoved.items():
             (only,) = of_key[key]  # it was never stopped
             assert (only.executor, only.ended_at) == (name, None)
             assert only.epoch_last > only.epoch_first
-        lost = [key for key in before if key not in kept]
+        lost = [key for key in before if key not in unmoved]
         assert {of_key[key][0].executor for key in lost} == {sleeper}
         assert moves(tenures, since, lease_now_s()) <= len(lost)

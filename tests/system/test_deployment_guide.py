@@ -33,10 +33,10 @@ UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
 def block(section: str, holds: str, page: str = GUIDE) -> str:
     """Return the section's first bash block that contains `holds`."""
     text = page.split(f"\n## {section}\n")[1].split("\n## ", maxsplit=1)[0]
-    return next(one for one in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if holds in one)
+    return next(item for item in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if holds in item)
 
 
-async def typed(text: str, folder: Path, **environ: str) -> str:
+async def run_script(text: str, folder: Path, **environ: str) -> str:
     """Run a script in bash and return its output. Fail if the script fails."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     ran = await asyncio.create_subprocess_exec(
@@ -71,11 +71,13 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
                 ("shards/1/drain", {"reason": "it crashes"}),
             ):
                 url = f"{api}/v1/namespaces/orders/{path}"
-                status, answer = await nodes.request("POST", url, body=body, timeout_s=10)
-                assert status in {200, 202}, answer
-            await typed(block("Back up", "backup save"), tmp_path, SHARDCTL_ENDPOINTS=api)
+                status, response = await nodes.request("POST", url, body=body, timeout_s=10)
+                assert status in {200, 202}, response
+            await run_script(block("Back up", "backup save"), tmp_path, SHARDCTL_ENDPOINTS=api)
             lose = "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
-            await typed(lose + block("Back up", "backup restore"), tmp_path, SHARDCTL_ENDPOINTS=api)
+            await run_script(
+                lose + block("Back up", "backup restore"), tmp_path, SHARDCTL_ENDPOINTS=api
+            )
             async with Operator([api]) as operator:
                 assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
                 for name, reason in (("orders", "it crashes"), ("mail", None)):
@@ -88,9 +90,9 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) -> None:
     raft, api = free_ports(2)
-    await typed(block("TLS and tokens", " init "), tmp_path)
-    await typed(block("TLS and tokens", "token new"), tmp_path)
-    await typed("shard-coordinator cert renew --name localhost", tmp_path)
+    await run_script(block("TLS and tokens", " init "), tmp_path)
+    await run_script(block("TLS and tokens", "token new"), tmp_path)
+    await run_script("shard-coordinator cert renew --name localhost", tmp_path)
     node = tmp_path / "cluster/n1"
     (tmp_path / "node.toml").write_text(
         f"""
@@ -120,8 +122,8 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
             async def status(**headers: str) -> int:
                 url = f"https://localhost:{api}/v1/namespaces"
                 try:
-                    async with session.get(url, headers=headers) as answer:
-                        return answer.status
+                    async with session.get(url, headers=headers) as response:
+                        return response.status
                 except aiohttp.ClientConnectorCertificateError:
                     raise
                 except aiohttp.ClientError:
@@ -138,12 +140,14 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_valid(tmp_path):
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout api-ca.key"
-    await typed(f"openssl req -x509 {key} -subj '/CN=coordinator api' -out api-ca.pem", tmp_path)
+    await run_script(
+        f"openssl req -x509 {key} -subj '/CN=coordinator api' -out api-ca.pem", tmp_path
+    )
     authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, 1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
-    assert "key usage" in await typed(f"! {verify} 2>&1", tmp_path)
-    await typed(block("From 0.1.0", "-new -key api-ca.key", UPGRADE), tmp_path)
-    assert await typed(verify, tmp_path) == "api.pem: OK\n"
+    assert "key usage" in await run_script(f"! {verify} 2>&1", tmp_path)
+    await run_script(block("From 0.1.0", "-new -key api-ca.key", UPGRADE), tmp_path)
+    assert await run_script(verify, tmp_path) == "api.pem: OK\n"
 
 
 def write_launcher(path):
@@ -185,8 +189,8 @@ async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
         prepare = f"""chmod 755 . && mkdir -p etc/systemd/system && install -d -o nobody state
             shard-coordinator init localhost:{port} --config-dir {root}/etc/shard-coordinator \
                 --data-dir {root}/state/journal"""
-        await typed(prepare, Path(root))
-        await typed(relocated(install), ROOT, HOME=f"{root}/cluster")
+        await run_script(prepare, Path(root))
+        await run_script(relocated(install), ROOT, HOME=f"{root}/cluster")
         tls = ssl.create_default_context(cafile=f"{root}/cluster/clients/api-ca.pem")
         access = {"tls": tls, "token_file": f"{root}/cluster/clients/operator.token"}
         async with Processes() as processes:

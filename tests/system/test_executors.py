@@ -15,7 +15,7 @@ async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tm
     async with running(tmp_path) as fleet:
         victim = "executor-2"
         lost = [key for key in fleet.keys if fleet.owner_of(key) == victim]
-        kept = {key: fleet.owner_of(key) for key in fleet.keys if key not in lost}
+        unmoved = {key: fleet.owner_of(key) for key in fleet.keys if key not in lost}
         assert lost
         crash = Crash(victim, lease_now_s(), LEASE_S)
         await fleet.processes.kill(victim)
@@ -25,7 +25,7 @@ async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tm
         orphaned = orphaned_s(tenures, victim, crash.at)
         assert sorted(orphaned) == lost
         assert max(orphaned.values()) < LEASE_S + LEASE_SLACK_S
-        assert {key: fleet.owner_of(key) for key in kept} == kept
+        assert {key: fleet.owner_of(key) for key in unmoved} == unmoved
 
 
 async def test_planned_move_keeps_one_owner_with_a_gap_under_a_second(tmp_path):
@@ -82,18 +82,18 @@ async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_
         assert await fleet.until(lambda: _runs_again(fleet, name, own, killed_at), 10.0)
         await asyncio.sleep(0.3)
         tenures = [
-            replace(one, ended_at=killed_at, valid_until=killed_at)  # not the end of its lease
-            if one.executor == name and one.began_at < killed_at
-            else one
-            for one in fleet.tenures()
+            replace(tenure, ended_at=killed_at, valid_until=killed_at)  # not the end of its lease
+            if tenure.executor == name and tenure.began_at < killed_at
+            else tenure
+            for tenure in fleet.tenures()
         ]
         assert overlaps(tenures) == []
         assert epoch_faults(tenures) == []
         assert moves(tenures, killed_at, lease_now_s()) == 0
         # Measure from the first shard, to exclude interpreter startup on a busy machine.
-        began = [one.began_at for one in tenures if one.began_at > killed_at]
-        assert len(began) == len(own)
-        assert max(began) - min(began) < 1.0
+        start_times = [tenure.began_at for tenure in tenures if tenure.began_at > killed_at]
+        assert len(start_times) == len(own)
+        assert max(start_times) - min(start_times) < 1.0
 
 
 def _runs_again(fleet, name, own, since):

@@ -55,14 +55,14 @@ class Workers:
         lines = (self.folder / f"{name}.events").read_text().splitlines()
         return [(float(at), event) for at, _, event in (line.partition(" ") for line in lines)]
 
-    def of(self, name):
+    def shards_of(self, name):
         """Return the shards whose latest write came from this worker."""
-        last = {one.shard: one.writer for one in self.store.accepted()}
+        last = {write.shard: write.writer for write in self.store.accepted()}
         return sorted(key for key, writer in last.items() if writer == name)
 
 
 @contextlib.asynccontextmanager
-async def working(folder, processes, nodes, **within):
+async def running_workers(folder, processes, nodes, **within):
     """Run two workers that share the shards."""
     workers = Workers(folder, processes, nodes)
     try:
@@ -72,7 +72,10 @@ async def working(folder, processes, nodes, **within):
         for name in ("one", "two"):
             await workers.start(name, within.get(name, ()))
         await until(
-            lambda: workers.of("one") and sorted(workers.of("one") + workers.of("two")) == KEYS,
+            lambda: (
+                workers.shards_of("one")
+                and sorted(workers.shards_of("one") + workers.shards_of("two")) == KEYS
+            ),
             UP_S,
         )
         yield workers
@@ -86,34 +89,34 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
 ):
     async with (
         Processes(tmp_path) as processes,
-        working(tmp_path, processes, Nodes(tmp_path, processes)) as workers,
+        running_workers(tmp_path, processes, Nodes(tmp_path, processes)) as workers,
     ):
-        lost = workers.of("one")
+        lost = workers.shards_of("one")
         processes.send("one", signal.SIGSTOP)
         stopped_at = time.monotonic()
-        seen = len(workers.events("one"))
-        await until(lambda: workers.of("two") == KEYS, UP_S)
+        count_before = len(workers.events("one"))
+        await until(lambda: workers.shards_of("two") == KEYS, UP_S)
         await asyncio.sleep(max(0.0, stopped_at + 3 * LEASE_S - time.monotonic()))
         before = len(workers.store.writes())
         processes.send("one", signal.SIGCONT)
         await until(
-            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, seen)), 5.0
+            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, count_before)), 5.0
         )
         callbacks = [
-            event for event in events_since(workers, seen) if not event.startswith("fenced")
+            event for event in events_since(workers, count_before) if not event.startswith("fenced")
         ]
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.
-        late = [one for one in workers.store.writes()[before:] if one.writer == "one"]
-        assert sorted(one.shard for one in late) == lost
-        assert all(one.is_refused for one in late)
+        late = [write for write in workers.store.writes()[before:] if write.writer == "one"]
+        assert sorted(write.shard for write in late) == lost
+        assert all(write.is_refused for write in late)
         assert workers.store.faults() == []
-        assert workers.of("two") == KEYS
+        assert workers.shards_of("two") == KEYS
 
 
-def events_since(workers, seen):
-    return [event for _, event in workers.events("one")[seen:]]
+def events_since(workers, count_before):
+    return [event for _, event in workers.events("one")[count_before:]]
 
 
 @pytest.mark.slow
@@ -126,13 +129,13 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
         try:
             nodes = NamespacedNodes(tmp_path, processes, network, names=("n1", "n2", "n3"))
             within = {name: network.within(name) for name in ("one", "two")}
-            async with working(tmp_path, processes, nodes, **within) as workers:
-                lost = workers.of("one")
+            async with running_workers(tmp_path, processes, nodes, **within) as workers:
+                lost = workers.shards_of("one")
                 network.cut("one", "n1", "n2", "n3")
-                seen = len(workers.events("one"))
-                await until(lambda: workers.of("two") == KEYS, UP_S)
+                count_before = len(workers.events("one"))
+                await until(lambda: workers.shards_of("two") == KEYS, UP_S)
                 begun = {event: at for at, event in workers.events("two")}
-                ended = {event: at for at, event in workers.events("one")[seen:]}
+                ended = {event: at for at, event in workers.events("one")[count_before:]}
                 for key in lost:
                     assert ended[f"stop {key}"] < begun[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.

@@ -34,10 +34,10 @@ class RecordingExecutor:
 
     def __init__(self, endpoints, name):
         self.name = name
-        self.gates = {what: asyncio.Event() for what in ("prepare", "start", "stop")}
+        self.gates = {callback: asyncio.Event() for callback in ("prepare", "start", "stop")}
         for gate in self.gates.values():
             gate.set()
-        self.reached = {what: asyncio.Event() for what in self.gates}
+        self.reached = {callback: asyncio.Event() for callback in self.gates}
         self.spans = []  # [epoch, start time, time when it could no longer act]
         self.shard = None
         self.executor = Executor(
@@ -51,21 +51,21 @@ class RecordingExecutor:
             leave_timeout_s=0.5,
         )
 
-    async def _through(self, what):
-        self.reached[what].set()
-        await self.gates[what].wait()
+    async def _pass_gate(self, callback):
+        self.reached[callback].set()
+        await self.gates[callback].wait()
 
     async def _prepare(self, _):
-        await self._through("prepare")
+        await self._pass_gate("prepare")
 
     async def _start(self, shard):
         self.shard = shard
-        await self._through("start")
+        await self._pass_gate("start")
         self.spans.append([shard.epoch, time.monotonic(), None])
 
     async def _stop(self, shard):
         try:
-            await self._through("stop")
+            await self._pass_gate("stop")
         finally:
             if self.spans and self.spans[-1][2] is None:
                 # Its work continues until now, or until its lease expired.
@@ -77,7 +77,7 @@ class RecordingExecutor:
 
 
 @contextlib.asynccontextmanager
-async def moving(folder):
+async def cluster_with_two_executors(folder):
     """Three nodes and two executors, of which the first owns the shard."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
@@ -85,14 +85,14 @@ async def moving(folder):
         try:
             await nodes.start_all()
             await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
-            one, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
-            async with one.executor:
+            first, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
+            async with first.executor:
                 await operator.declare_shards(NAMESPACE, [KEY])
-                await until(lambda: one.runs, SETTLED_S)
+                await until(lambda: first.runs, SETTLED_S)
                 async with two.executor:
-                    yield nodes, operator, one, two
-                    for party in (one, two):
-                        for gate in party.gates.values():
+                    yield nodes, operator, first, two
+                    for member in (first, two):
+                        for gate in member.gates.values():
                             gate.set()
         finally:
             await operator.close()
@@ -111,25 +111,25 @@ async def settled(operator):
     raise AssertionError("the handoff is still open")
 
 
-def assert_one_at_a_time(one, two):
+def assert_one_at_a_time(first, two):
     spans = sorted(
-        [epoch, began, ended, party.name]
-        for party in (one, two)
-        for epoch, began, ended in party.spans
+        [epoch, entered_at, ended, member.name]
+        for member in (first, two)
+        for epoch, entered_at, ended in member.spans
     )
-    for (epoch, _, ended, who), (later, began, _, whom) in itertools.pairwise(spans):
+    for (epoch, _, ended, who), (later, started_at, _, whom) in itertools.pairwise(spans):
         assert later > epoch
         assert ended is not None, f"{who} still runs what {whom} has under {later}"
-        assert began >= ended, f"{whom} began {ended - began:.3f} s before {who} ended"
+        assert started_at >= ended, f"{whom} began {ended - started_at:.3f} s before {who} ended"
 
 
-async def check_handoff(operator, one, two):
+async def check_handoff(operator, first, two):
     """Check that only the recorded owner runs the shard, at the recorded epoch."""
     shard = await settled(operator)
-    owner, other = (one, two) if shard.executor == "one" else (two, one)
+    owner, other = (first, two) if shard.executor == "one" else (two, first)
     await until(lambda: owner.runs and owner.executor.running()[KEY] == shard.epoch, SETTLED_S)
     assert not other.runs
-    assert_one_at_a_time(one, two)
+    assert_one_at_a_time(first, two)
     return shard
 
 
@@ -142,18 +142,18 @@ async def check_handoff(operator, one, two):
     ],
 )
 async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, stands):
-    async with moving(tmp_path) as (nodes, operator, one, two):
-        party = {"one": one, "two": two}[stands[0]]
-        party.gates[stands[1]].clear()
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
+        member = {"one": first, "two": two}[stands[0]]
+        member.gates[stands[1]].clear()
         before = (await operator.shard(NAMESPACE, KEY)).epoch
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(party.reached[stands[1]].is_set, SETTLED_S)
+        await until(member.reached[stands[1]].is_set, SETTLED_S)
         if phase == "preparing":
-            assert one.runs  # make before break: the source serves until the target is warm
+            assert first.runs  # make before break: the source serves until the target is warm
         await nodes.kill(await nodes.leader())
         await asyncio.sleep(0.2)
-        party.gates[stands[1]].set()
-        shard = await check_handoff(operator, one, two)
+        member.gates[stands[1]].set()
+        shard = await check_handoff(operator, first, two)
         assert shard.epoch > before or shard.executor == "one"
 
 
@@ -161,24 +161,24 @@ async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, stan
 async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
     tmp_path,
 ):
-    async with moving(tmp_path) as (nodes, operator, one, two):
-        one.gates["stop"].clear()
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
+        first.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(one.reached["stop"].is_set, SETTLED_S)
+        await until(first.reached["stop"].is_set, SETTLED_S)
         await asyncio.sleep(1.3)  # beyond the deadline: the release is overdue
         await nodes.kill(await nodes.leader())
         await until(lambda: two.runs, SETTLED_S)
-        assert not one.runs
-        assert one.shard.lease_left_s == 0.0
-        one.spans[-1][2] = two.spans[-1][1]  # it still hangs, but may no longer act
-        await check_handoff(operator, one, two)
+        assert not first.runs
+        assert first.shard.lease_left_s == 0.0
+        first.spans[-1][2] = two.spans[-1][1]  # it still hangs, but may no longer act
+        await check_handoff(operator, first, two)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each_time(tmp_path):
     rng = random.Random(5)
-    async with moving(tmp_path) as (nodes, operator, one, two):
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
         for _ in range(10):
             shard = await settled(operator)
             leader = await nodes.leader()
@@ -190,6 +190,6 @@ async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each
             await nodes.kill(leader)
             with contextlib.suppress(ShardCoordinatorError):
                 await moving_there
-            await check_handoff(operator, one, two)
+            await check_handoff(operator, first, two)
             await nodes.start(leader)
             await nodes.ready([leader])

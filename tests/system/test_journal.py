@@ -14,7 +14,7 @@ from tests.waiting import until
 
 
 @contextlib.asynccontextmanager
-async def three(folder):
+async def three_nodes(folder):
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes, has_journal=True)
         try:
@@ -23,7 +23,7 @@ async def three(folder):
             await nodes.close()
 
 
-async def refused(nodes, processes, name, lines=1):
+async def start_and_fail(nodes, processes, name, lines=1):
     """Start a node that is expected to exit, and return its status and final output."""
     log = nodes.journal(name).parent / f"{name}.log"
     log.unlink(missing_ok=True)
@@ -37,7 +37,7 @@ async def refused(nodes, processes, name, lines=1):
 
 
 async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
-    async with three(tmp_path) as (nodes, processes):
+    async with three_nodes(tmp_path) as (nodes, processes):
         await nodes.start_all()
         await nodes.first_write("kept")
         for name in nodes.names:
@@ -46,7 +46,7 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
         right = path.read_bytes()
 
         path.write_bytes(right[:5000])
-        status, line = await refused(nodes, processes, "n1")
+        status, line = await start_and_fail(nodes, processes, "n1")
         assert status == 1
         assert line.startswith(f"shard-coordinator: cannot start: {path}: ")
         assert "move the directory aside and restart" in line
@@ -54,7 +54,7 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
         path.write_bytes(right)
         shutil.move(nodes.journal("n1"), tmp_path / "mine")
         shutil.copytree(nodes.journal("n2"), nodes.journal("n1"))
-        status, line = await refused(nodes, processes, "n1")
+        status, line = await start_and_fail(nodes, processes, "n1")
         assert status == 1
         assert f"{path}: belongs to node 'n2', not 'n1'" in line
 
@@ -72,7 +72,7 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
 
 
 async def test_second_process_cannot_use_the_same_directory(tmp_path):
-    async with three(tmp_path) as (nodes, _):
+    async with three_nodes(tmp_path) as (nodes, _):
         await nodes.start_all()
         ended = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "coordinator", "--config", str(nodes.config("n1"))),
@@ -85,7 +85,7 @@ async def test_second_process_cannot_use_the_same_directory(tmp_path):
 
 
 async def test_restart_needs_no_quarantine_and_keeps_the_cluster_id(tmp_path):
-    async with three(tmp_path) as (nodes, _):
+    async with three_nodes(tmp_path) as (nodes, _):
         await nodes.start_all()
         await nodes.first_write("kept")
         before = await nodes.view("n1")
@@ -128,7 +128,7 @@ def fill(folder):
 
 
 async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_path):
-    async with three(tmp_path) as (nodes, _):
+    async with three_nodes(tmp_path) as (nodes, _):
         with small_disk(nodes.journal("n1")) as folder:
             await nodes.start_all()
             if await nodes.leader() != "n1":
@@ -164,14 +164,17 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
 
 
 async def same_digest(nodes):
-    seen = [await nodes.view(name, "?digest=true") for name in nodes.names]
-    return None not in seen and len({(one.applied_index, one.digest) for one in seen}) == 1
+    views = [await nodes.view(name, "?digest=true") for name in nodes.names]
+    return None not in views and len({(entry.applied_index, entry.digest) for entry in views}) == 1
 
 
 async def test_node_with_another_clusters_journal_exits_without_disrupting_others(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
-    async with three(tmp_path / "a") as (first, _), three(tmp_path / "b") as (second, processes):
+    async with (
+        three_nodes(tmp_path / "a") as (first, _),
+        three_nodes(tmp_path / "b") as (second, processes),
+    ):
         for nodes in (first, second):
             await nodes.start_all()
         foreign = (await first.view("n2")).cluster_id
@@ -193,7 +196,7 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
 
 
 async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):
-    async with three(tmp_path) as (nodes, processes):
+    async with three_nodes(tmp_path) as (nodes, processes):
         await nodes.start_all()
         await nodes.kill("n3")
         nodes.has_journal = False
@@ -202,7 +205,7 @@ async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):
         await nodes.first_write("without-its-journal")
         await nodes.kill("n3")
         nodes.has_journal = True
-        status, _ = await refused(nodes, processes, "n3", lines=None)
+        status, _ = await start_and_fail(nodes, processes, "n3", lines=None)
         assert status == 1
         output = (tmp_path / "n3.log").read_text()
         assert "journal.sqlite is outdated: this node has since run with other state" in output

@@ -16,7 +16,7 @@ from shard_coordinator import Operator, errors
 from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.rig.processes import Processes
-from tests.system.test_deployment_guide import block, typed
+from tests.system.test_deployment_guide import block, run_script
 from tests.waiting import until
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
@@ -86,7 +86,9 @@ class Kubernetes:
 
     async def run(self, script, **environ):
         config = str(self.folder / "kubeconfig")
-        return await typed(script, self.folder, KUBECONFIG=config, HOME=str(self.folder), **environ)
+        return await run_script(
+            script, self.folder, KUBECONFIG=config, HOME=str(self.folder), **environ
+        )
 
     async def objects(self, kinds):
         items = json.loads(await self.run(f"kubectl -n shards get {kinds} -o json"))["items"]
@@ -115,7 +117,7 @@ class Kubernetes:
                 field = variable["valueFrom"]["fieldRef"]["fieldPath"].removeprefix("metadata.")
                 environ[variable["name"]] = pod["metadata"][field]
             else:
-                value = re.sub(r"\$\((\w+)\)", lambda found: environ[found[1]], variable["value"])
+                value = re.sub(r"\$\((\w+)\)", lambda match: environ[match[1]], variable["value"])
                 environ[variable["name"]] = self.with_local_port(relocated(value))
         api, raft = self.ports[name]
         peers = ", ".join(f'{pod} = "127.0.0.1:{self.ports[pod][1]}"' for pod in PODS)
@@ -128,7 +130,7 @@ class Kubernetes:
 
     def with_local_port(self, text):
         url = r"(https://(shard-coordinator-\d)\.[\w.-]+):7070"
-        return re.sub(url, lambda found: f"{found[1]}:{self.ports[found[2]][0]}", text)
+        return re.sub(url, lambda match: f"{match[1]}:{self.ports[match[2]][0]}", text)
 
 
 def files_of(volume, objects):
@@ -209,7 +211,9 @@ async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
                     return status and status.leader and status.cluster_id not in {None, former_id}
 
                 await until(has_recovered, WAIT_S)
-                assert [one.namespace for one in await operator.namespaces()] == ["jobs"]
+                assert [namespace.namespace for namespace in await operator.namespaces()] == [
+                    "jobs"
+                ]
 
         # Applying again removes the flag. Renewed certificates restart no pod, but settings do.
         await kube.run("shard-coordinator cert renew && kubectl apply -k cluster")

@@ -26,7 +26,7 @@ POLICY = {
 }
 
 
-async def nothing(_shard):
+async def noop(_shard):
     pass
 
 
@@ -44,8 +44,8 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
                     nodes.urls,
                     namespace=NAMESPACE,
                     name=f"e{number}",
-                    on_start=nothing,
-                    on_stop=nothing,
+                    on_start=noop,
+                    on_stop=noop,
                     loads=lambda: levels,
                     leave_timeout_s=0.5,
                 )

@@ -29,12 +29,14 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
-        former = (await nodes.view("n3")).cluster_id
+        old_cluster_id = (await nodes.view("n3")).cluster_id
         crashed = await incarnation_of(fleet, "executor-1")
         policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
         await operator.change_policy(fleet.namespace, policy)
         renewed = lease_now_s() + LONG_LEASE_S - 1.0
-        await until(lambda: min(one.valid_until for one in fleet.tenures()) > renewed, WITHIN_S)
+        await until(
+            lambda: min(tenure.valid_until for tenure in fleet.tenures()) > renewed, WITHIN_S
+        )
         await processes.kill("executor-1")
         await fleet.start_executor("executor-1")
 
@@ -42,11 +44,11 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
             return await incarnation_of(fleet, "executor-1") not in (crashed, None)
 
         def successor_runs():
-            live = (one for one in fleet.tenures() if one.ended_at is None)
+            live = (tenure for tenure in fleet.tenures() if tenure.ended_at is None)
             return {
-                one.key
-                for one in live
-                if one.executor == "executor-1" and one.incarnation != crashed
+                tenure.key
+                for tenure in live
+                if tenure.executor == "executor-1" and tenure.incarnation != crashed
             }
 
         await until(has_restarted, WITHIN_S)
@@ -62,7 +64,7 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
         for name in ("n1", "n2"):
             await nodes.kill(name)
             shutil.rmtree(nodes.journal(name))
-        await nodes.start("n3", "--force-new-cluster", former)
+        await nodes.start("n3", "--force-new-cluster", old_cluster_id)
         for name in ("n1", "n2"):
             await nodes.start(name)
         await nodes.ready(nodes.names, WITHIN_S)
@@ -70,7 +72,7 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
 
         assert (await operator.shard(fleet.namespace, key)).executor == "executor-1"
         assert running_shards(fleet) == before
-        live = [one for one in fleet.tenures() if one.incarnation != crashed]
+        live = [tenure for tenure in fleet.tenures() if tenure.incarnation != crashed]
         assert (overlaps(live), epoch_faults(live)) == ([], [])
 
 

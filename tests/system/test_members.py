@@ -13,13 +13,13 @@ NAMESPACE = "members"
 
 
 async def post(nodes, name, path, body):
-    status, answer = await nodes.request(
+    status, response = await nodes.request(
         "POST", f"{nodes.api[name]}{path}", body=body, timeout_s=10.0
     )
-    return status, json.loads(answer)
+    return status, json.loads(response)
 
 
-async def write_on(nodes, leader, stop):
+async def keep_writing(nodes, leader, stop):
     """Keep declaring shards on the leader and collect the response statuses."""
     statuses = []
     while not stop.is_set():
@@ -38,7 +38,7 @@ def to_new_ports(nodes, name):
     return {"node": name, "raft": nodes.raft[name], "api": nodes.api[name]}
 
 
-async def try_former(folder, processes, nodes, name, api):
+async def restart_replaced_process(folder, processes, nodes, name, api):
     """Start the replaced process again, as a supervisor might."""
     argv = [sys.executable, "-m", "coordinator", "--config", str(folder / f"former-{name}.toml")]
     await processes.start(f"former-{name}", argv)
@@ -59,23 +59,23 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
             status, _ = await nodes.request("PUT", url, body={"kind": "open"}, timeout_s=10.0)
             assert status == 201
             stop = asyncio.Event()
-            writing = asyncio.create_task(write_on(nodes, leader, stop))
+            writing = asyncio.create_task(keep_writing(nodes, leader, stop))
             try:
                 for name in [name for name in nodes.names if name != leader]:
                     nodes.config(name).rename(tmp_path / f"former-{name}.toml")
                     former_api = nodes.api[name]
-                    place = to_new_ports(nodes, name)
-                    running = await post(nodes, leader, "/v1/cluster/members", place)
+                    member = to_new_ports(nodes, name)
+                    running = await post(nodes, leader, "/v1/cluster/members", member)
                     assert running[0] == 409
                     assert "stop it first" in running[1]["detail"]
                     await nodes.kill(name)
                     await asyncio.sleep(1.5)  # its connection times out within a second
-                    moved, _ = await post(nodes, leader, "/v1/cluster/members", place)
+                    moved, _ = await post(nodes, leader, "/v1/cluster/members", member)
                     assert moved == 200
                     await nodes.start(name)
                     await nodes.ready([name])
                     if name != min(nodes.names):  # the lowest name opens no connections
-                        await try_former(tmp_path, processes, nodes, name, former_api)
+                        await restart_replaced_process(tmp_path, processes, nodes, name, former_api)
             finally:
                 stop.set()
                 statuses = await writing
@@ -83,6 +83,6 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
             assert len(statuses) > 100
             views = [await nodes.view(name) for name in nodes.names]
             assert {view.leader for view in views} == {leader}
-            assert all(seen.role for view in views for seen in view.nodes)
+            assert all(item.role for view in views for item in view.nodes)
         finally:
             await nodes.close()

@@ -30,12 +30,12 @@ async def serving(nodes):
     async with Operator(nodes.urls) as operator:
         await operator.create_namespace("jobs", policy=POLICY)
         async with (
-            log.executor(nodes.urls, "jobs", "e1") as one,
+            log.executor(nodes.urls, "jobs", "e1") as instance,
             log.executor(nodes.urls, "jobs", "e2") as two,
         ):
 
             def running():
-                return {**one.running(), **two.running()}
+                return {**instance.running(), **two.running()}
 
             await operator.declare_shards("jobs", [f"first-{number}" for number in range(20)])
             await until(lambda: len(running()) == 20, 60)
@@ -51,12 +51,12 @@ async def shardctl(nodes, *arguments):
     assert result.status == 0, result
 
 
-async def voters_become(nodes, names):
+async def wait_for_voters(nodes, names):
     async with asyncio.timeout(60):
         for name in names:
             while True:
                 view = await nodes.view(name)
-                roles = {seen.node: seen.role for seen in view.nodes} if view else {}
+                roles = {item.node: item.role for item in view.nodes} if view else {}
                 if roles.keys() == set(names) and set(roles.values()) <= {"leader", "follower"}:
                     break
                 await asyncio.sleep(0.05)
@@ -88,7 +88,7 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
                 await shardctl(nodes, "add-member", name, "--raft", raft, "--api", nodes.api[name])
                 nodes.raft[name] = raft
                 await nodes.start(name)
-                await voters_become(nodes, nodes.raft)
+                await wait_for_voters(nodes, nodes.raft)
             for removes_leader in (True, False, True, False):
                 leader = await nodes.leader()
                 name = leader if removes_leader else max(nodes.raft.keys() - {leader})
@@ -96,7 +96,7 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
                 del nodes.raft[name]
                 log = tmp_path / f"{name}.log"
                 await until(lambda log=log: "was removed from the cluster" in log.read_text())
-                await voters_become(nodes, nodes.raft)
+                await wait_for_voters(nodes, nodes.raft)
         finally:
             stop.set()
             keys = await writing

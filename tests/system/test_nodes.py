@@ -45,8 +45,8 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
             # needs this node's vote.
             await fleet.nodes.start(name)
             await fleet.nodes.ready([name])
-            seen = await fleet.nodes.view(name)
-            assert seen.role_of(name) == "follower"
+            view = await fleet.nodes.view(name)
+            assert view.role_of(name) == "follower"
         tenures = await check_ownership(fleet, outages=outages)
         assert {key: fleet.owner_of(key) for key in fleet.keys} == placed
         assert fleet.moves == 0
@@ -130,7 +130,7 @@ async def test_resumed_leader_serves_no_stale_response(tmp_path):
         status, body = await fleet.nodes.request("GET", url, timeout_s=3.0)
         assert status in {200, 503}, body
         await fleet.nodes.ready([leader])
-        seen = await fleet.nodes.view(leader)
-        assert seen.leader == successor
+        view = await fleet.nodes.view(leader)
+        assert view.leader == successor
         await check_ownership(fleet, outages=[Outage(since, lease_now_s())])
         assert fleet.moves == 0

@@ -17,25 +17,25 @@ LOST = NAMES[:6]
 GAUGE = 'shard_coordinator_mass_failure{namespace="flights"}'
 
 
-async def shardctl(fleet, *words):
+async def shardctl(fleet, *args):
     common = ("--endpoints", ",".join(fleet.nodes.urls), "-n", "flights")
-    return await asyncio.to_thread(run, *common, *words)
+    return await asyncio.to_thread(run, *common, *args)
 
 
 async def gauges(fleet):
     """Return the mass-failure gauge of every reachable node."""
-    found = []
+    values = []
     async with aiohttp.ClientSession() as session:
         for url in fleet.nodes.urls:
             try:
-                async with session.get(f"{url}/metrics") as answer:
-                    text = await answer.text()
+                async with session.get(f"{url}/metrics") as response:
+                    text = await response.text()
             except aiohttp.ClientError:
                 continue
-            found += [
+            values += [
                 line.rpartition(" ")[2] for line in text.splitlines() if line.startswith(GAUGE)
             ]
-    return found
+    return values
 
 
 async def state(fleet):
@@ -83,8 +83,8 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         warned = await shardctl(fleet, "cluster", "check")
         assert warned.status == 1
         assert "in flights: many executors are unresponsive and failover is paused" in warned.out
-        shown = await shardctl(fleet, "mass-failure", "status", "-o", "json")
-        assert (shown.json["silent"], shown.json["total"], shown.json["executors"]) == (
+        result = await shardctl(fleet, "mass-failure", "status", "-o", "json")
+        assert (result.json["silent"], result.json["total"], result.json["executors"]) == (
             6,
             12,
             sorted(LOST),
@@ -116,8 +116,8 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         await until_state(fleet, "none", 2 * LEASE_S)
         after = await owners(fleet)
         assert {executor for executor, _ in after.values()} == set(NAMES[6:])
-        kept = {key: one for key, one in before.items() if one[0] not in LOST}
-        assert {key: after[key] for key in kept} == kept
+        unmoved = {key: record for key, record in before.items() if record[0] not in LOST}
+        assert {key: after[key] for key in unmoved} == unmoved
         event_kinds = await kinds(fleet)
         assert event_kinds[2:4] == ["mass_failure_raised", "mass_failure_proceeded"]
         assert sorted(event_kinds[4:]) == ["executor_lost"] * 6 + ["mass_failure_over"]
@@ -129,4 +129,4 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert overlaps(tenures) == []
         # Paused executors resumed at their old epochs, which is valid for the same incarnation.
         faults = epoch_faults(tenures)
-        assert [one for one in faults if one[0].incarnation != one[1].incarnation] == []
+        assert [fault for fault in faults if fault[0].incarnation != fault[1].incarnation] == []

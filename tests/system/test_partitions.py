@@ -11,7 +11,7 @@ import pytest
 from tests.rig.elections import election_conflicts
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE, Registers
-from tests.system.cluster import Beats, agree, term_of
+from tests.system.cluster import HeartbeatSender, agree, term_of
 from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
 from tests.waiting import until
 
@@ -71,8 +71,8 @@ async def roles(nodes):
 
 async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continues(tmp_path):
     async with partitioned(tmp_path) as (nodes, network, registers):
-        beats = Beats(nodes)
-        await beats.join()
+        sender = HeartbeatSender(nodes)
+        await sender.join()
         leader, others = await roles(nodes)
         term = await term_of(nodes, leader)
 
@@ -81,7 +81,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         statuses, timings = [], []
         while time.monotonic() - cut_at < 3.0:
             sent_at = time.monotonic() - cut_at
-            status, _ = await beats.send(leader)
+            status, _ = await sender.send(leader)
             statuses.append(status)
             timings.append((sent_at, time.monotonic() - cut_at))
             await registers.write(0, leader)
@@ -93,13 +93,13 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         late = [ended - sent for sent, ended in timings if sent > FALLBACK_S + SLACK_S]
         assert max(late) < SLACK_S
         assert acknowledged_by(registers, leader, cut_at) == []
-        refused = [
+        rejected = [
             attempt
             for attempt in registers.attempts
             if attempt.node == leader and attempt.began_at > cut_at + FALLBACK_S + SLACK_S
         ]
-        assert refused
-        assert {(attempt.status, attempt.reason in DEFINITE) for attempt in refused} == {
+        assert rejected
+        assert {(attempt.status, attempt.reason in DEFINITE) for attempt in rejected} == {
             (503, True)
         }
 
@@ -112,7 +112,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         assert await term_of(nodes, leader) - term <= 2
 
 
-async def leads_on(nodes, registers, names, seconds):
+async def observe_leaders(nodes, registers, names, seconds):
     """Check twice a second that writes succeed, and return the sequence of leaders."""
     led = []
     end = time.monotonic() + seconds
@@ -120,8 +120,8 @@ async def leads_on(nodes, registers, names, seconds):
         began_at = time.monotonic()
         await registers.first_after(began_at, ELECTED_S)
         for name in names:
-            seen = await nodes.view(name)
-            if seen is not None and seen.role_of(name) == "leader" and led[-1:] != [name]:
+            view = await nodes.view(name)
+            if view is not None and view.role_of(name) == "leader" and led[-1:] != [name]:
                 led.append(name)
         await asyncio.sleep(0.5)
     return led
@@ -149,10 +149,10 @@ async def test_partition_between_leader_and_one_follower_costs_at_most_one_elect
                 network.cut_one_way(leader, follower)
             case "to the leader":
                 network.cut_one_way(follower, leader)
-        led = await leads_on(nodes, registers, nodes.names, seconds)
+        led = await observe_leaders(nodes, registers, nodes.names, seconds)
         assert len(led) <= 2
         network.heal()
-        healed = await leads_on(nodes, registers, nodes.names, 3.0)
+        healed = await observe_leaders(nodes, registers, nodes.names, 3.0)
         assert healed == led[-1:]
         await wait_until_stable(nodes, registers)
         assert await term_of(nodes, led[-1]) - term <= 2
@@ -187,11 +187,15 @@ def longest_gap_s(registers, through):
 
 async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
     async with partitioned(tmp_path, is_slow=True) as (nodes, network, registers):
-        began = time.monotonic()
+        started_at = time.monotonic()
         network.slow(0.05, 0.05, 0.05)
         await asyncio.sleep(4.0)
         network.clear_delay()
-        done = [one for one in registers.attempts if one.is_acknowledged and one.began_at > began]
+        done = [
+            attempt
+            for attempt in registers.attempts
+            if attempt.is_acknowledged and attempt.began_at > started_at
+        ]
         assert len(done) > 10
         await wait_until_stable(nodes, registers)
 
@@ -199,10 +203,14 @@ async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
 @pytest.mark.slow
 async def test_cluster_recovers_from_a_very_slow_network_without_data_loss(tmp_path):
     async with partitioned(tmp_path, is_slow=True) as (nodes, network, registers):
-        began = time.monotonic()
+        started_at = time.monotonic()
         network.slow(0.2, 0.2, 0.05)
         await asyncio.sleep(30.0)
-        done = [one for one in registers.attempts if one.is_acknowledged and one.began_at > began]
+        done = [
+            attempt
+            for attempt in registers.attempts
+            if attempt.is_acknowledged and attempt.began_at > started_at
+        ]
         network.clear_delay()
         await wait_until_stable(nodes, registers)
         assert done, "no progress"

@@ -11,7 +11,7 @@ from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE, Registers
-from tests.system.cluster import Beats, agree
+from tests.system.cluster import HeartbeatSender, agree
 from tests.waiting import until
 
 ELECTED_S = 3.0
@@ -20,7 +20,7 @@ ANSWER_S = 10.0
 
 
 @contextlib.asynccontextmanager
-async def written(folder):
+async def cluster_under_writes(folder):
     """Run three nodes with clients writing through each. On exit, check that replicas agree."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
@@ -47,9 +47,9 @@ async def roles(nodes):
     [2.0, pytest.param(20.0, marks=[pytest.mark.slow, pytest.mark.timeout(120)])],
 )
 async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, stopped_s):
-    async with written(tmp_path) as (nodes, processes, registers):
-        beats = Beats(nodes)
-        joined = await beats.join()
+    async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
+        sender = HeartbeatSender(nodes)
+        joined = await sender.join()
         leader, others = await roles(nodes)
         own_register = 0  # written by this test as well as by its background writer
 
@@ -61,7 +61,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
             for _ in range(5)
         ]
         beating = [
-            asyncio.create_task(beats.send(leader, timeout_s=ANSWER_S + stopped_s))
+            asyncio.create_task(sender.send(leader, timeout_s=ANSWER_S + stopped_s))
             for _ in range(5)
         ]
         first = await registers.first_after(stopped_at, ELECTED_S)
@@ -69,13 +69,13 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         await asyncio.sleep(stopped_at + stopped_s - time.monotonic())
         successor = await nodes.leader()
         assert successor in others
-        seen = await nodes.view(successor)
+        view = await nodes.view(successor)
 
         processes.send(leader, signal.SIGCONT)
         woken_at = time.monotonic()
         while time.monotonic() - woken_at < 1.0:
             waiting.append(asyncio.create_task(registers.write(own_register, leader, ANSWER_S)))
-            beating.append(asyncio.create_task(beats.send(leader)))
+            beating.append(asyncio.create_task(sender.send(leader)))
             await asyncio.sleep(0.005)
         attempts, responses = await asyncio.gather(
             asyncio.gather(*waiting), asyncio.gather(*beating)
@@ -84,8 +84,8 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
         # One that is forwarded over a link which closed during the pause has an unknown outcome.
         assert {status for status, _ in responses} <= {200, 409, 503, 504}
-        assert {term for status, term in responses if status == 200} <= {seen.term}
-        assert seen.term > joined
+        assert {term for status, term in responses if status == 200} <= {view.term}
+        assert view.term > joined
         for attempt in attempts:
             assert attempt.is_acknowledged or attempt.reason in {*DEFINITE, "outcome_unknown"}, (
                 attempt
@@ -98,7 +98,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
 
 
 async def test_paused_follower_does_not_delay_writes(tmp_path):
-    async with written(tmp_path) as (nodes, processes, registers):
+    async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
         leader, (sleeper, other) = await roles(nodes)
         term = (await nodes.view(leader)).term
         processes.send(sleeper, signal.SIGSTOP)
@@ -116,19 +116,21 @@ async def test_paused_follower_does_not_delay_writes(tmp_path):
 async def test_nothing_is_acknowledged_until_paused_followers_resume(
     tmp_path,
 ):
-    async with written(tmp_path) as (nodes, processes, registers):
-        beats = Beats(nodes)
-        await beats.join()
+    async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
+        sender = HeartbeatSender(nodes)
+        await sender.join()
         leader, others = await roles(nodes)
         for name in others:
             processes.send(name, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 2.0:
-            status, _ = await beats.send(leader)
+            status, _ = await sender.send(leader)
             assert status == 503
             await asyncio.sleep(0.05)
         assert not [
-            one for one in registers.attempts if one.is_acknowledged and one.began_at > since
+            attempt
+            for attempt in registers.attempts
+            if attempt.is_acknowledged and attempt.began_at > since
         ]
         for name in others:
             processes.send(name, signal.SIGCONT)
@@ -142,7 +144,7 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
 async def test_one_node_killed_at_a_time_loses_nothing_and_elects_one_leader_a_term(
     tmp_path, victim
 ):
-    async with written(tmp_path) as (nodes, _, registers):
+    async with cluster_under_writes(tmp_path) as (nodes, _, registers):
         for number in range(3):
             leader, followers = await roles(nodes)
             match victim:

@@ -68,8 +68,8 @@ async def settled(operator, within_s, *, but=()):
         while True:
             await asyncio.sleep(0.1)
             with contextlib.suppress(ShardCoordinatorError):
-                shards = {one.key: one async for one in operator.shards(NAMESPACE)}
-                states = {key: one.state for key, one in shards.items() if key not in but}
+                shards = {shard.key: shard async for shard in operator.shards(NAMESPACE)}
+                states = {key: record.state for key, record in shards.items() if key not in but}
                 if len(shards) == SHARDS and set(states.values()) == {"owned"}:
                     return shards
 
@@ -105,7 +105,7 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
             assert {strike.kind for strike in view.strikes} == {"crash"}
             crashes = supervisor.crashes
             shards = await settled(operator, 30, but=["7"])
-            assert [key for key, one in shards.items() if one.state == "parked"] == ["7"]
+            assert [key for key, record in shards.items() if record.state == "parked"] == ["7"]
 
             supervisor.poison()
             await operator.undrain_shard(NAMESPACE, "7", reason="repaired")

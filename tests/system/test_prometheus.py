@@ -54,26 +54,26 @@ class Server:
         ]
 
     async def _get(self, path: str) -> object:
-        async with aiohttp.ClientSession() as session, session.get(self.url + path) as answer:
-            answer.raise_for_status()
-            return msgspec.json.decode(await answer.read())["data"]
+        async with aiohttp.ClientSession() as session, session.get(self.url + path) as response:
+            response.raise_for_status()
+            return msgspec.json.decode(await response.read())["data"]
 
     async def value(self, query: str) -> float | None:
         """The one value of a query, if there is one."""
         try:
-            found = await self._get(f"/api/v1/query?query={query}")
+            result = await self._get(f"/api/v1/query?query={query}")
         except aiohttp.ClientError:
             return None  # it is starting
-        assert isinstance(found, dict)
-        return float(found["result"][0]["value"][1]) if found["result"] else None
+        assert isinstance(result, dict)
+        return float(result["result"][0]["value"][1]) if result["result"] else None
 
     async def firing(self) -> set[str]:
         """Alerts that fire now."""
-        found = await self._get("/api/v1/alerts")
-        assert isinstance(found, dict)
+        result = await self._get("/api/v1/alerts")
+        assert isinstance(result, dict)
         return {
             alert["labels"]["alertname"].removeprefix("ShardCoordinator")
-            for alert in found["alerts"]
+            for alert in result["alerts"]
             if alert["state"] == "firing"
         }
 
@@ -126,8 +126,8 @@ async def _lacks_owners(nodes: Nodes, server: Server) -> None:
     assert status == 201
     assert await server.fires("Unassigned") == {"Unassigned"}
     assert await server.value(f'max({PREFIX}shards_unassigned{{namespace="lonely"}})') == 7
-    status, answer = await nodes.request("DELETE", f"{url}?confirm=lonely", timeout_s=10)
-    assert status in {200, 204}, json.loads(answer)
+    status, response = await nodes.request("DELETE", f"{url}?confirm=lonely", timeout_s=10)
+    assert status in {200, 204}, json.loads(response)
 
     async def is_over() -> bool:
         return await server.firing() == set()

@@ -45,7 +45,10 @@ def make_certificate(folder):
 def proxy_arguments(name, folder, address, settings):
     (example,) = EXAMPLES.glob(f"{name}.*")
     text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
-    addresses = {f"{one.node.name}.example:7070": one.api.bind for one in settings}
+    addresses = {
+        f"{node_settings.node.name}.example:7070": node_settings.api.bind
+        for node_settings in settings
+    }
     for old, new in (addresses | {"*:443": address}).items():
         assert old in text
         text = text.replace(old, new)
@@ -156,8 +159,10 @@ async def test_shards_continue_without_a_quorum(site, survivor):
     ):
         await router.lookup("a")
         await until(executor.running)
-        kept = next((node for node in site.nodes if node.consensus.status().role == survivor), None)
-        await asyncio.gather(*(node.stop() for node in site.nodes if node is not kept))
+        surviving = next(
+            (node for node in site.nodes if node.consensus.status().role == survivor), None
+        )
+        await asyncio.gather(*(node.stop() for node in site.nodes if node is not surviving))
         await until(lambda: states & {LeaseState.CONTINUED, LeaseState.LOST})
         assert executor.lease_state is LeaseState.CONTINUED
         assert "a" in executor.running()

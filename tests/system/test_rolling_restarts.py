@@ -29,7 +29,7 @@ LINGER_S = 1.0
 
 
 @contextlib.asynccontextmanager
-async def served(folder, *, executors, shards=64, policy=POLICY, **task):
+async def fleet_under_traffic(folder, *, executors, shards=64, policy=POLICY, **task):
     """Yield a fleet under continuous traffic, and the record of that traffic."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
@@ -62,7 +62,7 @@ async def look_up_forever(router, keys, failed):
 
 
 async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
-    async with served(tmp_path, executors=4) as (fleet, traffic):
+    async with fleet_under_traffic(tmp_path, executors=4) as (fleet, traffic):
         failed = []
         lookup_task = asyncio.create_task(look_up_forever(fleet.router, fleet.keys, failed))
         for name in fleet.nodes.names:
@@ -80,7 +80,7 @@ async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
 
 
 async def test_each_executor_restart_fails_no_call_and_moves_a_shard_at_most_once(tmp_path):
-    async with served(tmp_path, executors=8, linger_s=LINGER_S) as (fleet, traffic):
+    async with fleet_under_traffic(tmp_path, executors=8, linger_s=LINGER_S) as (fleet, traffic):
         for name in fleet.names:
             before = fleet.moves
             await asyncio.sleep(0.5)
@@ -96,7 +96,9 @@ async def test_each_executor_restart_fails_no_call_and_moves_a_shard_at_most_onc
 async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
     # The balancer is on and would otherwise correct the imbalance after each restart.
     policy = POLICY | {"balancer": {"interval_s": 0.2, "smoothing_horizon_s": 2.0}}
-    async with served(tmp_path, executors=8, policy=policy, linger_s=LINGER_S, version="v1") as (
+    async with fleet_under_traffic(
+        tmp_path, executors=8, policy=policy, linger_s=LINGER_S, version="v1"
+    ) as (
         fleet,
         traffic,
     ):
@@ -121,7 +123,7 @@ async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
 
 
 async def test_executors_that_restart_with_a_reservation_keep_their_shards(tmp_path):
-    async with served(tmp_path, executors=4, back_within_s=20.0) as (fleet, _):
+    async with fleet_under_traffic(tmp_path, executors=4, back_within_s=20.0) as (fleet, _):
         for name in fleet.names:
             assert await fleet.processes.terminate(name) == 0
             vacant = fleet.operator.shards(NAMESPACE, state="vacant")

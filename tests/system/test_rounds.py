@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.system.rounds import LOAD_S, led, run
+from tests.system.rounds import LOAD_S, leaders_by_term, run
 
 
 @pytest.mark.timeout(120)
@@ -20,5 +20,5 @@ def test_a_term_with_two_leaders_is_noticed_in_the_logs(tmp_path):
     line = "info leader_elected node={} term={}\n"
     (tmp_path / "n1.log").write_text(line.format("n1", 3) + line.format("n1", 5))
     (tmp_path / "n2.log").write_text(line.format("n2", 4) + line.format("n2", 5))
-    leaders = led(tmp_path, ["n1", "n2"])
+    leaders = leaders_by_term(tmp_path, ["n1", "n2"])
     assert leaders == {3: ["n1"], 4: ["n2"], 5: ["n1", "n2"]}

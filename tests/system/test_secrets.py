@@ -38,19 +38,19 @@ class RecordingClient:
             headers = headers | {"Authorization": f"Bearer {token}"}
         async with (
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=self._nodes.tls)) as session,
-            session.request(method, url, headers=headers, **options) as answer,
+            session.request(method, url, headers=headers, **options) as response,
         ):
-            self.responses.append(f"{answer.raw_headers!r} {await answer.read()!r}")
-            return answer.status
+            self.responses.append(f"{response.raw_headers!r} {await response.read()!r}")
+            return response.status
 
 
 def secrets_of(nodes):
     """Return the tokens, with and without their prefix, and the lines of the private keys."""
-    found = {token for secret in nodes.secrets.values() for token in (secret, secret[4:])}
+    secrets = {token for secret in nodes.secrets.values() for token in (secret, secret[4:])}
     for key in nodes.certs.glob("*.key"):
-        found |= {line for line in key.read_text().splitlines() if len(line) > 40}
-    assert len(found) > 10
-    return found
+        secrets |= {line for line in key.read_text().splitlines() if len(line) > 40}
+    assert len(secrets) > 10
+    return secrets
 
 
 async def misuse(nodes, client):
@@ -99,8 +99,8 @@ async def use(nodes):
         await operator.create_namespace(NAMESPACE, policy=policy)
         async with (
             Executor(
-                nodes.urls, name="w-1", token_file=files["worker"], on_start=_noted,
-                on_stop=_noted, **common,
+                nodes.urls, name="w-1", token_file=files["worker"], on_start=_noop,
+                on_stop=_noop, **common,
             ) as executor,
             Router(nodes.urls, token_file=files["router"], **common) as router,
         ):  # fmt: skip
@@ -111,17 +111,17 @@ async def use(nodes):
             assert "admin" in {event.by for event in events.events}
         with pytest.raises(errors.Forbidden):
             async with Executor(
-                nodes.urls, name="x-1", token_file=files["worker"], on_start=_noted,
-                on_stop=_noted, **common,
+                nodes.urls, name="x-1", token_file=files["worker"], on_start=_noop,
+                on_stop=_noop, **common,
             ):  # fmt: skip
                 pass
 
 
-def _noted(_):
+def _noop(_):
     """A no-op callback."""
 
 
-async def shardctl(nodes, *words):
+async def shardctl(nodes, *args):
     """Run shardctl as a subprocess and capture its output."""
     environment = os.environ | {
         "SHARDCTL_ENDPOINTS": ",".join(nodes.urls),
@@ -130,7 +130,7 @@ async def shardctl(nodes, *words):
     }
     return await asyncio.to_thread(
         subprocess.run,
-        [sys.executable, "-m", "shard_coordinator.cli.main", *words],
+        [sys.executable, "-m", "shard_coordinator.cli.main", *args],
         capture_output=True, text=True, env=environment, timeout=50, check=False,
     )  # fmt: skip
 
@@ -165,7 +165,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
                 processes.send(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
                 await until(lambda log=log: "tokens_kept" in log.read_text())
-            nodes.withdraw("worker")
+            nodes.revoke("worker")
             for api in nodes.urls:
                 path = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
                 await until(
@@ -174,16 +174,16 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             leader = await nodes.leader()
             assert await nodes.terminate(leader) == 0
     secrets = secrets_of(nodes)
-    kept = {path for path in tmp_path.rglob("*") if path.is_file()}
+    files = {path for path in tmp_path.rglob("*") if path.is_file()}
     theirs = set(tmp_path.glob("*.token")) | set(nodes.certs.glob("*.key"))
-    outputs = {str(path): path.read_bytes() for path in kept - theirs}
+    outputs = {str(path): path.read_bytes() for path in files - theirs}
     outputs |= {
         "answers": "".join(client.responses).encode(),
         "shardctl": "".join(one.stdout + one.stderr for one in printed).encode(),
         "arguments": arguments.encode(),
         "the kit's log": caplog.text.encode(),
     }
-    assert {path.suffix for path in kept} >= {".log", ".toml"}
+    assert {path.suffix for path in files} >= {".log", ".toml"}
     assert any("-journal" in path for path in outputs)
     assert b"turned_away" in b"".join(outputs.values()), "refused requests are logged"
     leaks = [

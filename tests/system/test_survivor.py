@@ -13,7 +13,7 @@ LEASE_S = 20.0
 """Outlasts the failure and the recovery, so no executor has to stop."""
 
 
-async def refused(nodes, processes, folder, name, *options):
+async def start_and_fail(nodes, processes, folder, name, *options):
     """Start a node that is expected to exit with an error, and return its log."""
     log = folder / f"{name}.log"
     log.unlink(missing_ok=True)
@@ -40,7 +40,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await fleet.operator.change_policy(fleet.namespace, {"lease_ttl_s": LEASE_S})
         await nodes.first_write("kept")
         await asyncio.sleep(1.0)  # let each executor renew with the longer lease
-        former = (await nodes.view("n1")).cluster_id
+        old_cluster_id = (await nodes.view("n1")).cluster_id
         before = running_shards(fleet)
         assert len(before) == 30
         await until(lambda: agree(nodes), 10.0)
@@ -51,20 +51,24 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         shutil.rmtree(nodes.journal("n3"))
 
         # Operator mistakes are rejected and change nothing.
-        error = await refused(nodes, processes, tmp_path, "n1", "--force-new-cluster", "mistyped")
-        assert f"belongs to cluster {former}, not mistyped" in error
+        error = await start_and_fail(
+            nodes, processes, tmp_path, "n1", "--force-new-cluster", "mistyped"
+        )
+        assert f"belongs to cluster {old_cluster_id}, not mistyped" in error
         nodes.has_journal = False
-        error = await refused(nodes, processes, tmp_path, "n3", "--force-new-cluster", former)
+        error = await start_and_fail(
+            nodes, processes, tmp_path, "n3", "--force-new-cluster", old_cluster_id
+        )
         assert "needs a journal, but storage.dir is not set" in error
         nodes.has_journal = True
 
-        await nodes.start("n1", "--force-new-cluster", former)
+        await nodes.start("n1", "--force-new-cluster", old_cluster_id)
         await nodes.start("n2")
         await nodes.start("n3")
         await nodes.ready(nodes.names)
         views = [await nodes.view(name) for name in nodes.names]
         assert len({view.cluster_id for view in views}) == 1
-        assert views[0].cluster_id != former
+        assert views[0].cluster_id != old_cluster_id
         _, body = await nodes.request("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
         await until(lambda: agree(nodes), 10.0)
@@ -77,8 +81,11 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await nodes.kill("n2")
         shutil.rmtree(nodes.journal("n2"))
         shutil.copytree(tmp_path / "old-n2", nodes.journal("n2"))
-        error = await refused(nodes, processes, tmp_path, "n2")
-        assert f"belongs to cluster {former}, but a majority of the members is in another" in error
+        error = await start_and_fail(nodes, processes, tmp_path, "n2")
+        assert (
+            f"belongs to cluster {old_cluster_id}, but a majority of the members is in another"
+            in error
+        )
         shutil.rmtree(nodes.journal("n2"))
         await nodes.start("n2")
         await nodes.ready(nodes.names)
@@ -86,7 +93,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         # The option is idempotent, so it may stay on the command line.
         cluster_id = (await nodes.view("n3")).cluster_id
         await nodes.kill("n1")
-        await nodes.start("n1", "--force-new-cluster", former)
+        await nodes.start("n1", "--force-new-cluster", old_cluster_id)
         await nodes.ready(nodes.names)
         assert (await nodes.view("n1")).cluster_id == cluster_id
 

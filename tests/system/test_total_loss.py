@@ -53,7 +53,9 @@ class RestartableCluster:
                 await asyncio.sleep(0.02)
 
     async def owners(self):
-        return {one.key: (one.executor, one.epoch) async for one in self.operator.shards("jobs")}
+        return {
+            shard.key: (shard.executor, shard.epoch) async for shard in self.operator.shards("jobs")
+        }
 
     async def close(self):
         await self.operator.close()
@@ -62,9 +64,9 @@ class RestartableCluster:
 
 @pytest.fixture
 async def cluster():
-    one = RestartableCluster()
-    yield one
-    await one.close()
+    instance = RestartableCluster()
+    yield instance
+    await instance.close()
 
 
 @pytest.mark.parametrize(
@@ -82,10 +84,10 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, gone_s):
     def executor(name):
         return recorder.executor(cluster.endpoints, "jobs", name)
 
-    async with executor("e1") as one, executor("e2") as two:
+    async with executor("e1") as instance, executor("e2") as two:
         await cluster.operator.declare_shards("jobs", KEYS)
-        await until(lambda: len(one.running()) + len(two.running()) == len(KEYS), within_s=10)
-        before = {"e1": one.running(), "e2": two.running()}
+        await until(lambda: len(instance.running()) + len(two.running()) == len(KEYS), within_s=10)
+        before = {"e1": instance.running(), "e2": two.running()}
         assert all(before.values())
         lines = len(recorder.lines)
         await cluster.node.stop()
@@ -93,7 +95,7 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, gone_s):
         await cluster.start()
 
         def back():
-            after = {"e1": one.running(), "e2": two.running()}
+            after = {"e1": instance.running(), "e2": two.running()}
             return all(
                 after[name].keys() == held.keys()
                 and all(after[name][key] > epoch for key, epoch in held.items())
@@ -118,18 +120,18 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
     cluster = RestartableCluster(namespaces={"jobs": seeded})
     await cluster.start()
     await close_window([cluster.node], "jobs")
-    async with recorder.executor(cluster.endpoints, "jobs", "e1") as one:
+    async with recorder.executor(cluster.endpoints, "jobs", "e1") as instance:
         await cluster.operator.declare_shards("jobs", KEYS)
-        await until(lambda: len(one.running()) == len(KEYS), within_s=10)
-        before = one.running()
+        await until(lambda: len(instance.running()) == len(KEYS), within_s=10)
+        before = instance.running()
         await cluster.node.stop()
-        await until(lambda: one.lease_state is LeaseState.CONTINUED)
+        await until(lambda: instance.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
         shards = [shard for (name, _), shard in recorder.shards.items() if name == "e1"]
         assert all(shard.may_act() for shard in shards)
         await cluster.start()
-        await until(lambda: all(one.running()[key] > before[key] for key in KEYS), within_s=10)
+        await until(lambda: all(instance.running()[key] > before[key] for key in KEYS), within_s=10)
         assert all(shard.may_act() for shard in shards)
-        assert one.lease_state is LeaseState.CONNECTED
+        assert instance.lease_state is LeaseState.CONNECTED
         assert [line for line in recorder.lines if line[1] == "stop"] == []
     await cluster.close()

@@ -67,16 +67,16 @@ class Wire:
         target = data[HEADER_BYTES : HEADER_BYTES + 6]
         self._behind[data[HEADER_BYTES + 6 : HEADER_BYTES + 12]] = source
         known = self._behind.get(target)
-        for one in self.ports if known is None else [known]:
-            if one is source:
+        for port in self.ports if known is None else [known]:
+            if port is source:
                 continue
-            if self._outside in (one, source) or not self.delay_s + self.loss:
-                _send(one, data)
+            if self._outside in (port, source) or not self.delay_s + self.loss:
+                _send(port, data)
             elif random.random() >= self.loss and len(self._under_way) < WAITING_MAX:
                 takes_s = self.delay_s + random.uniform(-self.jitter_s, self.jitter_s)
                 self._count += 1
                 due = time.monotonic() + max(0.0, takes_s)
-                heapq.heappush(self._under_way, (due, self._count, one, data))
+                heapq.heappush(self._under_way, (due, self._count, port, data))
 
 
 def _send(target: socket.socket, data: bytes) -> None:

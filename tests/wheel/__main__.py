@@ -70,9 +70,10 @@ def requirements_of(wheel: Path, extras: tuple[str, ...]) -> list[Requirement]:
         (name,) = (name for name in archive.namelist() if name.endswith(".dist-info/METADATA"))
         lines = message_from_bytes(archive.read(name)).get_all("Requires-Dist")
     return [
-        one
-        for one in map(Requirement, lines)
-        if one.marker is None or any(one.marker.evaluate({"extra": extra}) for extra in extras)
+        requirement
+        for requirement in map(Requirement, lines)
+        if requirement.marker is None
+        or any(requirement.marker.evaluate({"extra": extra}) for extra in extras)
     ]
 
 
@@ -83,12 +84,20 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
     # uv lowers only what its command line names, so the wheel's requirements are repeated there.
     wanted = requirements_of(wheel, extras)
     # A release older than the interpreter has no wheel for it, and often does not compile.
-    binary = [f"--only-binary={one.name}" for one in wanted if one.name != "pysyncobj"]
+    binary = [
+        f"--only-binary={requirement.name}"
+        for requirement in wanted
+        if requirement.name != "pysyncobj"
+    ]
     run(
         *(*UV, "pip", "install", "--python", venv, "--resolution", RESOLUTIONS[resolution]),
-        *(*binary, wheel, *(f"{one.name}{one.specifier}" for one in wanted)),
+        *(
+            *binary,
+            wheel,
+            *(f"{requirement.name}{requirement.specifier}" for requirement in wanted),
+        ),
     )
-    names = {one.name for one in wanted}
+    names = {requirement.name for requirement in wanted}
     pins = run(*UV, "pip", "freeze", "--python", venv).stdout.splitlines()
     print(f"  {venv.name}:", *(pin for pin in pins if pin.partition("==")[0] in names), flush=True)
     return venv / "bin"
@@ -194,10 +203,10 @@ def main() -> None:
         "--python", metavar="PATH", default=sys.executable, help="default: this one"
     )
     options = parser.parse_args()
-    found = shutil.which(options.python)
-    if found is None:
+    executable = shutil.which(options.python)
+    if executable is None:
         parser.error(f"--python: no executable at {options.python}")
-    python = str(Path(found).absolute())
+    python = str(Path(executable).absolute())
     with tempfile.TemporaryDirectory(prefix="wheel-") as temporary:
         run(*UV, "build", "--wheel", "--python", python, "--out-dir", temporary, ROOT)
         (wheel,) = Path(temporary).glob("*.whl")

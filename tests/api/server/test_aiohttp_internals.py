@@ -17,7 +17,7 @@ from coordinator.api.server.aiohttp_internals import HANDLER_NAMES, TESTED_RELEA
 from coordinator.logs.fields import parse_record
 from tests.api.nodes import api_client, ready, running, settings_of
 from tests.api.raw_http import count_fast_path
-from tests.supply.lock import asked_for
+from tests.supply.lock import project_requirements
 
 MODULES = [
     importlib.import_module(module_info.name)
@@ -55,7 +55,9 @@ def test_one_class_uses_private_names_and_the_check_lists_them_all():
 
 
 def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release():
-    allowed = SpecifierSet(",".join(str(r.specifier) for r in asked_for() if r.name == "aiohttp"))
+    allowed = SpecifierSet(
+        ",".join(str(r.specifier) for r in project_requirements() if r.name == "aiohttp")
+    )
     releases = [*TESTED_RELEASES, "3.99.0"]
     assert list(allowed.filter(["3.14.3", *releases, "4.0.0"])) == releases
     lock = (Path(__file__).parents[3] / "configs/requirements.lock").read_text()

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from tests.hostile.abuse.attackers import Attack
+from tests.hostile.abuse.attackers import AttackConfig
 from tests.hostile.abuse.honest import EXECUTORS, Fleet, HeartbeatLog
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -52,9 +52,9 @@ def read_usage(pid: int) -> Usage:
     return Usage(pages * 4096 / (1 << 20), len(list(Path(f"/proc/{pid}/fd").iterdir())))
 
 
-async def watched(pid: int, seen: list[Usage]) -> None:
+async def sample_usage(pid: int, usages: list[Usage]) -> None:
     while True:
-        seen.append(read_usage(pid))
+        usages.append(read_usage(pid))
         await asyncio.sleep(0.2)
 
 
@@ -69,10 +69,10 @@ async def waiters(nodes: Nodes, url: str) -> float:
 
 async def until(holds: Callable[[], Any], timeout_s: float) -> float | None:
     """Return the seconds until the condition holds, or None on timeout."""
-    began = time.monotonic()
-    while time.monotonic() - began < timeout_s:
+    started_at = time.monotonic()
+    while time.monotonic() - started_at < timeout_s:
         if await holds():
-            return time.monotonic() - began
+            return time.monotonic() - started_at
         await asyncio.sleep(0.1)
     return None
 
@@ -91,8 +91,8 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
             before, at_rest = fleet.log.take(), read_usage(pid)
             owners = await fleet.owners()
             progress("executors are running; starting the attack")
-            seen: list[Usage] = []
-            watching = asyncio.create_task(watched(pid, seen))
+            usages: list[Usage] = []
+            watching = asyncio.create_task(sample_usage(pid, usages))
             outcomes = await attack(arguments, url, nodes.ca, processes, folder)
             during = fleet.log.take()
             watching.cancel()
@@ -114,7 +114,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         finally:
             await fleet.stop()
             await nodes.close()
-    top = max(seen, key=lambda usage: usage.rss_mb)
+    top = max(usages, key=lambda usage: usage.rss_mb)
     rows = [
         *waits("before", before),
         *waits("during", during),
@@ -122,7 +122,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         Row("memory_before", at_rest.rss_mb, "MB"),
         Row("memory_most", top.rss_mb, "MB"),
         Row("memory_after", in_the_end.rss_mb, "MB"),
-        Row("files_most", max(usage.files for usage in seen), "descriptors"),
+        Row("files_most", max(usage.files for usage in usages), "descriptors"),
         Row("files_before", at_rest.files, "descriptors"),
         Row("files_after", in_the_end.files, "descriptors"),
         Row("waiters_after", waiting, "long polls"),
@@ -161,7 +161,7 @@ async def attack(
     arguments: argparse.Namespace, url: str, ca: str, processes: Processes, folder: Path
 ) -> dict[str, int]:
     """Run all attackers at once and return their outcomes."""
-    order = Attack(
+    attack = AttackConfig(
         port=int(url.rpartition(":")[2]),
         namespace=NAMESPACE,
         seconds=arguments.seconds,
@@ -173,7 +173,7 @@ async def attack(
         ca=ca,
     )
     path = folder / "attack.json"
-    path.write_bytes(msgspec.json.encode(order))
+    path.write_bytes(msgspec.json.encode(attack))
     argv = [sys.executable, "-m", "tests.hostile.abuse.attackers", str(path)]
     started = await processes.start("attackers", argv, has_output=True)
     assert started.stdout is not None

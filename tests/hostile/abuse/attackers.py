@@ -1,6 +1,6 @@
 """Runs all hostile clients concurrently in one process.
 
-`python -m tests.hostile.abuse.attackers FILE`, with the fields of `Attack`. Prints their outcomes
+`python -m tests.hostile.abuse.attackers FILE`, with the fields of config. Prints their outcomes
 as one JSON line. Each kind uses its own loopback address, as it would on a network.
 """
 
@@ -32,7 +32,7 @@ RAMP_S: Final = 2.0
 """Each kind connects over this period, to avoid overflowing the kernel's SYN queue."""
 
 
-class Attack(msgspec.Struct, frozen=True):
+class AttackConfig(msgspec.Struct, frozen=True):
     """The duration and the number of attackers of each kind."""
 
     port: int
@@ -50,7 +50,7 @@ class Attack(msgspec.Struct, frozen=True):
 class Attackers:
     """Runs every kind of attacker until the deadline."""
 
-    def __init__(self, attack: Attack) -> None:
+    def __init__(self, attack: AttackConfig) -> None:
         self.attack = attack
         self.became: Counter[str] = Counter()
         self._ends_at = time.monotonic() + attack.seconds
@@ -72,20 +72,20 @@ class Attackers:
         self,
         count: int,
         source: str,
-        one: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
+        attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
     ) -> None:
         async def again_and_again(number: int) -> None:
             await asyncio.sleep(RAMP_S * number / count)
             while time.monotonic() < self._ends_at:
-                name = one.__name__.strip("_")
+                name = attack.__name__.strip("_")
                 try:
                     async with asyncio.timeout_at(
                         asyncio.get_running_loop().time() + self._left_s()
                     ):
-                        what = await self._once(source, one)
+                        outcome = await self._once(source, attack)
                 except TimeoutError:
-                    what = "until_the_end"
-                self.became[f"{name}_{what}"] += 1
+                    outcome = "until_the_end"
+                self.became[f"{name}_{outcome}"] += 1
                 await asyncio.sleep(min(REST_S, self._left_s()))
 
         await asyncio.gather(*[again_and_again(number) for number in range(count)])
@@ -96,7 +96,7 @@ class Attackers:
     async def _once(
         self,
         source: str,
-        one: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
+        attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
     ) -> str:
         writer = None
         try:
@@ -107,7 +107,7 @@ class Attackers:
                 ssl=self._tls,
                 server_hostname="localhost" if self._tls else None,
             )
-            return await one(reader, writer)
+            return await attack(reader, writer)
         except (OSError, EOFError, RuntimeError):  # uvloop raises RuntimeError once closed
             return "cut_off"
         finally:
@@ -139,16 +139,16 @@ class Attackers:
             f"POST {self._path}/executors/evil/cordon HTTP/1.1\r\nHost: {self._host}\r\n"
             "Content-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n".encode()
         )
-        answer = asyncio.ensure_future(reader.readline())
+        reading = asyncio.ensure_future(reader.readline())
         try:
             for _ in range(PIECES):
                 writer.write(PIECE)
                 await writer.drain()
-                if answer.done():
+                if reading.done():
                     break
-            return _status(await answer)
+            return _status(await reading)
         finally:
-            answer.cancel()
+            reading.cancel()
 
     async def _waiter(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
         """Hold a long poll with the latest cursor."""
@@ -182,7 +182,7 @@ def main(path: str) -> int:
     lower_priority(GIVE_WAY)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    attackers = Attackers(msgspec.json.decode(Path(path).read_bytes(), type=Attack))
+    attackers = Attackers(msgspec.json.decode(Path(path).read_bytes(), type=AttackConfig))
     uvloop.run(attackers.run())
     print(json.dumps(attackers.became))
     return 0

@@ -24,9 +24,9 @@ class HeartbeatLog:
     failed: list[str] = field(default_factory=list)
 
     def take(self) -> "HeartbeatLog":
-        taken = HeartbeatLog(self.waited_s, self.failed)
+        log = HeartbeatLog(self.waited_s, self.failed)
         self.waited_s, self.failed = [], []
-        return taken
+        return log
 
 
 class Fleet:
@@ -45,8 +45,8 @@ class Fleet:
         """Create the namespace, register the executors and wait until every shard is owned."""
         policy = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 2, "initial_hold_s": 0}
         body = {"kind": "fixed", "shard_count": SHARDS, "policy": policy}
-        async with self._session.put(self._at, json=body) as answer:
-            answer.raise_for_status()
+        async with self._session.put(self._at, json=body) as response:
+            response.raise_for_status()
         for number in range(EXECUTORS):
             self._beating.append(asyncio.create_task(self._beat(number)))
         ends_at = time.monotonic() + 6 * LEASE_S
@@ -57,14 +57,14 @@ class Fleet:
 
     async def owners(self) -> dict[str, Any]:
         """Return the routing table, which is empty until assignment starts."""
-        async with self._session.get(f"{self._at}/routing") as answer:
-            return dict((await answer.json())["owners"]) if answer.status == 200 else {}
+        async with self._session.get(f"{self._at}/routing") as response:
+            return dict((await response.json())["owners"]) if response.status == 200 else {}
 
     async def lost(self) -> int:
         """Return the number of expired leases reported by the coordinator."""
         url = f"{self._at}/events?kind=executor_lost,executor_evicted&limit=1000"
-        async with self._session.get(url) as answer:
-            return len((await answer.json())["events"])
+        async with self._session.get(url) as response:
+            return len((await response.json())["events"])
 
     async def _beat(self, number: int) -> None:
         await asyncio.sleep(BEAT_EVERY_S * number / EXECUTORS)
@@ -81,12 +81,12 @@ class Fleet:
             sent_at = time.monotonic()
             try:
                 url = f"{self._at}/executors/e{number}/heartbeat"
-                async with self._session.post(url, json=body) as answer:
-                    content = await answer.read()
-                if answer.status == 200:
+                async with self._session.post(url, json=body) as response:
+                    content = await response.read()
+                if response.status == 200:
                     is_in = True
                 else:
-                    self.log.failed.append(f"{answer.status} {content[:200]!r}")
+                    self.log.failed.append(f"{response.status} {content[:200]!r}")
             except (aiohttp.ClientError, TimeoutError, OSError) as fault:
                 self.log.failed.append(f"{type(fault).__name__} {fault}")
             self.log.waited_s.append(time.monotonic() - sent_at)
