@@ -1,4 +1,4 @@
-"""The shape of the code: what may be imported where, and that both ends agree."""
+"""Import rules, source conventions, and agreement between client and server records."""
 
 import ast
 import importlib
@@ -46,7 +46,7 @@ def where(path: Path, node: ast.AST | None = None) -> str:
     return f"{path.relative_to(ROOT)}{line}"
 
 
-# -- imports -----------------------------------------------------------------------------------
+# Imports.
 
 
 def loaded_by(statement: str) -> set[str]:
@@ -143,14 +143,14 @@ def test_every_module_can_be_imported_by_itself() -> None:
             assert importlib.import_module(name.removesuffix(".__init__")).__doc__
 
 
-# -- form --------------------------------------------------------------------------------------
+# Form.
 
 
-def test_every_module_says_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert [where(path) for path in MODULES if not ast.get_docstring(tree(path))] == []
 
 
-def test_nothing_is_checked_by_an_assert_that_python_may_leave_out() -> None:
+def test_the_product_contains_no_assert_statements() -> None:
     asserts = [
         where(path, node)
         for path in MODULES
@@ -177,7 +177,7 @@ def _is_set(node: ast.expr) -> bool:
     return isinstance(node, ast.Set | ast.SetComp)
 
 
-# -- both ends of the wire ---------------------------------------------------------------------
+# Both ends of the wire.
 
 Record = type[msgspec.Struct]
 
@@ -212,7 +212,7 @@ def kinds(shape: shapes.Type) -> set[str]:
 
 
 REQUESTS: list[tuple[Record, Record, set[str]]] = [
-    # What a client sends, what a node reads, and what this client does not send yet.
+    # The client's record, the node's record, and the fields that this client does not send yet.
     (protocol.HeldShard, data_plane.HeldShard, set()),
     (protocol.ProcessSignals, data_plane.ProcessSignals, set()),
     (protocol.Heartbeat, data_plane.HeartbeatRequest, set()),
@@ -287,7 +287,9 @@ RESPONSES: list[tuple[Record, Record]] = [
 @pytest.mark.parametrize(
     ("sent", "read", "unsent"), REQUESTS, ids=[item[1].__name__ for item in REQUESTS]
 )
-def test_what_a_client_sends_a_node_reads(sent: Record, read: Record, unsent: set[str]) -> None:
+def test_nodes_can_decode_every_client_request(
+    sent: Record, read: Record, unsent: set[str]
+) -> None:
     out, into = fields(sent), fields(read)
     assert out.keys() == into.keys() - unsent
     for name, (possible, is_sure) in out.items():
@@ -298,17 +300,17 @@ def test_what_a_client_sends_a_node_reads(sent: Record, read: Record, unsent: se
 
 
 @pytest.mark.parametrize(("read", "sent"), RESPONSES, ids=[item[1].__name__ for item in RESPONSES])
-def test_what_a_node_answers_a_client_reads(read: Record, sent: Record) -> None:
+def test_clients_can_decode_every_node_response(read: Record, sent: Record) -> None:
     into, out = fields(read), fields(sent)
     leaves_out = sent.__struct_config__.omit_defaults
-    assert into.keys() <= out.keys(), "a client reads what no node sends"
+    assert into.keys() <= out.keys(), "the client reads a field that no node sends"
     for name, (accepted, is_needed) in into.items():
         possible, is_required = out[name]
         assert possible <= accepted, name
         assert not is_needed or is_required or not leaves_out, name
 
 
-def test_every_record_of_a_client_is_in_one_of_the_tables() -> None:
+def test_every_client_record_is_covered_by_these_tests() -> None:
     tabled = {item[0] for item in REQUESTS} | {item[0] for item in RESPONSES}
     known = {
         cls
@@ -318,7 +320,7 @@ def test_every_record_of_a_client_is_in_one_of_the_tables() -> None:
         and issubclass(cls, msgspec.Struct)
         and cls.__module__ == module.__name__
     }
-    # A policy goes out as the core's own record.
+    # A policy is sent as the core's own record.
     policies = {views.Policy, views.BalancerPolicy, views.HandoffPolicy, views.Pool}
     assert known - tabled == policies
 

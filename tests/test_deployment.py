@@ -23,7 +23,7 @@ UNIT = CONFIGS / "systemd" / "shard-coordinator.service"
 CONTAINERFILE = (CONFIGS / "container" / "Containerfile").read_text()
 PATHS = {route.path for route in ROUTES if route.method == "GET"}
 
-# -- Kubernetes ----------------------------------------------------------------------------------
+# Kubernetes.
 
 OBJECTS: dict[tuple[str, str], dict[str, Any]] = {
     (item["kind"], item["metadata"]["name"]): item
@@ -37,7 +37,7 @@ PODS = [f"shard-coordinator-{number}" for number in range(SET["replicas"])]
 
 
 def settings_of(pod: str) -> Settings:
-    """What the node of a pod is told by its file and its environment."""
+    """The settings that a pod's node gets from its file and its environment."""
     environ = {"POD_NAME": pod, "POD_NAMESPACE": "shards"}
     for variable in CONTAINER["env"]:
         if "value" in variable:
@@ -88,7 +88,7 @@ def test_ports_are_the_same_in_settings_container_services_and_policy() -> None:
     assert open_to == {raft: True, settings.api_address[1]: False}
 
 
-def test_peers_are_found_by_names_that_exist_before_anyone_is_ready() -> None:
+def test_peer_names_resolve_before_pods_are_ready() -> None:
     headless = OBJECTS["Service", SET["serviceName"]]["spec"]
     assert headless["clusterIP"] == "None"
     assert headless["publishNotReadyAddresses"] is True
@@ -97,7 +97,7 @@ def test_peers_are_found_by_names_that_exist_before_anyone_is_ready() -> None:
         assert address == f"{pod}.{SET['serviceName']}:7071"
 
 
-def test_everything_selects_the_same_pods_and_one_may_be_missing() -> None:
+def test_all_selectors_match_the_pods_and_one_may_be_disrupted() -> None:
     assert SET["selector"]["matchLabels"] == LABELS
     for (kind, name), item in OBJECTS.items():
         spec = item.get("spec", {})
@@ -108,7 +108,7 @@ def test_everything_selects_the_same_pods_and_one_may_be_missing() -> None:
     assert SET["replicas"] % 2 == 1
 
 
-def test_probes_ask_what_they_are_for() -> None:
+def test_probes_use_the_right_endpoints() -> None:
     paths = {
         probe: CONTAINER[probe]["httpGet"]["path"]
         for probe in ("startupProbe", "livenessProbe", "readinessProbe")
@@ -124,7 +124,7 @@ def test_probes_ask_what_they_are_for() -> None:
         assert CONTAINER[probe]["httpGet"]["port"] == "api"
 
 
-def test_every_file_that_is_named_is_mounted_and_the_journal_is_kept() -> None:
+def test_every_referenced_file_is_mounted_and_the_journal_persists() -> None:
     settings = settings_of(PODS[0])
     mounts = {mount["mountPath"]: mount["name"] for mount in CONTAINER["volumeMounts"]}
     volumes = {volume["name"] for volume in POD["volumes"]}
@@ -143,7 +143,7 @@ def test_every_file_that_is_named_is_mounted_and_the_journal_is_kept() -> None:
     )
 
 
-def test_the_pod_is_nobody_special() -> None:
+def test_the_pod_is_unprivileged() -> None:
     assert POD["securityContext"]["runAsNonRoot"] is True
     user = POD["securityContext"]["runAsUser"]
     assert f"USER {user}:{user}" in CONTAINERFILE
@@ -156,7 +156,7 @@ def test_the_pod_is_nobody_special() -> None:
     assert CONTAINER["image"].endswith(f":{__version__}")
 
 
-# -- systemd -------------------------------------------------------------------------------------
+# systemd.
 
 
 def unit() -> configparser.ConfigParser:
@@ -166,12 +166,12 @@ def unit() -> configparser.ConfigParser:
     return parser
 
 
-def test_the_unit_uses_what_the_process_says_and_does() -> None:
+def test_the_unit_matches_the_processs_notifications_and_signals() -> None:
     service = unit()["Service"]
     assert service["Type"] == "notify"
     assert service["NotifyAccess"] == "main"
     assert service["ExecReload"] == "/bin/sh -c 'kill -HUP ${MAINPID}'"
-    assert float(service["WatchdogSec"]) >= 5.0, "longer than any stall that is no fault"
+    assert float(service["WatchdogSec"]) >= 5.0, "longer than any harmless stall"
     assert service["RestartPreventExitStatus"] == "2", "wrong settings"
     user = (CONFIGS / "systemd" / "shard-coordinator.sysusers").read_text()
     assert f"\nu {service['User']} " in user
@@ -181,7 +181,7 @@ def arguments_in(text: str) -> Iterator[str]:
     yield from re.findall(r"(?<![\w-])--[a-z-]+(?![\w-])", text)
 
 
-def test_the_units_command_is_one_that_the_program_takes() -> None:
+def test_the_units_command_line_is_valid() -> None:
     known = subprocess.run(
         [sys.executable, "-m", "coordinator", "--help"],
         capture_output=True, text=True, check=True, cwd=ROOT,
@@ -193,7 +193,7 @@ SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""
 
 
 @pytest.mark.skipif(not SYSTEMD_ANALYZE, reason="systemd-analyze is not installed")
-def test_systemd_takes_the_unit_and_finds_it_well_locked_up(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit_and_rates_it_hardened(tmp_path: Path) -> None:
     path = tmp_path / UNIT.name
     path.write_text(re.sub(r"/opt/shard-coordinator/bin/\S+", "/bin/true", UNIT.read_text()))
     verified = subprocess.run(
@@ -207,10 +207,10 @@ def test_systemd_takes_the_unit_and_finds_it_well_locked_up(tmp_path: Path) -> N
     assert judged.returncode == 0, judged.stdout[-300:]
 
 
-# -- container -----------------------------------------------------------------------------------
+# Container.
 
 
-def test_the_image_holds_what_is_built_and_runs_as_a_number() -> None:
+def test_the_image_contains_the_build_and_runs_as_a_numeric_user() -> None:
     for copied in re.findall(r"^COPY (?!--from)(.+) \S+$", CONTAINERFILE, re.MULTILINE):
         for name in copied.split():
             assert (ROOT / name).exists(), name

@@ -97,13 +97,13 @@ async def _read(node: NodeProcess) -> None:
         node.log += line
 
 
-async def test_a_node_says_when_it_is_ready_alive_reloading_and_stopping(tmp_path: Path) -> None:
+async def test_a_node_notifies_ready_watchdog_reloading_and_stopping(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         async with (
             aiohttp.ClientSession() as session,
             session.get(f"http://127.0.0.1:{node.ports[1]}/livez") as response,
         ):
-            assert response.status == 200, "ready means that it answers"
+            assert response.status == 200, "a ready node responds"
         await until(lambda: node.received("WATCHDOG=1"))
         await until(lambda: node.received("STATUS=n1: leader, leader n1, term"))
         node.messages.clear()

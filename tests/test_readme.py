@@ -41,7 +41,7 @@ async def cluster(tmp_path):
 @pytest.mark.long
 async def test_the_tour_does_what_it_says(cluster):
     for at, url in enumerate(cluster.urls):
-        # Each node in turn answers the whole tour, leader or not.
+        # Each node in turn serves the whole tour, leader or not.
         text = tour().replace("/namespaces/tour", f"/namespaces/tour-{at}")
         ran = await asyncio.create_subprocess_exec(
             *("/bin/bash", "-euo", "pipefail", "-c", text),

@@ -1,4 +1,4 @@
-"""What is handed out with the source: no secret that once was one."""
+"""The repository contains no secrets."""
 
 import re
 import subprocess

@@ -27,7 +27,7 @@ RESUME = NEW.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
 
 
 class Fleet:
-    """Three nodes, each of a version of its own."""
+    """Three nodes whose versions can differ."""
 
     def __init__(self):
         self.settings = {settings.node.name: settings for settings in settings_of(3)}
@@ -91,9 +91,7 @@ def encoded_state(node):
     return b"".join(encode_snapshot(node.store.state.image()))
 
 
-async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_node_gets_in(
-    fleet, caplog
-):
+async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(fleet, caplog):
     names = sorted(fleet.settings)
     ns = "/v1/namespaces/upgraded"
     assert (await fleet.request("n1", "PUT", ns, {"kind": "open"})).status == 201
@@ -126,12 +124,12 @@ async def test_a_new_command_waits_until_every_node_reads_it_and_then_no_old_nod
     assert current["format"] == FORMAT + 1
     assert [node["formats"] for node in current["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
 
-    # All nodes hold the same bytes, those that came by a snapshot as well.
+    # All nodes hold the same bytes, including those that caught up from a snapshot.
     await until(lambda: have_same_state(fleet))
     written = encoded_state(fleet.nodes[leader])
     assert written[:40] == encoded_state(fleet.nodes[away])[:40]
 
-    # From here on an old version is refused, and says so.
+    # From now on an old version is refused and logs why.
     caplog.set_level(logging.WARNING)
     await fleet.stop(away)
     await fleet.start(away, OLD)
@@ -152,7 +150,7 @@ async def have_same_state(fleet):
     return len({encoded_state(node) for node in fleet.nodes.values()}) == 1
 
 
-def test_an_old_version_does_not_apply_what_others_read():
+def test_an_old_version_does_not_apply_newer_entries():
     machine = StateMachine(OLD)
     before = machine.state.image()
     with pytest.raises(UnknownEntry, match=r"format 2, this version reads 1 to 1.*newer version"):
@@ -160,7 +158,7 @@ def test_an_old_version_does_not_apply_what_others_read():
     assert machine.state.image() == before
 
 
-def test_an_old_version_does_not_take_a_snapshot_that_others_read():
+def test_an_old_version_does_not_install_a_newer_snapshot():
     state = ClusterState()
     state.format = FORMAT + 1
     with pytest.raises(UnknownEntry, match="snapshot format 2, this version reads 1 to 1"):

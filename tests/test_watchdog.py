@@ -44,7 +44,7 @@ def feeds(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
     return notifier.messages.count("alive")
 
 
-def test_the_watchdog_is_fed_several_times_within_its_time() -> None:
+def test_the_watchdog_is_pinged_several_times_per_timeout() -> None:
     notifier = FakeNotifier()
     fed = feeds(make_watchdog(notifier, stepped_age_s=0.01), notifier, WATCHDOG_S)
     assert PINGS_PER_TIMEOUT <= fed <= PINGS_PER_TIMEOUT + 1
@@ -55,7 +55,7 @@ def test_stalled_consensus_stops_the_pings() -> None:
     assert feeds(make_watchdog(notifier, stepped_age_s=WATCHDOG_S / 3), notifier, WATCHDOG_S) == 0
 
 
-def test_without_peers_leader_or_disk_it_lives_all_the_same() -> None:
+def test_pings_continue_without_peers_leader_or_disk() -> None:
     notifier = FakeNotifier()
     lost = make_watchdog(
         notifier, leader=None, has_quorum=False, disk_fault="full", stepped_age_s=0.0
@@ -85,7 +85,7 @@ def test_the_status_is_reported_when_it_changes() -> None:
     assert "no space" in notifier.messages[1]
 
 
-async def test_a_loop_that_is_held_up_shows_in_the_lag() -> None:
+async def test_a_blocked_loop_shows_in_the_lag() -> None:
     stats = NodeStats()
     watchdog = Watchdog(stats, Notifier({}), lambda: STATUS, "n1")
     watchdog.start()
@@ -96,6 +96,6 @@ async def test_a_loop_that_is_held_up_shows_in_the_lag() -> None:
     assert stats.loop_lag.total_s >= 0.14
 
 
-def test_a_solo_status_is_what_the_tests_take_it_for() -> None:
+def test_the_test_status_matches_a_single_node() -> None:
     assert STATUS.stepped_age_s == 0.0
     assert pytest.approx(WATCHDOG_S) == FakeNotifier().watchdog_s

@@ -63,7 +63,7 @@ def settings_of(count: int = 1, extra: str = "", api_port: int | None = None) ->
 
 @dataclass(slots=True)
 class ApiResponse:
-    """A response, checked against the OpenAPI document when it came in."""
+    """A response that was validated against the OpenAPI document."""
 
     status: int
     headers: Mapping[str, str]

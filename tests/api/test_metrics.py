@@ -270,7 +270,7 @@ async def test_batched_and_threaded_scrape_has_the_same_series(
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
     monkeypatch.setattr("coordinator.metrics.collector.INLINE_SAMPLES_MAX", 1)
     sliced = await scrape(api)
-    # Executors of other tests may go meanwhile.
+    # Executors of other tests may expire meanwhile.
     ours = {key for key in samples if dict(key[1]).get("namespace", name) == name}
     assert sliced.keys() >= {key for key in ours if key[0] != "http_requests_total"}
     assert value_of(sliced, "executor_shards", namespace=name, executor="e5") is not None

@@ -26,7 +26,7 @@ async def create_handed_off_shard(api: ApiClient) -> tuple[str, int, int]:
 
 
 async def keep_heartbeating(api: ApiClient, ns: str, held: dict[str, dict[str, Any]]) -> None:
-    """Both executors report what they hold, until this is cancelled."""
+    """Send heartbeats with both executors' shards until cancelled."""
     sequence = 1
     while True:
         sequence += 1

@@ -1,4 +1,4 @@
-"""A request that waited for its turn begins only if its shard still runs."""
+"""A queued request begins only if its shard still runs."""
 
 import asyncio
 

@@ -208,7 +208,7 @@ class Service:
         await self._wait_for_replacements()
 
     async def evict(self):
-        """Evict one worker after the other. Both processes go on serving."""
+        """Evict each worker in turn. Both processes keep serving."""
         for before in await self.operator.executors(NAMESPACE):
             await self.operator.evict_executor(NAMESPACE, before.executor, reason="test")
 

@@ -64,7 +64,7 @@ async def test_a_stalled_client_pauses_only_its_own_stream(pair):
 
 
 @both_ways
-async def test_what_the_application_saw_is_not_retried(pair, via, caplog):
+async def test_a_request_that_reached_the_application_is_not_retried(pair, via, caplog):
     assert (await pair.get(via, "/k/x/bytes?count=1&status=421")).status == 421
     assert (await pair.get(via, "/k/x/fail")).status == 500
     assert pair.events == ["start", "bytes", "fail"]

@@ -10,7 +10,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 
-async def test_requests_wait_for_room_and_for_rebirths(pair):
+async def test_requests_wait_for_capacity_and_for_recreated_shards(pair):
     await pair.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5, "max_shards": 4})
 
     async def visit(number):

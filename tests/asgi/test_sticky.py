@@ -33,7 +33,7 @@ async def exchange(sticky, request, response=(), scheme="http"):
 
 
 @pytest.mark.parametrize("value", ["abc", '"a b"', "a=b==", f"w{OTHER}~abc", "é"])
-async def test_the_application_gets_its_own_id_back(value):
+async def test_the_application_sees_its_original_session_id(value):
     _, _, (sent,) = await exchange(HEADER, [], [("X-Session", value)])
     assert await exchange(HEADER, [("x-session", sent)]) == ([TAG], [value], [])
     _, _, (sent,) = await exchange(COOKIE, [], [("Set-Cookie", f"sid={value}; Secure")])
@@ -69,7 +69,7 @@ def test_wrong_options_are_explained():
             ShardMiddleware(None, namespace="n", key=COOKIE, **options)
 
 
-def test_a_busy_core_outweighs_a_count_of_sessions():
+def test_cpu_load_outweighs_session_count():
     assert Load(3, 0.01).cost < Load(4, 0.02).cost < Load(100, 0.1).cost < Load(3, 0.9).cost
 
 
@@ -241,7 +241,7 @@ async def test_sessions_begin_and_continue_while_the_coordinator_is_down(two):
 
 
 @pytest.mark.long
-async def test_an_unreachable_worker_is_not_taken_for_gone(fleet):
+async def test_an_unreachable_worker_is_not_treated_as_gone(fleet):
     await start(fleet, "b")
     headers = await begin_on(fleet, "b")
     await start(fleet, "a", timeout_s=0.5)

@@ -33,7 +33,7 @@ def fleet(*shard_loads: list[float]) -> Fleet:
     return Fleet(loads, {key: at for key, at, _ in named}, len(shard_loads))
 
 
-# -- the rules ---------------------------------------------------------------------------------
+# The rules.
 
 
 def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> None:
@@ -91,7 +91,7 @@ def test_a_rule_that_never_converges_is_an_error() -> None:
         run(Restless(), fleet([1.0], []))
 
 
-# -- cases -------------------------------------------------------------------------------------
+# Cases.
 
 
 def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_the_planner_continues_a_descent_that_its_budget_cut_short() -> None:
     assert rule.is_descending
 
 
-# -- the command -------------------------------------------------------------------------------
+# The command.
 
 
 def test_the_command_prints_rows_and_a_summary_and_draws(

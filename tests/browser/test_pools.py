@@ -141,7 +141,7 @@ async def test_pools_are_accessible(window: OpenPage, fleet: Fleet, axe: str, *,
     assert await serious_violations(page) == []
 
 
-async def test_misplaced_shards_are_shown_until_the_rule_goes(
+async def test_misplaced_shards_are_shown_until_the_rule_is_removed(
     window: OpenPage, fleet: Fleet, screenshot: Screenshot
 ):
     page = await window(fleet.nodes.urls[2], dark=True)

@@ -63,7 +63,7 @@ async def bars(page: Window) -> list[str]:
     )
 
 
-async def test_columns_are_named_below_their_middle(window: OpenPage, url: str):
+async def test_column_labels_are_centered(window: OpenPage, url: str):
     page = await opened(window, url)
     names = page.page.locator("#map-names li")
     assert await names.all_text_contents() == [

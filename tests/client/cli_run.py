@@ -1,4 +1,4 @@
-"""Runs `shardctl` within the test's process, and keeps what it printed."""
+"""Runs `shardctl` in the test's process and captures its output."""
 
 import contextlib
 import io

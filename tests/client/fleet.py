@@ -33,7 +33,7 @@ class CallbackLog:
     """Records the callbacks of all of a test's executors, in order."""
 
     def __init__(self) -> None:
-        self.lines: list[tuple[str, str, str]] = []  # executor, what, shard key
+        self.lines: list[tuple[str, str, str]] = []  # executor, callback, shard key
         self.at: dict[tuple[str, str, str], float] = {}
         self.shards: dict[tuple[str, str], Shard] = {}  # latest handle by executor and key
         self.threads: set[str] = set()

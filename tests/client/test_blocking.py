@@ -21,7 +21,7 @@ def public(kind):
     return {name for name in vars(kind) if not name.startswith("_")}
 
 
-async def test_no_call_of_the_kit_is_missing():
+async def test_every_async_method_has_a_blocking_version():
     assert public(shard_coordinator.Operator) - {"connection"} <= public(blocking.Operator)
     for kind, facade in (
         (shard_coordinator.Operator, blocking.Operator),

@@ -27,7 +27,7 @@ def block(name, **variables):
     return variables
 
 
-def test_every_block_is_one_of_those_that_are_run():
+def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON) + len(SHELL))
     assert set(PYTHON) == {"executor", "router", "switchboard", "ending", "test", "fallback"}
     assert set(SHELL) == {"create", "first-day", "look", "switch-on"}
@@ -56,7 +56,7 @@ class Queue:
         self.is_closed = True
 
 
-async def test_the_executor_works_what_it_is_given_and_leaves_by_signal():
+async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
     jobs, done, queues = {"acme": [1, 2], "beta": [3]}, [], []
 
     async def open_queue(key):
@@ -136,7 +136,7 @@ async def test_a_room_ends_with_its_last_message():
     assert delivered == [("lobby", "close")]
 
 
-async def test_the_switchboard_answers_or_sends_on():
+async def test_the_switchboard_example_serves_or_forwards():
     async with (
         LocalCluster() as cluster,
         executor(cluster, "a") as a,

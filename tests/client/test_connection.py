@@ -51,7 +51,7 @@ def dead_url():
     return f"http://127.0.0.1:{free_port()}"
 
 
-async def test_an_answer_is_decoded_and_fields_that_are_not_known_are_ignored():
+async def test_a_response_is_decoded_and_unknown_fields_are_ignored():
     body = {"namespaces": [{"namespace": "jobs", "invented": 1}], "more": True}
     async with serving(ok(body)) as node, connect(node.url)[0] as connection:
         result = await connection.send(READ, timeout_s=5)
@@ -59,7 +59,7 @@ async def test_an_answer_is_decoded_and_fields_that_are_not_known_are_ignored():
     assert node.header("Authorization") == ["Bearer secret"]
 
 
-async def test_a_dead_node_is_left_for_a_live_one_at_once_and_for_good():
+async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
     async with serving(ok(NAMESPACES)) as node:
         connection, waits = connect(dead_url(), node.url)
         async with connection:
@@ -69,7 +69,7 @@ async def test_a_dead_node_is_left_for_a_live_one_at_once_and_for_good():
     assert waits.taken[0] <= 0.05
 
 
-async def test_changes_go_straight_to_the_leader_once_it_is_named():
+async def test_writes_go_directly_to_the_known_leader():
     async with (
         serving(ok({})) as leader,
         serving(ok(NAMESPACES, X_Leader=leader.url)) as follower,
@@ -108,7 +108,7 @@ async def test_transient_errors_are_retried_with_the_same_idempotency_key(status
     assert keys[0]
 
 
-async def test_each_change_has_a_key_of_its_own_and_reads_have_none():
+async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
     async with serving(ok({})) as node, connect(node.url)[0] as connection:
         await connection.send(CHANGE, timeout_s=5)
         await connection.send(CHANGE, timeout_s=5)
@@ -169,7 +169,7 @@ async def test_retry_after_is_honoured():
     assert 3.0 <= waits.taken[0] <= 4.5
 
 
-async def test_a_retry_after_beyond_the_deadline_ends_the_tries():
+async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
     async with (
         serving(problem(503, "no_leader", retry_after_s=60)) as node,
         connect(node.url)[0] as connection,
@@ -209,7 +209,7 @@ async def hang(_):
     await asyncio.sleep(30)
 
 
-async def test_a_node_that_hangs_is_left_after_the_time_of_one_try():
+async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
     async with serving(hang) as slow, serving(ok(NAMESPACES)) as node:
         connection, _ = connect(slow.url, node.url, attempt_timeout_s=0.2)
         async with connection:
@@ -217,19 +217,19 @@ async def test_a_node_that_hangs_is_left_after_the_time_of_one_try():
     assert len(slow.requests) == 1
 
 
-async def test_a_change_whose_answer_was_lost_is_an_unknown_outcome():
+async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
     async with serving(hang) as slow, connect(slow.url, attempt_timeout_s=0.2)[0] as connection:
         with pytest.raises(errors.OutcomeUnknown):
             await connection.send(CHANGE, timeout_s=0.3)
 
 
-async def test_a_read_whose_answer_was_lost_has_merely_timed_out():
+async def test_a_read_with_a_lost_response_times_out():
     async with serving(hang) as slow, connect(slow.url, attempt_timeout_s=0.2)[0] as connection:
         with pytest.raises(errors.TimedOut):
             await connection.send(READ, timeout_s=0.3)
 
 
-async def test_a_change_that_was_never_sent_has_a_known_outcome():
+async def test_a_write_that_was_never_sent_has_a_known_outcome():
     async with connect(dead_url())[0] as connection:
         with pytest.raises(errors.Unreachable):
             await connection.send(CHANGE, timeout_s=0.3)
@@ -245,7 +245,7 @@ async def test_an_unexpected_body_raises_bad_answer(body):
             await connection.send(READ, timeout_s=5)
 
 
-async def test_a_refusal_that_is_no_problem_document_keeps_its_status():
+async def test_an_error_without_a_problem_document_keeps_its_status():
     async with (
         serving(lambda _: web.Response(status=404, text="<html>")) as node,
         connect(node.url)[0] as connection,
@@ -255,7 +255,7 @@ async def test_a_refusal_that_is_no_problem_document_keeps_its_status():
     assert missing.value.status == 404
 
 
-async def test_redirects_are_not_followed_so_that_the_token_stays_here():
+async def test_redirects_are_not_followed():
     async with serving(ok(NAMESPACES)) as elsewhere:
         moved = {"Location": elsewhere.url}
         async with (
@@ -267,7 +267,7 @@ async def test_redirects_are_not_followed_so_that_the_token_stays_here():
     assert elsewhere.requests == []
 
 
-async def test_an_answer_that_is_too_large_is_given_up(monkeypatch):
+async def test_an_oversized_response_is_rejected(monkeypatch):
     monkeypatch.setattr("shard_coordinator.transport.BODY_BYTES_MAX", 1_000)
     async with (
         serving(lambda _: web.Response(body=b" " * 2_000)) as node,
@@ -278,7 +278,7 @@ async def test_an_answer_that_is_too_large_is_given_up(monkeypatch):
 
 
 @pytest.mark.parametrize("key", ["a/b", "a b", "ü%2F?#", "..", "%"])
-async def test_any_shard_key_arrives_as_it_is(key):
+async def test_any_shard_key_arrives_unchanged(key):
     async with serving(problem(404, "shard_not_found")) as node, connect(node.url)[0] as connection:
         with pytest.raises(errors.NotFound):
             await connection.send(calls.shard("jobs", key), timeout_s=5)
@@ -287,7 +287,7 @@ async def test_any_shard_key_arrives_as_it_is(key):
     assert node.requests[0].match_info["path"] == f"v1/namespaces/jobs/shards/{key}"
 
 
-async def test_any_object_with_request_and_close_can_carry_the_client():
+async def test_a_custom_transport_needs_only_request_and_close():
     class Carrier:
         tries = 0
 

@@ -1,4 +1,4 @@
-"""The examples, as programs: several processes of each beside a real node."""
+"""Runs several processes of each example program against a real node."""
 
 import asyncio
 import contextlib
@@ -86,7 +86,7 @@ async def make_namespace(cluster):
 
 
 @on_nodes_loop
-async def test_callers_are_limited_wherever_they_ask(cluster, make_namespace, tmp_path):
+async def test_the_rate_limit_holds_across_all_servers(cluster, make_namespace, tmp_path):
     operator = await make_namespace("limits", shard_count=64)
     async with (
         services(cluster, "rate_limiter", 2, tmp_path, ends_well=True) as urls,
@@ -101,7 +101,7 @@ async def test_callers_are_limited_wherever_they_ask(cluster, make_namespace, tm
         turns = iter(range(10_000))
         next_one = turns.__next__
         for caller in ("alice", "bob"):
-            # Ten at once, and one more a second: whichever process is asked, it is one bucket.
+            # All processes share one bucket: a burst of ten, then one per second.
             statuses = [await take(caller) for _ in range(20)]
             assert set(statuses) <= {200, 429}, statuses
             assert 10 <= statuses.count(200) <= 13

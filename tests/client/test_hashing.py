@@ -19,7 +19,7 @@ VECTORS = {
 
 
 @pytest.mark.parametrize(("key", "count"), VECTORS)
-def test_vectors(key, count):
+def test_hashes_match_the_published_vectors(key, count):
     assert shard_for(key, count) == VECTORS[key, count]
 
 
@@ -29,7 +29,7 @@ def test_every_key_has_a_shard_that_exists(key, count):
     assert shard_for(key, count) == str(place_of(key, count))
 
 
-def test_a_fleet_is_hashed_over_as_the_coordinators_first_placement_does_it():
+def test_client_hashing_matches_the_coordinators_first_placement():
     fleet = [f"e{number}" for number in range(7)]
     keys = [f"tenant-{number}" for number in range(200)]
     assert {key: hashed(key, sorted(fleet)) for key in keys} == hash_place(keys, fleet)

@@ -15,7 +15,7 @@ def renewed(sent_at=100.0, ttl_s=TTL_S, interval_s=INTERVAL_S):
     return lease
 
 
-def test_before_its_first_renewal_nothing_may_be_acted_on_and_nothing_is_lost():
+def test_a_new_lease_is_neither_valid_nor_lost():
     assert not Lease().may_act(0.0)
     assert Lease().state(0.0) is LeaseState.SUSPENDED
     assert Lease().changes_at(0.0) is None
@@ -35,7 +35,7 @@ def test_a_late_renewal_suspends_after_an_interval_and_its_grace():
     assert lease.changes_at(100.0) == 103.0
 
 
-def test_the_lease_counts_as_lost_before_its_end_so_that_stops_are_through_by_then():
+def test_the_lease_is_lost_early_enough_for_stops_to_finish():
     lease = renewed()
     assert lease.state(END - 1.001) is LeaseState.SUSPENDED
     assert lease.state(END - 1.0) is LeaseState.LOST
@@ -63,7 +63,7 @@ def test_a_renewal_moves_the_end_even_after_a_loss():
     assert lease.may_act(119.3)
 
 
-def test_a_shorter_lease_counts_from_its_first_answer():
+def test_a_shorter_lease_applies_from_its_first_response():
     lease = renewed()
     lease.renew(101.0, 2.0, 0.5)
     assert not lease.may_act(103.0)
@@ -104,7 +104,7 @@ def test_a_closed_lease_cannot_continue():
     assert not lease.may_act(100.0)
 
 
-def test_a_closed_lease_stays_lost_whatever_is_acknowledged():
+def test_a_closed_lease_ignores_renewals():
     lease = renewed()
     lease.close()
     lease.renew(101.0, TTL_S, INTERVAL_S)

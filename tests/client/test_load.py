@@ -39,7 +39,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_shares_add_up_to_what_the_process_used_and_follow_the_time_that_sections_were_open(steps):
+def test_shares_sum_to_process_cpu_in_proportion_to_open_time(steps):
     clocks = ManualClocks()
     opened = [0] * 6
     walls = [0.0] * 6
@@ -160,7 +160,7 @@ async def test_tasks_that_interleave_on_one_loop_share_by_the_time_they_were_ope
     )
 
 
-def test_the_real_clocks_agree_with_themselves():
+def test_shares_are_consistent_with_real_clocks():
     recorder = LoadRecorder()
     with recorder.busy("a"):
         burn(0.02)
@@ -170,7 +170,7 @@ def test_the_real_clocks_agree_with_themselves():
     assert window.unattributed_s == 0.0
 
 
-def test_threads_lose_no_time_to_each_other():
+def test_concurrent_threads_lose_no_measured_time():
     clocks = ManualClocks()
     barrier = threading.Barrier(4)
 

@@ -14,7 +14,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def test_a_namespace_is_made_found_changed_and_deleted(operator, namespace):
+async def test_a_namespace_is_created_read_updated_and_deleted(operator, namespace):
     created = await operator.create_namespace("grid", kind="fixed", shard_count=16)
     assert (created.kind, created.shard_count) == ("fixed", 16)
     assert await operator.create_namespace("grid", kind="fixed", shard_count=16) == created
@@ -30,7 +30,7 @@ async def test_a_namespace_is_made_found_changed_and_deleted(operator, namespace
     assert missing.value.request_id
 
 
-async def test_refusals_have_their_own_types(operator, namespace):
+async def test_errors_have_their_own_types(operator, namespace):
     with pytest.raises(Conflict):
         await operator.create_namespace(namespace, kind="fixed", shard_count=17)
     with pytest.raises(Invalid) as wrong:
@@ -63,7 +63,7 @@ async def test_pages_are_followed_to_the_end(operator, namespace, monkeypatch):
     assert len([view async for view in operator.shards(namespace, limit=6)]) == 6
 
 
-async def test_a_parked_shard_says_why_until_it_is_freed(operator, namespace):
+async def test_a_parked_shard_shows_its_reason_until_unparked(operator, namespace):
     await operator.declare_shards(namespace, ["bad"])
     assert (await operator.drain_shard(namespace, "bad", reason="poison")).parked == "poison"
     assert (await operator.undrain_shard(namespace, "bad")).parked is None
@@ -161,7 +161,7 @@ async def test_undo_and_past_owner(cluster, operator, namespace):
         assert host.cordon.target == "host/host-e1"
 
 
-async def test_without_an_outage_there_is_nothing_to_proceed_with(operator, namespace):
+async def test_proceeding_without_an_outage_is_rejected(operator, namespace):
     view = await operator.mass_failure(namespace)
     assert (view.state, view.silent, view.executors) == ("none", 0, [])
     assert await operator.proceed_mass_failure(namespace, reason="x") == view
@@ -238,7 +238,7 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
             await until(first.running)
 
 
-async def test_waiting_for_a_drain_lives_through_an_outage():
+async def test_waiting_for_a_drain_survives_an_outage():
     done = {"id": "d-1", "state": "drained"}
     going = {"id": "d-1", "state": "draining", "shards_left": 2}
     responses = (ok(going), problem(500, "internal"), problem(503, "no_leader"), ok(done))

@@ -58,7 +58,7 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
         await until(lambda: routes.owner("a"))
 
 
-async def test_a_lookup_makes_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
+async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
     async with (
         router(cluster, namespace) as routes,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
@@ -135,7 +135,7 @@ async def test_during_an_outage_the_last_table_is_served_and_marked(
         await until(lambda: not routes.is_stale)
 
 
-async def test_before_the_first_answer_the_table_is_empty_and_stale():
+async def test_the_table_is_empty_and_stale_before_the_first_response():
     nobody = [f"http://127.0.0.1:{free_port()}"]
     async with Router(nobody, namespace="jobs") as routes:
         assert routes.is_stale
@@ -197,7 +197,7 @@ async def test_the_table_of_a_new_cluster_replaces_the_old_one():
     assert node.requests[2].query["after"] == "c2:1"
 
 
-async def test_a_node_that_lost_its_leader_is_left():
+async def test_the_router_leaves_a_node_without_a_leader():
     cut_off = table(5, 5, X_Leader_Contact_Seconds="9.5")
     async with (
         serving(cut_off, idle) as behind,
@@ -303,7 +303,7 @@ async def test_a_refresh_that_fails_leaves_the_last_table():
 
 
 @pytest.mark.parametrize("fault", [ZeroDivisionError, asyncio.CancelledError])
-async def test_a_fault_in_on_change_does_not_end_the_routing(fault):
+async def test_an_error_in_on_change_does_not_stop_routing(fault):
     def broken():
         raise fault
 
@@ -314,7 +314,7 @@ async def test_a_fault_in_on_change_does_not_end_the_routing(fault):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
 
 
-async def test_a_flood_of_answers_is_slowed():
+async def test_rapid_responses_are_rate_limited():
     def newer(request):
         return table(1_000 + len(node.requests), 5)(request)
 

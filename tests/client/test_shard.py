@@ -45,7 +45,7 @@ def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
     assert not shard.may_act()
 
 
-def test_a_shard_that_is_being_stopped_may_not_be_acted_on_but_knows_its_time_left():
+def test_a_stopping_shard_may_not_act_but_reports_its_remaining_lease():
     shard, handle, clock = granted()
     handle.is_granted = False
     clock.now = 4.9
@@ -76,7 +76,7 @@ def test_a_gauge_is_time_weighted():
     assert handle.meter.report(4.0, 1.0) == pytest.approx(0.75)
 
 
-def test_a_level_that_is_first_known_late_does_not_count_from_before():
+def test_a_gauge_counts_only_from_its_first_value():
     meter = LoadMeter(0.0)
     meter.set(0.5, 10.0)
     assert meter.report(12.0, 1.0) == pytest.approx(0.5)
@@ -129,7 +129,7 @@ def test_no_load_is_lost_between_threads():
 
 
 @pytest.mark.parametrize("load", [-0.1, float("nan"), float("inf"), 2 * LOAD_MAX])
-def test_a_load_that_a_node_would_refuse_is_refused_here(load):
+def test_an_invalid_load_is_rejected_locally(load):
     shard, _, _ = granted()
     with pytest.raises(ValueError, match="load"):
         shard.add_load(load)

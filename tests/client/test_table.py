@@ -34,14 +34,14 @@ def test_an_owner_comes_with_its_address():
     assert set(table().owners()) == {"a", "b"}
 
 
-def test_a_delta_changes_what_it_names_and_nothing_else():
+def test_a_delta_changes_only_the_listed_shards():
     routes = table()
     assert routes.apply(routing_response("delta", 6, owners={"a": ("e2", 3)}))
     assert routes.owner("a") == Owner("a", "e2", 3, "10.0.0.2:1", "h2", "z2")
     assert routes.owner("b").epoch == 2
 
 
-def test_a_move_shows_where_the_shard_goes_until_it_is_there():
+def test_a_moving_shard_shows_its_target():
     routes = table()
     routes.apply(routing_response("delta", 6, owners={"a": ("e1", 1)}, moving={"a": "e2"}))
     assert (routes.owner("a").moving_to, routes.owner("a").moving_to_address) == ("e2", E2.address)
@@ -69,7 +69,7 @@ def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards():
     assert routes.owner("b").address == "10.0.0.2:1"
 
 
-def test_an_older_answer_of_the_same_cluster_is_dropped():
+def test_an_older_response_of_the_same_cluster_is_dropped():
     routes = table()
     assert not routes.apply(routing_response("snapshot", 4, owners={}))
     assert not routes.apply(routing_response("delta", 4, owners={"a": ("e2", 0)}))
@@ -113,7 +113,7 @@ ROWS = st.one_of(
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(KEYS, ROWS), max_size=30), st.data())
-def test_any_sequence_of_deltas_gives_what_a_snapshot_would(changes, data):
+def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
     """Read a server's history at random cursors, including repeats."""
     truth, history = {}, [{}]
     for epoch, (key, row) in enumerate(changes, 1):
@@ -150,7 +150,7 @@ def test_any_sequence_of_deltas_gives_what_a_snapshot_would(changes, data):
     ]
 
 
-def test_owners_are_listed_on_one_thread_while_answers_come_on_another():
+def test_owners_can_be_listed_while_another_thread_updates_them():
     routing_table = RoutingTable()
     routing_table.apply(
         routing_response("snapshot", 1, owners={str(key): ("e1", 1) for key in range(200)})

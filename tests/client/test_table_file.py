@@ -98,7 +98,7 @@ def test_only_unknown_keys_fall_back_to_hashing():
     assert routes.owner("bad") is None  # parked shards have no fallback
 
 
-def test_a_row_that_names_somebody_outside_the_readers_fleet_falls_back():
+def test_an_owner_outside_the_readers_fleet_falls_back_to_hashing():
     routes = table(fallback_fleet={"e1": "10.0.0.1:1"})
     assert routes.owner("b").executor == "e1"
     assert routes.owner("b").epoch == 0
@@ -107,7 +107,7 @@ def test_a_row_that_names_somebody_outside_the_readers_fleet_falls_back():
 
 
 @given(st.text(st.characters(codec="utf-8"), max_size=20), st.integers(1, 9))
-def test_without_any_table_a_router_is_exactly_the_hash(key, count):
+def test_without_a_table_the_router_hashes_every_key(key, count):
     fleet = {f"e{number}": f"at-{number}" for number in range(count)}
     assert RoutingTable(fallback_fleet=fleet).owner(key).executor == hashed(key, sorted(fleet))
 
@@ -138,7 +138,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
         assert again.is_stale
         assert again.owners() == expected
         assert again.owner("a").address == "e1:80"
-    # When the nodes are back the table goes on from its cursor, and is confirmed.
+    # When the nodes return, the table continues from its cursor and is confirmed.
     async with Router(cluster.endpoints, namespace=namespace, table_file=path) as back:
         await until(lambda: not back.is_stale)
         await until(lambda: len(back) == 0)  # e1 left meanwhile

@@ -62,7 +62,7 @@ class Server:
         return table.body
 
     def sees(self) -> object:
-        """The whole table, as the state has it."""
+        """The full table according to the state."""
         now = namespace_of(self.state)
         changes = changes_after(now, None)
         owners = {
@@ -93,7 +93,7 @@ def taken(table: RoutingTable, body: bytes) -> bool:
     return table.apply(msgspec.json.decode(body, type=RoutingAnswer))
 
 
-async def test_a_routers_table_is_the_servers_whatever_came_in_between() -> None:
+async def test_the_routers_table_converges_to_the_servers() -> None:
     kinds = {"snapshot": 0, "delta": 0}
     for seed in range(SEEDS):
         rng = random.Random(seed)

@@ -20,7 +20,7 @@ WRONG = {
 }
 
 
-# Without a cache from `make types` mypy reads aiohttp and the coordinator anew: half a minute.
+# Without the cache from `make types`, mypy takes half a minute to read the dependencies.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 

@@ -23,7 +23,7 @@ def started_without(package: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("package", sorted(command._NEEDED))
-def test_a_part_that_is_missing_is_one_line_that_says_what_to_install(package: str) -> None:
+def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
     ended = started_without(package)
     assert (ended.returncode, ended.stdout) == (2, "")
     assert ended.stderr == (
@@ -33,12 +33,12 @@ def test_a_part_that_is_missing_is_one_line_that_says_what_to_install(package: s
     assert package in ended.stderr.partition("pip install")[2].replace("-", "_")
 
 
-def test_what_may_be_missing_is_what_the_extra_has() -> None:
+def test_the_optional_modules_match_the_extra() -> None:
     extra = PROJECT["optional-dependencies"]["server"]
     names = {requirement.split(">")[0].split("=")[0].replace("-", "_") for requirement in extra}
     assert names - {"aiohttp"} == command._NEEDED  # the extra only narrows its version range
     assert PROJECT["scripts"]["shard-coordinator"] == "coordinator.command:main"
 
 
-def test_anything_else_that_is_missing_is_an_error() -> None:
+def test_any_other_missing_module_is_an_error() -> None:
     assert "ModuleNotFoundError" in started_without("msgspec").stderr

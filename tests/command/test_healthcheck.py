@@ -16,7 +16,7 @@ from tests.api.nodes import running, settings_of
 from tests.consensus.certs import make_certs
 
 
-async def test_a_node_that_runs_is_alive_and_one_that_stopped_is_not() -> None:
+async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
     (settings,) = settings_of()
     async with running(settings):
         assert await asyncio.to_thread(is_alive, settings)
@@ -24,7 +24,7 @@ async def test_a_node_that_runs_is_alive_and_one_that_stopped_is_not() -> None:
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
-async def test_tokens_and_tls_do_not_keep_it_from_asking(tmp_path: Path) -> None:
+async def test_the_check_works_with_tokens_and_tls(tmp_path: Path) -> None:
     make_certs(tmp_path, "localhost")
     Keys(tmp_path)
     (settings,) = tls_nodes(tmp_path)
@@ -48,7 +48,7 @@ def test_an_unresponsive_port_fails(unresponsive_port: Settings) -> None:
     assert not is_alive(unresponsive_port, timeout_s=0.2)
 
 
-async def test_a_wildcard_is_asked_on_this_machine() -> None:
+async def test_a_wildcard_address_is_checked_on_loopback() -> None:
     (settings,) = settings_of()
     port = settings.api_address[1]
     wild = parse_settings(

@@ -37,7 +37,7 @@ def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], r
     assert (known.caller.label, known.caller.role) == ("one", role)
 
 
-def test_limits_and_an_end_are_in_the_line(capsys: pytest.CaptureFixture[str]):
+def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
     args = ["--role", "executor", "--label", "a.b@c", "--namespace", "n", "--namespace", "m-*"]
     args += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
     token, line = create_token(capsys, *args)
@@ -51,7 +51,7 @@ def test_limits_and_an_end_are_in_the_line(capsys: pytest.CaptureFixture[str]):
     assert known.caller.hosts.patterns == ("h",)
 
 
-def test_a_token_goes_into_a_file_of_its_users_alone_and_overwrites_none(
+def test_the_token_file_is_private_and_never_overwritten(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ):
     path = tmp_path / "token"
@@ -83,7 +83,7 @@ def test_a_token_goes_into_a_file_of_its_users_alone_and_overwrites_none(
         (["--role", "viewer", "--label", "a", "--requests-per-s", "nan"], "requests_per_s"),
     ],
 )
-def test_a_line_that_the_file_would_not_take_is_not_made(
+def test_an_invalid_entry_is_not_generated(
     capsys: pytest.CaptureFixture[str], args: list[str], expected: str
 ):
     with pytest.raises(SystemExit) as ended:
@@ -94,7 +94,7 @@ def test_a_line_that_the_file_would_not_take_is_not_made(
     assert PREFIX not in output.out
 
 
-def test_the_readmes_tokens_are_made_as_it_says(tmp_path: Path):
+def test_the_readme_token_commands_work(tmp_path: Path):
     text = (ROOT / "docs/deployment.md").read_text().split("### Tokens")[1]
     block = text.split("```bash\n")[1].split("```")[0]
     init = "shard-coordinator init n1.example n2.example n3.example >/dev/null\n"
@@ -117,7 +117,7 @@ def test_the_readmes_tokens_are_made_as_it_says(tmp_path: Path):
         assert fleet.namespaces.patterns == ("orders",)
 
 
-def test_a_check_looks_into_the_file_of_tokens_and_repeats_no_secret(
+def test_check_validates_the_tokens_file_without_echoing_secrets(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
     token, line = create_token(capsys, "--role", "viewer", "--label", "eye")

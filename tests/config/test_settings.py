@@ -66,10 +66,10 @@ def test_every_policy_shipped_is_accepted_behind_a_nodes_settings(name: str):
     assert contradictions(merged(Policy(), policy)) == ()
     balancer = tomllib.loads(text)["namespaces"][namespace]["policy"]["balancer"]
     assert {"smoothing_horizon_s", "start_gap", "stop_gap", "cooldown_s"} <= balancer.keys()
-    assert text.count("\n#") > 8, "a policy says why"
+    assert text.count("\n#") > 8, "each example policy has explanatory comments"
 
 
-def test_there_is_a_policy_for_each_of_three_cases():
+def test_there_are_three_example_policies():
     assert POLICIES == ["bursty-functions.toml", "small-tenants.toml", "task-lists.toml"]
 
 
@@ -128,7 +128,7 @@ def test_every_documented_default_is_the_default():
     assert parsed.api.bind == defaults.api.bind
     plain = merged(Policy(), load_settings(CONFIGS / "node-1.toml", {}).namespaces["tasks"].policy)
     assert plain == Policy()
-    # What stands in a comment is what the default comes to, except the one that has none.
+    # Commented-out values equal the defaults, except for the one setting without a default.
     commented = merged(Policy(), parsed.namespaces["tasks"].policy).balancer
     assert commented.cooldown_s == Policy().balancer.effective_cooldown_s
 
@@ -178,7 +178,7 @@ def test_all_errors_are_reported_at_once_with_their_paths():
 
 
 @pytest.mark.parametrize("section", ["node", "api", "security", "log", "limits", "namespaces"])
-def test_a_section_that_is_no_table_is_named(section: str):
+def test_a_section_that_is_not_a_table_is_reported(section: str):
     text = MINIMAL if section != "node" else ""
     assert f"{section}: must be a table, not a number" in errors_of(f"{section} = 5\n{text}")
 
@@ -250,7 +250,7 @@ def test_a_raft_port_off_loopback_needs_insecure():
 CERTIFICATES = 'peer_ca = "ca.pem"\npeer_certificate = "n1.pem"\npeer_key = "n1.key"'
 
 
-def test_a_raft_port_with_certificates_may_be_anywhere_and_the_api_may_not():
+def test_certificates_allow_a_public_raft_port_but_not_a_public_api():
     raft = '[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }'
     assert parse_settings(f"{raft}\n[security]\n{CERTIFICATES}", {}).security.peer_key == "n1.key"
     (error,) = errors_of(f'{raft}\n[api]\nbind = "10.0.0.1:7070"\n[security]\n{CERTIFICATES}')
@@ -278,7 +278,7 @@ def test_an_api_off_loopback_needs_tokens_and_a_certificate(security: str, lacki
     assert parse_settings(f"{OFF_LOOPBACK}{security}\ninsecure = true", {}).api.bind
 
 
-def test_an_api_with_tokens_and_a_certificate_may_be_anywhere_and_is_https():
+def test_tokens_and_a_certificate_allow_a_public_https_api():
     settings = parse_settings(f'{OFF_LOOPBACK}{SHOWN}\ntokens_file = "t"', {})
     assert settings.api_url == "https://10.0.0.1:7070"
 
@@ -317,7 +317,7 @@ def test_certificates_must_be_complete_and_name_one_member_each(security: str, e
     assert expected in errors_of(f"{text}\n[security]\n{security}")
 
 
-def test_other_members_may_be_anywhere():
+def test_peers_may_have_any_address():
     text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", n2 = "10.0.0.2:1" }'
     assert parse_settings(text, {}).node.peers["n2"] == "10.0.0.2:1"
 
@@ -367,7 +367,7 @@ def test_the_environment_overrides_the_file():
     assert settings.namespaces["jobs"].kind is NamespaceKind.OPEN
 
 
-def test_an_error_of_the_environment_names_the_variable():
+def test_an_environment_error_names_the_variable():
     errors = errors_of(
         MINIMAL,
         SHARD_COORDINATOR__LIMITS__WATCH_WAITERS="many",
@@ -414,17 +414,17 @@ def test_an_address_is_host_and_port(address: str, parts: tuple[str, int]):
 
 
 @pytest.mark.parametrize("address", ["h", "h:", ":1", "h:0", "h:65536", "h:x", "::1:7070", "h:1 "])
-def test_other_addresses_are_refused(address: str):
+def test_invalid_addresses_are_rejected(address: str):
     with pytest.raises(ValueError, match=re.escape(repr(address))):
         split_address(address)
 
 
-def test_loopback_is_known_without_dns():
+def test_loopback_is_detected_without_dns():
     assert all(is_loopback(host) for host in ("127.0.0.1", "127.9.9.9", "::1", "localhost"))
     assert not any(is_loopback(host) for host in ("0.0.0.0", "::", "10.0.0.1", "localhost.example"))
 
 
-def test_a_policy_keeps_what_is_not_named():
+def test_a_policy_update_keeps_omitted_fields():
     base = Policy(lease_ttl_s=20.0)
     changed = merged(
         base,

@@ -30,7 +30,7 @@ class Register:
 
 
 class Cluster:
-    """Real nodes on loopback. `kill` loses a node's memory, `boot` starts it anew."""
+    """Real nodes on loopback. `kill` discards a node's memory, and `boot` starts it again."""
 
     def __init__(self, size=3, node_class=ConsensusNode, **settings):
         names = [f"n{number + 1}" for number in range(size)]

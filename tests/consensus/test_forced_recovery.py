@@ -12,7 +12,7 @@ from tests.consensus.harness import Harness
 from tests.waiting import until
 
 
-async def test_the_survivor_keeps_all_and_old_members_are_turned_away(tmp_path):
+async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
     created = Cluster(3)
     folders = {name: tmp_path / name for name in created.addresses}
 
@@ -125,7 +125,7 @@ def request_vote(harness, peer, term=8):
 @pytest.mark.parametrize(
     ("changes", "votes"), [({}, 1), ({"adopts": False}, 0)], ids=["told so", "not told"]
 )
-def test_an_empty_member_votes_for_the_survivor_that_adopts_it_and_for_nobody_else(changes, votes):
+def test_an_empty_member_votes_only_for_the_survivor_that_adopts_it(changes, votes):
     harness, nonce = empty_node()
     receive_adoption(harness, nonce, **changes)
     harness.sent()

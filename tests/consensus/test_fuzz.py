@@ -32,14 +32,14 @@ CORPUS = valid()
 @pytest.mark.parametrize("target", TARGETS)
 @SOME
 @given(data=st.data())
-def test_any_bytes_are_read_or_refused_in_the_documented_way(target, data):
+def test_arbitrary_bytes_are_decoded_or_rejected_as_documented(target, data):
     TARGETS[target](data.draw(st.binary(max_size=300)))
 
 
 @pytest.mark.parametrize("target", TARGETS)
 @SOME
 @given(data=st.data())
-def test_valid_bytes_with_something_wrong_are_read_or_refused(target, data):
+def test_mutated_inputs_are_decoded_or_rejected(target, data):
     payload = data.draw(st.sampled_from(CORPUS[target]))
     rng = random.Random(data.draw(st.integers(0, 2**32)))
     for _ in range(data.draw(st.integers(1, 3))):
@@ -53,7 +53,7 @@ def test_valid_bytes_are_read(target):
         TARGETS[target](payload)
 
 
-def test_every_message_is_read_with_all_that_it_may_have():
+def test_every_message_decodes_with_all_optional_fields():
     messages = valid_messages()
     assert {message["type"] for message in messages} == set(REQUIRED_FIELDS)
     for message in messages:
@@ -62,7 +62,7 @@ def test_every_message_is_read_with_all_that_it_may_have():
 
 @SOME
 @given(st.data())
-def test_frames_are_the_same_however_reads_cut_them(data):
+def test_framing_is_independent_of_read_boundaries(data):
     messages = [pack(m) for m in valid_messages()]
     sent = data.draw(st.lists(st.sampled_from(messages), min_size=1, max_size=8))
     stream = framed(encode_hello(HELLO)) + b"".join(map(framed, sent))
@@ -89,7 +89,7 @@ def test_frames_are_the_same_however_reads_cut_them(data):
     ],
     ids=["array", "map", "nested arrays", "nested maps", "deep", "bytes"],
 )
-def test_lengths_that_lie_in_the_largest_frame_cost_neither_memory_nor_time(frame):
+def test_false_lengths_in_the_largest_frame_cost_no_memory_or_time(frame):
     data = frame + b"\xc0" * (FRAME_BYTES_MAX - len(frame) - 1000)
     tracemalloc.start()
     try:
@@ -104,7 +104,7 @@ def test_lengths_that_lie_in_the_largest_frame_cost_neither_memory_nor_time(fram
     assert peak < 3 * FRAME_BYTES_MAX
 
 
-def test_an_unknown_client_cannot_make_a_node_hold_more_than_a_little():
+def test_memory_for_an_unknown_client_is_bounded():
     owner = Owner()
     link, _ = linked(owner)
     for _ in range(100):

@@ -274,7 +274,7 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
             assert error.leader == target
 
 
-async def test_a_transfer_goes_where_it_is_told_and_nowhere_else():
+async def test_a_transfer_goes_only_to_the_requested_target():
     async with cluster() as c:
         leader = await c.elected()
         for wrong in ("n9", leader.config.name):
@@ -304,7 +304,7 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
             await first
 
 
-async def test_proposals_go_on_where_they_were_after_a_transfer_failed():
+async def test_proposals_resume_after_a_failed_transfer():
     async with cluster() as c:
         leader = await c.elected()
         leader._raft.offer_leadership = lambda _peer: False
@@ -339,7 +339,7 @@ async def test_a_transfer_without_a_peer_fails_at_once():
             await leader.transfer_leadership()
 
 
-async def test_listeners_hear_of_leadership_and_of_applied_steps():
+async def test_listeners_are_notified_of_leadership_and_applied_steps():
     created = Cluster(1)
     leads, applied = [], []
     node = ConsensusNode(created.config("n1"), Register(), rng=random.Random(3))
@@ -383,7 +383,7 @@ async def test_a_fatal_error_is_reported_once():
         assert fatal_errors == ["first"]
 
 
-async def test_a_member_that_waits_for_its_peers_says_quarantined():
+async def test_a_member_waiting_for_peers_reports_quarantine():
     created = Cluster(3)
     await created.boot("n1")
     try:
@@ -414,7 +414,7 @@ async def test_a_large_state_reaches_an_empty_member_in_chunks():
         leader = await c.elected()
         for _ in range(30):
             await leader.propose(os.urandom(100_000).hex().encode())
-        # Half of what was written: hex compresses.
+        # Hex compresses to half of its size.
         await until(lambda: leader.status().snapshot_bytes > 1_500_000)
         follower = c.followers()[0].config.name
         await c.kill(follower)
@@ -426,7 +426,7 @@ async def test_a_large_state_reaches_an_empty_member_in_chunks():
         assert returned.status().snapshot_age_s is not None
 
 
-async def test_the_status_of_a_leader_tells_of_its_peers():
+async def test_leader_status_includes_its_peers():
     async with cluster() as c:
         leader = await c.elected()
         await leader.propose(b"a")
@@ -461,7 +461,7 @@ async def test_the_status_of_a_leader_tells_of_its_peers():
     ],
     ids=str,
 )
-def test_settings_that_cannot_work_are_refused_with_their_reason(changes, problem):
+def test_invalid_settings_are_rejected_with_a_reason(changes, problem):
     fields = {"name": "n1", "peers": {"n1": "127.0.0.1:1"}, "api_url": "", **changes}
     with pytest.raises(ConsensusError, match=problem):
         ConsensusNode(ConsensusConfig(**fields), Register(), rng=random.Random(1))

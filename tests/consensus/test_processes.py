@@ -1,4 +1,4 @@
-"""Three processes on loopback: kill -9, stop and continue, and what is written afterwards."""
+"""Three real processes keep committing after SIGKILL, SIGSTOP and SIGCONT."""
 
 import asyncio
 import contextlib

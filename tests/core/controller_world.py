@@ -214,7 +214,7 @@ class World:
         for number in range(1, executors + 1):
             self.add(f"e{number}")
 
-    # What tests read.
+    # Queries.
 
     @property
     def namespace(self) -> NamespaceState:
@@ -264,7 +264,7 @@ class World:
             for key, shard in self.namespace.shards.items()
         )
 
-    # What tests do.
+    # Actions.
 
     def add(self, name: str, host: str = "") -> SimExecutor:
         # Clocks as far apart as the bound allows: the first is slow, the second fast, and so on.
@@ -473,7 +473,7 @@ class World:
         return None
 
     def _renewed(self, member: SimExecutor, rejected: Iterable[str]) -> None:
-        # A shard that was not renewed stays so for its epoch, whatever later responses say.
+        # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
         for key in (*self.namespace.overdue_of(member.name), *rejected):
             if key in member.running:
                 member.ends_at.setdefault(key, member.lease_end)

@@ -190,7 +190,7 @@ def test_replicas_stay_equal_and_every_command_takes_effect():
     assert not idle, "give these commands values that make them apply, in any_commands.py"
 
 
-def test_an_expiry_that_names_no_pins_is_found():
+def test_replica_divergence_from_an_unnamed_pin_expiry_is_detected():
     def as_released(entry):
         return replace(entry, pins=None) if isinstance(entry, c.ExpireActions) else entry
 

@@ -29,18 +29,18 @@ def view(*history, executor="c", epoch=3, why_here="it was moved from b to balan
     return ShardView("k", executor, epoch=epoch, why_here=why_here, history=list(history))
 
 
-def test_a_move_is_a_start_elsewhere_within_the_time():
+def test_a_move_is_a_start_on_another_executor_within_the_period():
     assert [(move.source, move.target) for move in (FIRST, LAST)] == [("a", "b"), ("b", "c")]
     assert moves_of(TENURES, 0.0, 15.0) == [FIRST]
     assert moves_of(TENURES, 15.0, 100.0) == [LAST]
 
 
-def test_the_last_move_is_explained_by_why_the_shard_is_where_it_is():
+def test_the_last_move_is_explained_by_the_current_placement_reason():
     assert explanation(LAST, view()) == "it was moved from b to balance the load"
     assert unexplained([FIRST, LAST], {"k": view()}) == [FIRST]
 
 
-def test_a_move_before_is_explained_by_an_event_that_says_what_it_was_for():
+def test_an_earlier_move_is_explained_by_its_event():
     assert (
         explanation(FIRST, view(event("a", "b", detail="takes a from 3 to 2")))
         == "takes a from 3 to 2"
@@ -50,7 +50,7 @@ def test_a_move_before_is_explained_by_an_event_that_says_what_it_was_for():
     assert not explanation(FIRST, view(event("a", "c", detail="takes a from 3 to 2")))
 
 
-def test_what_explains_another_executor_another_epoch_or_nothing_explains_no_move():
+def test_an_explanation_for_another_executor_or_epoch_does_not_count():
     assert not explanation(LAST, None)
     assert not explanation(LAST, view(why_here=""))
     assert not explanation(LAST, view(why_here="it was moved from d to balance the load"))

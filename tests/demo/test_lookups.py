@@ -36,12 +36,12 @@ def classify_one(lookup, tenures, crashes=(), outages=()):
     return verdict.lost, verdict.misdirected, verdict.excused
 
 
-def test_the_executor_that_runs_the_shard_under_that_epoch_is_true():
+def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
     assert classify_one(lookup_at(5.0, "a", 1), HANDED_OVER) == (0, 0, 0)
     assert classify_one(lookup_at(20.0, "b", 2), HANDED_OVER) == (0, 0, 0)
 
 
-def test_no_owner_is_lost():
+def test_a_lookup_without_an_owner_is_lost():
     assert classify_one(lookup_at(5.0), HANDED_OVER) == (1, 0, 0)
     assert classify_one(lookup_at(5.0, key="unknown"), HANDED_OVER) == (1, 0, 0)
 
@@ -51,23 +51,23 @@ def test_another_executor_or_another_epoch_is_misdirected():
     assert classify_one(lookup_at(5.0, "a", 9), HANDED_OVER) == (0, 1, 0)
 
 
-def test_the_former_owner_is_true_within_the_handoff_window_and_misdirected_after_it():
+def test_the_previous_owner_is_correct_only_within_the_handoff_window():
     assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDED_OVER) == (0, 0, 0)
     assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDED_OVER) == (0, 1, 0)
 
 
-def test_a_handoff_that_an_outage_of_the_leader_held_up_has_a_longer_window():
+def test_a_leader_outage_extends_the_handoff_window():
     late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", 1)
     assert classify_one(late, HANDED_OVER, outages=[Outage(9.9, 10.5)]) == (0, 0, 0)
     assert classify_one(late, HANDED_OVER, outages=[Outage(40.0, 40.6)]) == (0, 1, 0)
 
 
-def test_a_table_that_goes_on_naming_a_former_owner_is_misdirected_as_often_as_it_was_asked():
+def test_a_stale_table_counts_as_misdirected_for_each_lookup():
     lookup = Lookup(9.0, 15.0, "k", "a", 1, "table", 60)
     assert classify([lookup], HANDED_OVER).misdirected == 60
 
 
-def test_within_a_crashed_executors_lease_its_shards_may_name_it_or_nobody():
+def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
     over_at = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
     assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == (0, 0, 1)
     assert classify_one(lookup_at(over_at - 0.1, "a", 1), CRASHED, [CRASH]) == (0, 0, 1)
@@ -75,7 +75,7 @@ def test_within_a_crashed_executors_lease_its_shards_may_name_it_or_nobody():
     assert classify_one(lookup_at(over_at + 0.1), CRASHED, [CRASH]) == (1, 0, 0)
 
 
-def test_a_shard_given_to_an_executor_in_its_last_moment_may_name_it_within_its_lease():
+def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
     given_too_late = by_key(
         tenures_of(
             [
@@ -89,12 +89,12 @@ def test_a_shard_given_to_an_executor_in_its_last_moment_may_name_it_within_its_
     assert classify_one(lookup_at(22.0), given_too_late, [CRASH]) == (1, 0, 0)
 
 
-def test_a_crash_excuses_nothing_about_other_executors_shards():
+def test_a_crash_does_not_excuse_lookups_of_other_shards():
     others = by_key(tenures_of([Activity("start", 0.0, "b", "1", "k", 1, 60.0)]))
     assert classify_one(lookup_at(21.0), others, [CRASH]) == (1, 0, 0)
 
 
-def test_what_was_wrong_is_told_with_what_had_happened():
+def test_a_wrong_lookup_is_reported_with_its_context():
     (example,) = classify([lookup_at(5.0, "b", 2)], HANDED_OVER).examples
     assert "http k 5.000" in example
     assert "b epoch 2" in example

@@ -26,7 +26,7 @@ def handoff_tenures(stopped_at=10.0, started_at=10.1, epochs=(1, 2)):
     )
 
 
-def test_a_handoff_in_order_is_one_move_without_overlap():
+def test_an_orderly_handoff_is_one_move_without_overlap():
     tenures = handoff_tenures()
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
@@ -40,12 +40,12 @@ def test_a_start_before_the_stop_is_an_overlap_of_that_length():
     assert overlap.seconds == 0.5
 
 
-def test_epochs_that_stand_still_or_fall_are_faults():
+def test_repeated_or_decreasing_epochs_are_faults():
     assert len(epoch_faults(handoff_tenures(epochs=(2, 2)))) == 1
     assert len(epoch_faults(handoff_tenures(epochs=(2, 1)))) == 1
 
 
-def test_who_wins_its_lease_back_goes_on_under_the_same_epoch_and_nobody_else_does():
+def test_only_an_executor_that_regains_its_lease_may_reuse_an_epoch():
     notes = [activity("start", 0.0, "a", "k", 5), activity("stop", 1.0, "a", "k", 5)]
     assert epoch_faults(tenures_of([*notes, activity("start", 1.3, "a", "k", 5)])) == []
     assert len(epoch_faults(tenures_of([*notes, activity("start", 1.3, "a", "k", 4)]))) == 1
@@ -84,7 +84,7 @@ def test_a_stop_after_the_lease_is_valid_only_as_long_as_the_lease():
     assert overlaps(tenures_of(notes)) == []
 
 
-def test_who_wakes_after_its_lease_was_valid_until_the_last_end_that_it_knew():
+def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
     tenures = tenures_of(
         [
             activity("start", 0.0, "a", "k", 1, until=3.0),
@@ -132,7 +132,7 @@ def test_a_restart_of_a_shard_by_its_own_executor_is_no_overlap():
     assert overlaps(tenures_of(notes)) == []
 
 
-def test_shards_are_judged_apart_from_each_other():
+def test_shards_are_checked_independently():
     notes = [activity("start", 0.0, "a", "k", 5), activity("start", 1.0, "b", "l", 4)]
     tenures = tenures_of(notes)
     assert overlaps(tenures) == []

@@ -54,7 +54,7 @@ def summary(measurements=None, notes=NOTES, lookups=LOOKUPS):
     return summarise(measurements or build_measurements(), tenures_of(notes), list(lookups), 60.0)
 
 
-def test_a_run_in_which_nothing_was_lost_is_good_and_has_every_promised_key():
+def test_a_clean_run_passes_and_has_every_documented_key():
     result = summary()
     assert result.faults == []
     assert result.ok
@@ -84,19 +84,19 @@ def test_a_run_in_which_nothing_was_lost_is_good_and_has_every_promised_key():
         ({"inspected": {}}, "no explanation of why k moved from executor-1 to executor-2"),
     ],
 )
-def test_what_did_not_come_to_its_end_is_a_fault(changes, expected):
+def test_an_unfinished_step_is_a_fault(changes, expected):
     result = summary(build_measurements(**changes))
     assert expected in result.faults
     assert not result.ok
 
 
-def test_a_run_that_ended_early_asked_nothing_and_complains_of_nothing_else():
+def test_an_aborted_run_reports_only_the_abort():
     result = summary(build_measurements(failover_s=None, inspected_at=None, inspected={}))
     assert result.faults == ["writes did not resume after the leader was killed"]
     assert (result.moves_total, result.moves_explained) == (1, 0)
 
 
-def test_a_lost_look_up_an_overlap_or_no_look_up_at_all_is_a_fault():
+def test_lost_lookups_overlaps_and_missing_lookups_are_faults():
     lost = summary(lookups=[*LOOKUPS, Lookup(25.0, 25.1, "k", way="http", error="Unassigned")])
     assert "1 lookups found no owner" in lost.faults
     early = [*NOTES[:2], Activity("start", 12.0, "executor-2", "1", "k", 2, 16.0), *NOTES[3:]]
@@ -106,7 +106,7 @@ def test_a_lost_look_up_an_overlap_or_no_look_up_at_all_is_a_fault():
     assert not summary(lookups=[]).ok
 
 
-def test_people_see_before_and_after_and_every_fault():
+def test_the_text_shows_before_after_and_every_fault():
     result = summary(build_measurements(drains_completed=0))
     stream = io.StringIO()
     show(result, Console(file=stream, width=100))
@@ -117,7 +117,7 @@ def test_people_see_before_and_after_and_every_fault():
     assert "FAULT: 0 of 1 drains completed" in stream.getvalue()
 
 
-def test_the_picture_shows_every_executor_the_figures_and_what_happened():
+def test_the_display_shows_executors_figures_and_events():
     display = DisplayState(
         60.0, phase="balancing", elapsed_s=20.0, moves=7, drain="host/host-1 draining"
     )
@@ -134,7 +134,7 @@ def test_the_picture_shows_every_executor_the_figures_and_what_happened():
         assert text in output
 
 
-def test_a_time_that_is_too_short_is_refused_before_anything_starts(capsys):
+def test_too_short_a_duration_is_rejected_before_starting(capsys):
     with pytest.raises(SystemExit) as ended:
         main(["--seconds", "5"])
     assert ended.value.code == 2

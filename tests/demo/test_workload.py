@@ -17,7 +17,7 @@ def test_hours_of_the_day_follow_each_other_and_nights_are_left_out():
     assert hours[30] == 48 + 6
 
 
-def test_the_replay_begins_again_after_the_last_day_and_stands_at_its_start_before_it():
+def test_the_replay_wraps_after_the_last_day_and_clamps_before_the_first():
     workload = Workload({}, began_at=0.0, hour_s=1.0)
     assert workload.hour_at(DAYS * 15 + 0.5) == 6
     assert workload.hour_at(-5.0) == 6

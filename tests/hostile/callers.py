@@ -81,7 +81,7 @@ async def raw_clients() -> AsyncIterator[list[RawClient]]:
 
 @contextlib.asynccontextmanager
 async def listening(handler: Any = None, **limits: Any) -> AsyncIterator[tuple[Listener, int]]:
-    """Run a listener with these limits that responds with `answer` or an empty 200."""
+    """Run a listener with these limits that responds with `handler` or an empty 200."""
 
     async def empty(_: web.Request) -> web.StreamResponse:
         return web.Response()

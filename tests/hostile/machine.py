@@ -248,7 +248,7 @@ class Machine(RuleBasedStateMachine):
         node=nodes, which=st.integers(0, 20), action=st.sampled_from(["beat", "ack", "look", "go"])
     )
     def speak_after_the_end(self, node: int, which: int, action: str) -> None:
-        """Any request from a closed incarnation is told that it is closed."""
+        """Every request from a closed incarnation is rejected with its close cause."""
         if not self.model.closed:
             return
         ended = sorted(self.model.closed)

@@ -83,7 +83,7 @@ class Model:
             self.epochs[key] = (owner, epoch)
         epochs = [epoch for _, epoch in table.owners.values()]
         assert len(epochs) == len(set(epochs)), "one epoch was given twice"
-        assert table.parked <= self.parked, "a key is parked that nobody parked"
+        assert table.parked <= self.parked, "a key is parked without a park request"
         assert not table.parked & table.owners.keys()
         for key, target in table.moving.items():
             assert target in self.alive

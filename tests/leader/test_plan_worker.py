@@ -66,7 +66,7 @@ async def test_status_is_cached_briefly_unless_something_changed() -> None:
     assert fourth.in_flight == 1
 
 
-async def test_an_action_that_came_meanwhile_shows() -> None:
+async def test_an_operator_action_invalidates_the_cached_status() -> None:
     large, clock = LargeNamespace(), Clock()
     worker = PlanWorker(clock)
     task = asyncio.create_task(worker.balance_status(large.namespace, large.soft, AT_MS))

@@ -49,10 +49,10 @@ def as_text(log_record: logging.LogRecord) -> str:
     return TextFormatter().format(log_record).partition(f"{log_record.name} ")[2]
 
 
-# -- events --------------------------------------------------------------------------------------
+# Events.
 
 
-def test_fields_are_the_arguments_whatever_spaces_and_signs_they_hold() -> None:
+def test_arguments_become_fields_despite_spaces_and_symbols() -> None:
     log_record = record(
         "shard_parked key=%s why=%r count=%d gap_s=%.2f", 'a b="c"', "it's \n off", 3, 0.125
     )
@@ -72,7 +72,7 @@ def test_plain_values_stay_plain_in_text() -> None:
     assert as_json(log_record)["term"] == 7
 
 
-def test_a_name_in_the_events_place_is_the_event() -> None:
+def test_the_event_name_can_be_an_argument() -> None:
     log_record = record("%s node=%s peer=%s why=%r", "link_refused", "n1", "n2", "other cluster")
     assert as_json(log_record)["event"] == "link_refused"
     assert as_text(log_record) == 'link_refused node=n1 peer=n2 why="other cluster"'
@@ -86,28 +86,28 @@ def test_a_name_in_the_events_place_is_the_event() -> None:
         ("by name %(key)s", ({"key": "value"},)),
     ],
 )
-def test_what_is_no_event_is_written_as_it_reads(template: str, args: tuple[object, ...]) -> None:
+def test_other_messages_are_logged_as_plain_text(template: str, args: tuple[object, ...]) -> None:
     log_record = record(template, *args)
     assert as_json(log_record)["message"] == log_record.getMessage()
 
 
-def test_libraries_write_sentences() -> None:
+def test_library_messages_are_logged_as_text() -> None:
     log_record = record("Error handling request from %s", "127.0.0.1", name="aiohttp.server")
     fields = as_json(log_record)
     assert fields["message"] == "Error handling request from 127.0.0.1"
     assert fields["logger"] == "aiohttp.server"
 
 
-def test_an_event_cannot_overwrite_what_every_line_has() -> None:
+def test_an_event_cannot_overwrite_standard_fields() -> None:
     fields = as_json(record("odd level=%s at=%s", "x", "y"))
     assert fields["level"] == "info"
     assert fields["at"] != "y"
 
 
-# -- bounds and secrets --------------------------------------------------------------------------
+# Bounds and secrets.
 
 
-def test_a_value_from_outside_neither_forges_nor_floods_a_line() -> None:
+def test_an_external_value_cannot_forge_or_flood_a_line() -> None:
     forged = (
         "x\r\n12:00:00.000 INFO coordinator.leader leader_elected node=n9\u2028\x85" + "y" * 9_999
     )
@@ -158,14 +158,14 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
 
 
 @pytest.mark.parametrize("nothing", [None, False])
-def test_a_line_without_a_traceback_says_so_by_none_or_by_false(nothing: object) -> None:
+def test_exc_info_none_or_false_adds_no_traceback(nothing: object) -> None:
     log_record = record("request_failed route=%s", "/")
     log_record.exc_info = nothing
     assert TextFormatter().format(log_record).endswith("request_failed route=/")
     assert "traceback" not in json.loads(JsonFormatter().format(log_record))
 
 
-# -- repeats -------------------------------------------------------------------------------------
+# Repeats.
 
 
 class FakeClock:
@@ -175,7 +175,7 @@ class FakeClock:
         return self.now
 
 
-def test_an_event_that_comes_over_and_over_is_written_so_often_and_then_counted() -> None:
+def test_a_repeated_event_is_rate_limited_and_counted() -> None:
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     written = [
@@ -185,7 +185,7 @@ def test_an_event_that_comes_over_and_over_is_written_so_often_and_then_counted(
     assert sum(written) == LINES_MAX
     assert limiter.filter(record("another node=%s", "n1")), "others are not kept back for it"
     assert limiter.lines == Counter(info=LINES_MAX + 1, left_out=50)
-    assert limiter.lines.keys() == set(COUNTED), "each is there before the first one"
+    assert limiter.lines.keys() == set(COUNTED), "each counter exists before its first event"
     clock.now = WINDOW_S
     first = record("link_down node=%s peer=%s", "n1", "n2")
     assert limiter.filter(first)
@@ -197,7 +197,7 @@ def test_an_event_that_comes_over_and_over_is_written_so_often_and_then_counted(
 
 
 @pytest.mark.parametrize("sentence", ["100% full", "plain", "%s"])
-def test_what_was_left_out_of_a_sentence_is_reported_too(sentence: str) -> None:
+def test_suppressed_plain_messages_are_counted_too(sentence: str) -> None:
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     for _ in range(LINES_MAX + 1):
@@ -228,7 +228,7 @@ def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
     assert built[-1].getMessage() == "order by=boss left_out=50"
 
 
-def test_arguments_by_name_are_left_as_they_are() -> None:
+def test_named_arguments_are_left_unchanged() -> None:
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     for _ in range(LINES_MAX + 1):
@@ -239,14 +239,14 @@ def test_arguments_by_name_are_left_as_they_are() -> None:
     assert log_record.getMessage() == "value"
 
 
-def test_sentences_that_differ_each_time_are_not_remembered_for_ever() -> None:
+def test_memory_for_distinct_messages_is_bounded() -> None:
     limiter = LogRateLimiter(FakeClock())
     for number in range(3 * TEMPLATES_MAX):
         limiter.filter(record(f"sentence {number}", name="aiohttp.server"))
     assert len(limiter._windows) == TEMPLATES_MAX
 
 
-# -- context
+# Context.
 
 
 @pytest.fixture
@@ -258,7 +258,7 @@ def in_request() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("in_request")
-def test_every_line_of_a_request_names_it_and_its_trace() -> None:
+def test_every_line_of_a_request_has_its_request_and_trace_ids() -> None:
     log_record = record("executor_joined executor=%s", "e1")
     assert ContextFilter(lambda: {"node": "n1", "term": 3, "revision": 9}).filter(log_record)
     fields = as_json(log_record)
@@ -275,13 +275,13 @@ def test_every_line_of_a_request_names_it_and_its_trace() -> None:
 
 
 @pytest.mark.usefixtures("in_request")
-def test_an_event_that_names_its_request_names_it_once() -> None:
+def test_the_request_id_is_not_duplicated() -> None:
     log_record = record("request_failed request_id=%s route=%s", "r-1", "/")
     ContextFilter().filter(log_record)
     assert as_text(log_record).count("r-1") == 1
 
 
-async def test_what_a_handler_starts_goes_on_under_its_requests_id() -> None:
+async def test_tasks_started_by_a_handler_inherit_its_request_id() -> None:
     lines: list[dict[str, Any]] = []
 
     async def commit() -> None:
@@ -316,7 +316,7 @@ def test_the_context_callback_may_log_itself() -> None:
 
 
 @pytest.mark.parametrize("mark", ["\u202e", "\u2066", "\u200f", "\u2028", "\ud800", "\x85", "\x1b"])
-def test_a_key_from_outside_neither_turns_a_line_round_nor_breaks_it(mark: str) -> None:
+def test_an_external_key_cannot_reverse_or_break_a_line(mark: str) -> None:
     cleaned = clean(f"a{mark}b")
     assert cleaned.isprintable()
     assert cleaned.encode("ascii")

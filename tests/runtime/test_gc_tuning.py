@@ -37,7 +37,7 @@ def run_script(script):
     return done.stdout.split()
 
 
-def test_what_was_loaded_is_left_alone_and_cycles_made_later_are_collected():
+def test_startup_objects_are_frozen_and_later_cycles_are_collected():
     assert run_script(SCRIPT) == ["True", "True", "True"]
 
 
@@ -72,7 +72,7 @@ print(looked == [])
     assert run_script(script) == ["True"]
 
 
-def test_what_outlives_a_full_collection_is_scanned_once():
+def test_survivors_of_a_full_collection_are_scanned_once():
     script = """
 import gc
 from coordinator.runtime.gc_tuning import GcTuner
@@ -90,7 +90,7 @@ print(gc.get_freeze_count() <= frozen - 10_000)
 
 
 @pytest.mark.parametrize(("held", "is_gone"), [(0, "True"), (2 * FOREIGN_OBJECTS_MAX, "False")])
-def test_garbage_among_what_outlived_goes_when_there_is_more_than_can_be_alive(held, is_gone):
+def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(held, is_gone):
     script = f"""
 import gc, weakref
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
@@ -116,7 +116,7 @@ print(gone() is None)
     assert run_script(script) == ["False", is_gone]
 
 
-def test_memory_is_looked_at_anew_once_garbage_went_and_not_while_what_lives_explains_it():
+def test_the_memory_check_repeats_only_when_live_data_cannot_explain_it():
     script = """
 import gc
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner

@@ -25,7 +25,7 @@ def written(tmp_path: Path, mode: int) -> str:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644])
-def test_a_key_of_ones_own_that_others_read_is_refused(tmp_path: Path, mode: int) -> None:
+def test_an_own_key_readable_by_others_is_rejected(tmp_path: Path, mode: int) -> None:
     with pytest.raises(SecureFileError, match=r"chmod 600"):
         read_secure_file(written(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
 
@@ -43,7 +43,7 @@ def test_a_secret_on_a_read_only_mount_is_accepted_with_a_warning(
 
 
 @ROOTS
-def test_a_key_of_roots_may_be_read_by_a_group_but_not_by_root_itself(
+def test_a_root_owned_key_may_be_group_readable_unless_running_as_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Kubernetes mounts secrets owned by root, with mode 0440 and the pod's group."""

@@ -55,7 +55,7 @@ def test_each_notification_is_one_datagram_of_the_protocol(manager: Manager) -> 
     notifier.close()
 
 
-def test_a_status_stays_one_line_whatever_is_in_it(manager: Manager) -> None:
+def test_a_status_is_always_one_line(manager: Manager) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": manager.address})
     notifier.status("n1: leader\nREADY=1\x00" + "x" * 1000)
     (message,) = manager.received()
@@ -96,7 +96,7 @@ def test_a_manager_that_is_gone_is_logged_once(
         ({"WATCHDOG_PID": "77"}, None),
     ],
 )
-def test_the_watchdog_is_for_the_process_it_names(
+def test_the_watchdog_applies_only_to_the_named_process(
     variables: dict[str, str], seconds: float | None
 ) -> None:
     assert Notifier(variables, pid=77).watchdog_s == seconds

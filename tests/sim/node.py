@@ -174,7 +174,7 @@ class SimNode:
     # Client requests.
 
     def submit(self, payload: bytes, callback: ResultCallback) -> None:
-        """Propose an entry. `told` is called at most once, and never after the process exits."""
+        """Propose an entry. `callback` runs at most once, and never after the process exits."""
 
         def answered(result: Any, error: int) -> None:
             # Respond after the step, like the real event loop, so a crash in the step sends no

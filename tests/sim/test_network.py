@@ -70,7 +70,7 @@ def test_a_short_block_delays_and_a_long_one_ends_the_connection():
     assert a.seen[-1] == "-b"
 
 
-def test_paused_station_reads_buffered_messages_on_resume():
+def test_paused_node_reads_buffered_messages_on_resume():
     world, network, _, b = pair()
     b.is_listening = False
     network.send("a", "b", [b"1", b"2"])
@@ -81,7 +81,7 @@ def test_paused_station_reads_buffered_messages_on_resume():
     assert b.seen == ["+a", b"1", b"2"]
 
 
-def test_killed_stations_messages_arrive_before_the_disconnect():
+def test_killed_nodes_messages_arrive_before_the_disconnect():
     world, network, _, b = pair()
     network.send("a", "b", [b"last"])
     network.forget("a")

@@ -38,7 +38,7 @@ DIRECTED = {
     "total-apply": "consensus/patches/test_limits.py::"
     "test_without_total_apply_one_entry_stops_the_node_and_it_says_so",
     "journal-floor": "consensus/patches/test_limits.py::"
-    "test_a_cut_past_the_end_leaves_a_working_node_only_with_the_patch",
+    "test_truncating_past_the_end_is_harmless_only_with_the_patch",
     "membership-gate": "consensus/patches/test_limits.py::"
     "test_no_entry_changes_the_members_only_with_the_patch",
     "own-links": "consensus/transport/test_links.py::"

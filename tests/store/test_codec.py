@@ -99,7 +99,7 @@ def test_an_entry_names_its_format_and_its_command() -> None:
         b"\x93\x01\xadDeclareShards\x81\xa1x" + DEEP,
     ],
 )
-def test_bytes_that_are_no_entry_of_this_format_are_refused_in_one_way(payload: bytes) -> None:
+def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
     with pytest.raises(UnknownFormatError):
         decode_entry(payload)
 
@@ -126,14 +126,14 @@ def test_a_command_is_written_in_the_format_that_introduced_it() -> None:
         assert OLD.decode(NEW.encode(entry, FORMAT + 1)) == (FORMAT, entry)
 
 
-def test_a_command_that_not_all_read_is_not_written_and_the_reason_says_what_to_do() -> None:
+def test_a_command_that_some_nodes_cannot_read_is_refused_with_advice() -> None:
     with pytest.raises(NotReadableYetError, match=r"needs format 2.*Upgrade every node first"):
         NEW.encode(RESUME, FORMAT)
     with pytest.raises(NotReadableYetError):
         NEW.encode(c.Once(key="k", digest="d", command=RESUME), FORMAT)
 
 
-def test_an_older_version_tells_a_newer_entry_from_bytes_that_are_none() -> None:
+def test_an_older_version_distinguishes_newer_entries_from_invalid_bytes() -> None:
     with pytest.raises(UnknownFormatError) as newer:
         OLD.decode(NEW.encode(RESUME, FORMAT + 1))
     assert not isinstance(newer.value, MalformedError)
@@ -164,7 +164,7 @@ SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None
 @SOME
 @given(st.binary(max_size=60), st.integers(0, 200))
 @example(b"", 0)
-def test_any_bytes_are_an_entry_or_are_refused(junk: bytes, at: int) -> None:
+def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:
     content = encode_entry(c.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53))))
     for payload in (junk, content[:at] + junk, content[:at] + junk + content[at + len(junk) :]):
         try:
@@ -176,7 +176,7 @@ def test_any_bytes_are_an_entry_or_are_refused(junk: bytes, at: int) -> None:
 # Snapshots.
 
 
-def test_a_snapshot_comes_back_as_the_state_it_was_and_as_the_same_bytes() -> None:
+def test_a_snapshot_round_trips_to_the_same_state_and_bytes() -> None:
     state = populated_state()
     namespace_of(state).events.forgotten = 7
     parts = [*encode_snapshot(state.image())]
@@ -187,7 +187,7 @@ def test_a_snapshot_comes_back_as_the_state_it_was_and_as_the_same_bytes() -> No
     assert [*encode_snapshot(twin.image())] == parts
 
 
-def test_recorded_loads_come_back_whole_and_coming_each_chunk_in_a_part_of_its_own() -> None:
+def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     state = fleet()
     chunks = [bytes([number]) * CHUNK_BYTES_MAX for number in range(3)]
     point = BalancePoint(7, 2.0, 1.0, 0.5, 0.3, executors=4, static_hash=3.0)
@@ -209,14 +209,14 @@ def test_recorded_loads_come_back_whole_and_coming_each_chunk_in_a_part_of_its_o
     )
 
 
-def test_the_snapshot_of_nothing_is_a_snapshot() -> None:
+def test_an_empty_state_has_a_valid_snapshot() -> None:
     assert (
         decode_snapshot(encode_snapshot(ClusterState().image())).image() == ClusterState().image()
     )
 
 
 @pytest.mark.parametrize(("tag", "most"), [("shards", 60), ("tenures", 24)])
-def test_a_snapshot_spends_few_bytes_on_a_shard_and_on_an_owner_of_it(tag: str, most: int) -> None:
+def test_a_snapshot_uses_few_bytes_per_shard_and_owner(tag: str, most: int) -> None:
     parts = [*encode_snapshot(fleet(2, 1000).image())]
     bytes_of = [len(part) for part in parts if msgspec.msgpack.decode(part)[0] == tag]
     assert 0 < sum(bytes_of) / 1000 < most
@@ -232,7 +232,7 @@ def test_no_part_of_a_snapshot_has_more_records_than_a_slice() -> None:
     assert rows == [SLICE_RECORDS] * 3 + [5]
 
 
-def test_parts_made_while_shards_change_tell_of_the_moment_they_were_begun() -> None:
+def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
     state = fleet(2, 3 * SLICE_RECORDS)
     before = [*encode_snapshot(state.image())]
     parts = encode_snapshot(state.view())
@@ -293,7 +293,7 @@ def changed(tag: str, body: Any) -> list[bytes]:
         [*changed("head", {}), packed(("once", []))],
     ],
 )
-def test_bytes_that_are_no_snapshot_of_this_format_are_refused_in_one_way(
+def test_invalid_snapshots_raise_one_error_type(
     parts: list[bytes],
 ) -> None:
     with pytest.raises(UnknownFormatError):
@@ -301,7 +301,7 @@ def test_bytes_that_are_no_snapshot_of_this_format_are_refused_in_one_way(
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9, 0.999])
-def test_half_a_snapshot_is_refused(share: float) -> None:
+def test_a_truncated_snapshot_is_rejected(share: float) -> None:
     parts = [*encode_snapshot(populated_state().image())]
     with pytest.raises(UnknownFormatError):
         decode_snapshot(parts[: int(len(parts) * share)])

@@ -92,7 +92,7 @@ async def write(leader, writes):
         await asyncio.sleep(0.002)
 
 
-async def test_a_large_state_is_written_sent_and_read_in_slices_while_entries_go_on():
+async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
     created = LargeCluster(compaction_min_entries=60)
     try:
         for name in created.addresses:

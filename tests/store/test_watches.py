@@ -74,13 +74,13 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
     start(state, "0", "e2")
     watches.wake(state)
     assert not executor.result.done()
-    assert gone.result.done(), "its namespace is no more"
+    assert gone.result.done(), "its namespace was deleted"
     assert events.result.done()
     watches.close()
     assert executor.result.result() is False
 
 
-async def test_who_has_news_in_time_is_reported_them_however_late_its_turn_comes() -> None:
+async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:
     state, watches = fleet(2, 2), Watches()
     hasty = [
         watches.begin(ROUTERS, namespace_of(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)

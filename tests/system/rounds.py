@@ -64,7 +64,7 @@ class Results:
 
 
 class Rounds:
-    """One cluster and what it acknowledged."""
+    """A cluster and the writes that it acknowledged."""
 
     def __init__(self, mode: str, seed: int, folder: Path, processes: Processes) -> None:
         self.results = Results(mode)

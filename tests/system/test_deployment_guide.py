@@ -151,7 +151,7 @@ async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_vali
 
 
 def write_launcher(path):
-    """Write a `shard-coordinator` for nobody, who may be unable to reach this interpreter."""
+    """Write a launcher for the user `nobody`, who may have no access to this interpreter."""
     packages = f"{ROOT}:{ROOT / 'client'}:{sysconfig.get_path('purelib')}"
     for python in (sys.executable, f"/usr/bin/python{sysconfig.get_python_version()}"):
         command = ["env", f"PYTHONPATH={packages}", python, "-P", "-m", "coordinator"]
@@ -165,7 +165,7 @@ def write_launcher(path):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs a command as another user")
 async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
-    """Runs them below a temporary root, as nobody. tests/installed covers pip and systemd."""
+    """Runs them in a temporary root as user `nobody`. tests/installed covers pip and systemd."""
     unit = (ROOT / "configs/systemd/shard-coordinator.service").read_text()
     steps = block("On machines", "systemctl enable").splitlines()
     assert steps[-1].startswith("systemctl daemon-reload")

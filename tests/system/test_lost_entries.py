@@ -1,4 +1,4 @@
-"""Real processes tell a loss of log entries from a restart that loses nothing."""
+"""Real processes distinguish lost log entries from a restart that loses nothing."""
 
 import shutil
 import signal

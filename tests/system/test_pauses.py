@@ -82,7 +82,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         )
 
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
-        # One that is forwarded over a link which closed during the pause has an unknown outcome.
+        # A request forwarded over a link that closed during the pause has an unknown outcome.
         assert {status for status, _ in responses} <= {200, 409, 503, 504}
         assert {term for status, term in responses if status == 200} <= {view.term}
         assert view.term > joined

@@ -119,7 +119,7 @@ async def test_host_without_executors_accepts_actions(api: ApiClient):
     assert (await api.get(f"{ns}/executors/e1")).body["status"] == "active"
 
 
-async def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing(api: ApiClient):
+async def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones(api: ApiClient):
     ns = await create_fleet(api, "a")
     assert (await api.post(f"{ns}/executors/e1/cordon")).body["status"] == "cordoned"
     assert (await api.owner(ns, "a"))["executor"] == "e1"
@@ -134,7 +134,7 @@ async def test_actions_for_an_unknown_executor_are_rejected(api: ApiClient, verb
     assert (response.status, response.reason) == (404, "executor_not_found")
 
 
-async def test_an_evicted_executor_keeps_its_shards_until_its_lease_is_over(api: ApiClient):
+async def test_an_evicted_executor_keeps_its_shards_until_its_lease_expires(api: ApiClient):
     ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
     assert (response.status, response.body["evicted"], response.body["shards"]) == (202, True, 1)
@@ -144,7 +144,7 @@ async def test_an_evicted_executor_keeps_its_shards_until_its_lease_is_over(api:
     assert (await api.owner(ns, "a"))["executor"] == "e1"
 
 
-async def test_a_forced_eviction_moves_the_shards_at_once_and_says_what_that_risks(api: ApiClient):
+async def test_a_forced_eviction_moves_the_shards_at_once_with_a_warning(api: ApiClient):
     ns = await create_fleet(api, "a")
     response = await api.post(f"{ns}/executors/e1/evict", {"force": True})
     assert response.status == 200
@@ -315,7 +315,7 @@ async def test_move_to_the_current_owner_is_a_no_op(api: ApiClient):
     assert (response.status, response.body["state"]) == (200, "owned")
 
 
-async def test_declaring_counts_what_is_new(api: ApiClient):
+async def test_declaring_counts_only_new_shards(api: ApiClient):
     ns = await api.namespace()
     first = await api.post(f"{ns}/shards", {"keys": ["a", "b", "a"]})
     assert (first.status, first.body["created"], first.body["existing"]) == (201, 2, 0)
@@ -325,7 +325,7 @@ async def test_declaring_counts_what_is_new(api: ApiClient):
     assert (third.status, third.body["created"]) == (200, 0)
 
 
-async def test_declaring_stops_at_the_namespaces_bound(api: ApiClient):
+async def test_declaring_stops_at_the_shard_limit(api: ApiClient):
     ns = await api.namespace(max_shards=2)
     await api.post(f"{ns}/shards", {"keys": ["a", "b"]})
     response = await api.post(f"{ns}/shards", {"keys": ["c"]})
@@ -443,7 +443,7 @@ async def test_anonymous_actor_must_be_an_ip_address(api: ApiClient):
     assert odd.body["by"] == "127.0.0.1"
 
 
-async def test_a_paused_balancer_says_who_why_and_until_when(api: ApiClient):
+async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient):
     ns = await create_fleet(api)
     paused = (await api.post(f"{ns}/balance/pause", {"reason": "exam", "expires_in_s": 60})).body
     assert (paused["paused"], paused["paused_reason"], paused["skipped"]) == (
@@ -510,7 +510,7 @@ async def test_dry_run_describes_the_action_and_changes_nothing(
     assert after == current
 
 
-async def test_a_dry_run_of_whole_namespaces_changes_nothing(api: ApiClient):
+async def test_a_dry_run_of_a_namespace_action_changes_nothing(api: ApiClient):
     ns = await api.namespace()
     name = ns.rpartition("/")[2]
     created = await api.request("PUT", f"{ns}-b?dry_run=true", {"kind": "open"})

@@ -35,7 +35,7 @@ async def create_with_loads(
 LEVEL = {"e1": {"a": 0.3, "b": 0.1}, "e2": {"c": 0.2}, "e3": {"d": 0.3}}
 
 
-async def test_a_drain_shows_the_load_that_moves_and_what_is_left(api: ApiClient):
+async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: ApiClient):
     ns = await create_with_loads(api, LEVEL)
     preview = (await api.post(f"{ns}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
@@ -106,7 +106,7 @@ async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
     assert responses[2].reason == "would_overload"
 
 
-async def test_the_last_executor_is_not_drained_by_accident(api: ApiClient):
+async def test_draining_the_last_executor_requires_force(api: ApiClient):
     ns = await create_with_loads(api, {"e1": {"a": 0.1}})
     response = await api.post(f"{ns}/executors/e1/drain")
     assert response.body["detail"] == "no other executor can take its 1 shards"
@@ -128,7 +128,7 @@ async def test_undeclared_capacity_is_not_a_limit(api: ApiClient):
     assert (await api.post(f"{marked}/executors/e1/drain")).reason == "would_overload"
 
 
-async def test_shards_that_are_pinned_there_are_counted(api: ApiClient):
+async def test_a_drain_preview_counts_pinned_shards(api: ApiClient):
     ns = await create_with_loads(api, LEVEL)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e1"})
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("expected_format", [1, 2])
-async def test_creation(cluster, monkeypatch, expected_format):
+async def test_a_large_namespace_can_be_created(cluster, monkeypatch, expected_format):
     monkeypatch.setattr(store, "UNPREPARED_MAX", 100)
     await cluster.start_two()
     if expected_format == 2:
@@ -31,7 +31,7 @@ async def test_creation(cluster, monkeypatch, expected_format):
 
 
 @pytest.mark.parametrize("expected_format", [1, 2])
-async def test_announced_restart(cluster, monkeypatch, expected_format):
+async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, expected_format):
     monkeypatch.setattr(membership, "UNBATCHED_MAX", 100)
     await cluster.start_two()
     if expected_format == 2:

@@ -45,7 +45,7 @@ async def get_owners(api: ApiClient, ns: str) -> dict[str, str]:
     return {item["key"]: item["executor"] for item in shards}
 
 
-async def test_a_plan_shows_what_a_pass_would_do_and_moves_nothing(api: ApiClient):
+async def test_a_plan_previews_a_pass_without_moving_shards(api: ApiClient):
     ns = await create_uneven_fleet(api)
     before = await get_owners(api, ns)
     plan = (await api.get(f"{ns}/balance/plan")).body
@@ -59,7 +59,7 @@ async def test_a_plan_shows_what_a_pass_would_do_and_moves_nothing(api: ApiClien
     assert await get_owners(api, ns) == before
 
 
-async def test_a_tighter_level_goes_further(api: ApiClient):
+async def test_a_tighter_gap_plans_more_moves(api: ApiClient):
     ns = await create_uneven_fleet(api, stop_gap=0.9, start_gap=0.9, move_budget_ratio=1.0)
     plans = {
         level: (await api.get(f"{ns}/balance/plan?level={level}")).body
@@ -196,7 +196,7 @@ async def test_an_unknown_decision_is_not_found(api: ApiClient):
     assert (await api.get(f"{ns}/balance/history")).body["decisions"] == []
 
 
-async def test_a_shard_is_explained_in_words(api: ApiClient):
+async def test_a_shard_explanation_has_readable_text(api: ApiClient):
     ns = await create_uneven_fleet(api)
     shard = (await api.get(f"{ns}/shards/k0")).body
     assert shard["why_here"].startswith("it had no owner, and e1 was the least loaded")

@@ -93,7 +93,7 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiC
         living.cancel()
 
 
-async def test_a_threshold_is_set_by_policy_and_null_parks_nothing(api: ApiClient):
+async def test_the_poison_threshold_is_configurable_and_null_disables_parking(api: ApiClient):
     ns = await api.namespace(poison_threshold=None)
     assert (await api.get(ns)).body["policy"]["poison_threshold"] is None
     changed = await api.request("PATCH", ns, {"policy": {"poison_threshold": 5}})

@@ -247,7 +247,7 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
     async with secured_nodes(keys) as (_, (api,)):
         path = f"{NS}/executors/e1"
         lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **theirs)
-        assert lying.reason == "forbidden", "it says that it is on h1"
+        assert lying.reason == "forbidden", "the heartbeat claims host h1"
         assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
         taking = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
         assert (await api.post(f"{path}/heartbeat", taking, **theirs)).reason == "forbidden"

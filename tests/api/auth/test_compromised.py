@@ -39,7 +39,7 @@ kind = "open"
 
 @dataclass(slots=True)
 class CompromisedCluster:
-    """A namespace with an honest executor and the thief, each with shards of its own."""
+    """A namespace in which an honest executor and one with a stolen token each own shards."""
 
     node: Node
     api: ApiClient
@@ -175,8 +175,10 @@ async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
         assert (await cluster.heartbeat("bad", last_held=last)).status == 200
     _, soft = cluster.node.app[APP_CONTEXT].leader.view("mine")
     assert len(soft.strays) <= STRAYS_MAX
-    assert soft.claims.last_held == {}, "what was held before counts in claim windows only"
-    assert set(soft.loads.means()) <= set(state.shards), "loads of what is not its own are not kept"
+    assert soft.claims.last_held == {}, "last_held counts only during a claim window"
+    assert set(soft.loads.means()) <= set(state.shards), (
+        "loads of other executors' shards are ignored"
+    )
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
     many = {f"l{item}": "x" for item in range(33)}
     assert (await cluster.heartbeat("bad", labels=many)).reason == "invalid"
@@ -200,7 +202,7 @@ async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
     silent = {key: {"epoch": epoch} for key, epoch in owned.items()}
     assert (await cluster.heartbeat("bad", shards=silent, process={"cpu_cores": 1.9})).status == 200
     body = (await cluster.request("boss", "GET", f"{NS}/balance")).body
-    assert body["unmeasured"] == len(owned), "no news is shown as such, not as zero"
+    assert body["unmeasured"] == len(owned), "a missing report is shown as unknown, not as zero"
     record = (await cluster.request("boss", "GET", f"{NS}/executors/bad")).body
     assert record["process"]["cpu_cores"] == pytest.approx(1.9)
     assert record["shards"] == len(owned)

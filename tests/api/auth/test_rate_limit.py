@@ -20,7 +20,7 @@ def test_bucket_allows_its_rate_plus_a_one_second_burst():
     assert [rates.take("a", 2.0, 900.0) for _ in range(3)] == [0.0, 0.0, pytest.approx(0.5)]
 
 
-def test_a_rate_below_one_a_second_lets_one_through_at_first():
+def test_a_rate_below_one_per_second_allows_the_first_request():
     rates = RateLimiter()
     assert rates.take("a", 0.1, 5.0) == 0.0
     assert rates.take("a", 0.1, 5.0) == pytest.approx(10.0)
@@ -39,7 +39,7 @@ def test_buckets_of_removed_tokens_are_dropped():
         rates.take(name, 1.0, 0.0)
     rates.retain(["b", "c"])
     assert len(rates) == 1
-    assert rates.take("b", 1.0, 0.0) > 0.0, "what was spent stays spent"
+    assert rates.take("b", 1.0, 0.0) > 0.0, "used tokens are not refunded"
 
 
 def test_failures_are_counted_by_address_within_a_window():

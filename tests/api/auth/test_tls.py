@@ -122,7 +122,7 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             await until(lambda: asyncio.to_thread(lambda: serial(port) != before))
             assert await asked(node, session) == 200
             open_writer.write(ask + b"Connection: close\r\n\r\n")
-            assert (await held.read()).startswith(b"HTTP/1.1 200"), "nobody is cut off"
+            assert (await held.read()).startswith(b"HTTP/1.1 200"), "no handshake is aborted"
             open_writer.close()
 
     def serial(port: int) -> str:

@@ -218,7 +218,7 @@ def test_missing_oversized_or_binary_file_is_rejected(tmp_path: Path):
             read_tokens(str(path))
 
 
-def test_the_example_is_read_and_shows_every_role_and_every_field():
+def test_the_example_file_parses_and_covers_every_role_and_field():
     text = (Path(__file__).parents[3] / "configs" / "tokens.toml").read_text()
     assert parse_tokens(text).labels >= {"orders-fleet", "front-2.example"}
     tables = tomllib.loads(text)

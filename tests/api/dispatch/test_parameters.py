@@ -33,7 +33,7 @@ FREE = {"confirm"}
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_junk_is_refused_for_every_parameter_before_anything_is_looked_up(api: ApiClient):
+async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient):
     for route, parameter in ASKED:
         if parameter.name in FREE or parameter is KEY_IN_QUERY:  # checked like a key in the path
             continue

@@ -53,7 +53,7 @@ async def test_valid_client_request_id_is_kept(api: ApiClient):
         assert reply.headers["X-Request-Id"] != odd
 
 
-async def test_an_unknown_path_is_a_problem(api: ApiClient):
+async def test_an_unknown_path_returns_a_problem_document(api: ApiClient):
     for path in ("/nowhere", "/v1", "/v1/namespaces/a/b/c", "/v1/namespaces/n/shards//owner"):
         response = await api.get(path)
         assert (response.status, response.reason) == (404, "route_not_found")
@@ -82,7 +82,7 @@ async def test_unknown_or_repeated_parameter_is_rejected(api: ApiClient, query: 
         "",
     ],
 )
-async def test_other_bodies_than_json_are_refused(api: ApiClient, media: str):
+async def test_non_json_bodies_are_rejected(api: ApiClient, media: str):
     ns = await api.namespace()
     response = await api.request(
         "POST", f"{ns}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}

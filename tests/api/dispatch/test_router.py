@@ -37,7 +37,7 @@ async def dispatch(index, request):
 
 
 @pytest.mark.parametrize("route", BELOW, ids=lambda route: f"{route.method} {route.path}")
-async def test_every_path_leads_to_its_own_route_with_its_variables(index, route):
+async def test_every_path_resolves_to_its_route_and_variables(index, route):
     path = route.path.replace("{", "an-").replace("}", "%2F-%C3%A9")
     match_info, _ = await index.resolve(make_mocked_request(route.method, path))
     response = await match_info.handler(request_with_match(match_info, route.method, path))

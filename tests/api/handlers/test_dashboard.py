@@ -18,7 +18,7 @@ in_session = pytest.mark.asyncio(loop_scope="session")
 
 
 @in_session
-async def test_the_page_and_all_it_loads_are_served(api: ApiClient):
+async def test_the_page_and_its_assets_are_served(api: ApiClient):
     page = await api.get("/")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
     assert page.raw == assets()["index.html"].body
@@ -65,7 +65,7 @@ async def test_files_are_revalidated_by_etag(api: ApiClient):
 
 @pytest.mark.parametrize("name", ["nothing.js", "index.html", "..%2Findex.html", "__init__.py"])
 @in_session
-async def test_nothing_else_is_served(api: ApiClient, name: str):
+async def test_other_files_are_not_served(api: ApiClient, name: str):
     assert (await api.get(f"/assets/{name}")).reason == "route_not_found"
 
 

@@ -232,7 +232,7 @@ async def test_assignments_come_in_msgpack_when_asked_for(api: ApiClient):
     assert response.body["assignments"] == []
 
 
-async def test_a_poll_of_assignments_ends_when_its_own_set_changes(api: ApiClient):
+async def test_an_assignment_poll_ends_when_its_assignments_change(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     cursor = (await assignments(api, ns, "e1")).body["cursor"]
@@ -244,7 +244,7 @@ async def test_a_poll_of_assignments_ends_when_its_own_set_changes(api: ApiClien
     assert [line["key"] for line in response.body["assignments"]] == ["a"]
 
 
-async def test_a_poll_of_assignments_ignores_what_happens_to_others(api: ApiClient):
+async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.join(ns, "e2")
@@ -427,7 +427,7 @@ async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
     )
 
 
-async def test_leaving_is_drained_by_handoff(api: ApiClient):
+async def test_a_leaving_executor_is_drained_by_handoff(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.post(f"{ns}/shards", {"keys": ["a"]})
@@ -455,7 +455,7 @@ async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiCli
     assert row["epoch"] > before["epoch"]
 
 
-async def test_a_hundred_loads_reach_the_balance(api: ApiClient):
+async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
     ns = await api.namespace("fixed", 100)
     await api.join(ns, "e1")
 

@@ -77,7 +77,7 @@ async def test_without_create_an_unknown_key_stays_unknown(api: ApiClient):
     assert (await api.get(f"{ns}/shards")).body["total"] == 0
 
 
-async def test_a_fixed_namespace_knows_only_its_numbers(api: ApiClient):
+async def test_a_fixed_namespace_has_only_its_numbered_shards(api: ApiClient):
     ns = await api.namespace("fixed", 2)
     await api.join(ns, "e1")
     assert (await api.owner(ns, "1"))["executor"] == "e1"
@@ -166,7 +166,7 @@ async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
     assert set(delta["executors"]) == {"e1"}
 
 
-async def test_a_poll_of_the_table_sees_a_change_at_once(api: ApiClient):
+async def test_a_routing_poll_returns_on_a_change(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
@@ -233,7 +233,7 @@ async def test_malformed_cursor_is_rejected(api: ApiClient, cursor: str):
     assert response.body["errors"][0]["path"] == "after"
 
 
-async def test_a_wait_needs_a_cursor_and_a_bound(api: ApiClient):
+async def test_a_wait_requires_a_cursor_and_a_bounded_duration(api: ApiClient):
     ns = await api.namespace()
     assert (await api.get(f"{ns}/routing?wait=1s")).body["errors"][0]["path"] == "wait"
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]

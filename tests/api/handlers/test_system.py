@@ -135,7 +135,7 @@ async def test_open_long_polls_are_counted(api: ApiClient):
     assert (await scrape_metrics(api))["watch_waiters", ()] == 0
 
 
-async def test_the_cluster_is_shown(api: ApiClient):
+async def test_cluster_status_is_served(api: ApiClient):
     body = (await api.get("/v1/cluster")).body
     assert (body["node"], body["leader"], body["storage"]) == ("n1", "n1", "memory")
     assert body["cluster_id"] == (await api.get("/livez")).headers["X-Cluster-Id"]

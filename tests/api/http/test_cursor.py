@@ -40,7 +40,7 @@ def test_reading_a_cursor_never_raises(text: str):
     assert cursor is None or cursor.revision <= REVISION_MAX
 
 
-def test_cursor_position():
+def test_cursor_position_is_relative_to_the_current_state():
     cursor = Cursor("c", 5)
     assert cursor.position("c", 6) is CursorPosition.BEHIND
     assert cursor.position("c", 5) is CursorPosition.CURRENT

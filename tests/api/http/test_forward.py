@@ -93,7 +93,7 @@ async def test_a_forwarded_request_keeps_its_id_key_and_precondition(cluster: Cl
     assert tagged.headers["ETag"] == '"2"'
 
 
-async def test_a_follower_answers_owners_from_its_own_copy(cluster: Cluster):
+async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await follower.namespace()
     await follower.join(ns, "e1")
@@ -137,7 +137,7 @@ async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluste
             assert revision >= int(cursor.rpartition(":")[2])
 
 
-async def test_a_follower_hands_a_poll_far_ahead_of_it_to_the_leader(cluster: Cluster):
+async def test_a_follower_forwards_a_poll_far_ahead_of_its_state(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await cluster.leader.namespace()
     cluster_id = (await cluster.leader.get(ns)).headers["X-Cluster-Id"]
@@ -145,7 +145,7 @@ async def test_a_follower_hands_a_poll_far_ahead_of_it_to_the_leader(cluster: Cl
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_a_poll_on_a_follower_sees_what_the_leader_decides(cluster: Cluster):
+async def test_a_follower_poll_sees_the_leaders_commits(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await cluster.leader.namespace()
     await cluster.leader.join(ns, "e1")
@@ -189,7 +189,7 @@ async def test_a_request_is_forwarded_once_only(cluster: Cluster):
     assert response.body["leader"] == cluster.leader.base
 
 
-async def test_a_large_answer_passes_through_whole(cluster: Cluster):
+async def test_a_large_response_is_forwarded_intact(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await cluster.leader.namespace()
     await cluster.leader.join(ns, "e1")
@@ -208,7 +208,7 @@ async def test_a_large_answer_passes_through_whole(cluster: Cluster):
     assert passed.headers["X-Leader"] == cluster.leader.base
 
 
-async def test_a_large_body_passes_through_whole(cluster: Cluster):
+async def test_a_large_request_body_is_forwarded_intact(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await cluster.leader.namespace()
     body = b'{"incarnation":"a","sequence":1,"joining":true,"zone":"z"' + b" " * (4 << 20) + b"}"

@@ -42,7 +42,7 @@ def forbid_ordinary_forwarding(api_partition):
 
 
 @pytest.mark.long
-async def test_no_lease_ends(api_partition):
+async def test_no_lease_expires_during_an_api_partition(api_partition):
     ns = await api_partition.caller.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
     await api_partition.worker.join(ns, "e1")
     epoch = (await api_partition.caller.owner(ns, "a"))["epoch"]

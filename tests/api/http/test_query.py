@@ -17,30 +17,30 @@ def test_durations_take_a_unit(text: str, seconds: float):
 @pytest.mark.parametrize(
     "text", ["", "s", "-1", "1h", "1e3", "nan", "inf", "301", "6m", " 1", "1 s"]
 )
-def test_other_durations_are_refused(text: str):
+def test_invalid_durations_are_rejected(text: str):
     with pytest.raises(ApiError) as caught:
         query.duration_s(text, "wait", upper_s=300.0)
     assert caught.value.errors[0].path == "wait"
 
 
 @pytest.mark.parametrize("name", ["a", "0", "a.b-c_d", "a" * 63])
-def test_namespace_names_within_the_rule_pass(name: str):
+def test_valid_namespace_names_are_accepted(name: str):
     assert query.namespace_name(name) == name
 
 
 @pytest.mark.parametrize("name", ["", "A", ".a", "-a", "a" * 64, "a/b", "a\n", "ä"])
-def test_other_namespace_names_are_refused(name: str):
+def test_invalid_namespace_names_are_rejected(name: str):
     with pytest.raises(ApiError):
         query.namespace_name(name)
 
 
 @pytest.mark.parametrize("name", ["a", "A1._:@-", "a" * 128])
-def test_executor_names_within_the_rule_pass(name: str):
+def test_valid_executor_names_are_accepted(name: str):
     assert query.executor_id(name) == name
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a" * 129, "a b", "a\n", "../x", "a\r\nX: y"])
-def test_other_executor_names_are_refused(name: str):
+def test_invalid_executor_names_are_rejected(name: str):
     with pytest.raises(ApiError):
         query.executor_id(name)
 
@@ -51,7 +51,7 @@ def test_shard_keys_are_any_printable_text_of_256_bytes(key: str):
 
 
 @pytest.mark.parametrize("key", ["", "a" * 257, "ä" * 129, "a\n", "\x00", "\x7f", "\x85", "\ud800"])
-def test_other_shard_keys_are_refused(key: str):
+def test_invalid_shard_keys_are_rejected(key: str):
     with pytest.raises(ApiError):
         query.shard_key(key)
 
@@ -106,6 +106,6 @@ def test_every_time_matching_the_pattern_is_accepted(text: str):
 
 
 @pytest.mark.parametrize("text", ["", "now", "2026-11-30", "2026-13-01T00:00:00Z", "1", "\u0661"])
-def test_other_times_are_refused(text: str):
+def test_invalid_times_are_rejected(text: str):
     with pytest.raises(ApiError):
         query.instant_ms(text, "since")

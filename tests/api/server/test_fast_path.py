@@ -98,7 +98,7 @@ async def test_commits_and_errors_fall_back_with_their_body(
     ns = await api.namespace()
     joined = await api.heartbeat(ns, "e1")
     assert (joined.status, fast_path_counts[True]) == (200, 0), (
-        "who joins waits for one round, not for two"
+        "a join waits for one confirmation round, not two"
     )
     moved = await api.heartbeat(ns, "e1", 2, joining=False, address="elsewhere:1")
     assert (moved.status, fast_path_counts[True]) == (200, 1), "it was taken, and then handed on"

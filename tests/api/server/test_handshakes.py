@@ -14,11 +14,11 @@ def full_queue() -> HandshakeQueue[str]:
 
 
 def test_newest_queued_handshake_starts_next(full_queue: HandshakeQueue[str]):
-    assert full_queue.next(0.5) is None, "nobody waits"
+    assert full_queue.next(0.5) is None, "no handshake is queued"
     for item in ("older", "newer", "newest"):
         assert not full_queue.admit(item, 0.5)
     assert len(full_queue) == 3
-    assert full_queue.next(0.5) is None, "there is no room"
+    assert full_queue.next(0.5) is None, "no slot is free"
     full_queue.remove("first-3")
     assert full_queue.next(0.6) == "newest"
     assert full_queue.next(0.6) is None
@@ -33,7 +33,7 @@ def test_newest_queued_handshake_starts_next(full_queue: HandshakeQueue[str]):
 
 def test_slow_handshake_is_overdue_only_while_others_wait(full_queue: HandshakeQueue[str]):
     assert full_queue.overdue_at is None
-    assert full_queue.overdue(9.0) == [], "it disturbs nobody"
+    assert full_queue.overdue(9.0) == [], "no handshake is waiting for its slot"
     assert not full_queue.admit("waits", 0.5)
     assert full_queue.overdue_at == pytest.approx(HANDSHAKE_GRACE_S)
     assert full_queue.overdue(HANDSHAKE_GRACE_S - 0.01) == []

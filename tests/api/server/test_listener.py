@@ -62,7 +62,7 @@ def test_many_connections_are_accepted_in_few_loop_iterations():
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_partial_header_does_not_count_as_a_request(run):
-    """uvloop reads what is there before aiohttp's task has begun."""
+    """uvloop reads buffered data before aiohttp's task has started."""
 
     async def served():
         limits = LimitSettings(header_timeout_s=0.3, connections=CALLERS)
@@ -73,7 +73,9 @@ def test_partial_header_does_not_count_as_a_request(run):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             async with asyncio.timeout(20):
-                assert (await reader.readline()).startswith(b"HTTP/1.1 200 "), "one made room"
+                assert (await reader.readline()).startswith(b"HTTP/1.1 200 "), (
+                    "one connection was evicted"
+                )
                 for caller in callers:
                     begun, its_writer = await asyncio.open_connection(sock=caller)
                     with contextlib.suppress(ConnectionResetError):

@@ -78,7 +78,7 @@ async def test_undo_does_not_skip_an_irreversible_action():
     assert "executor_evicted of e1, by me" in result.err
 
 
-async def test_a_dry_run_shows_load_that_moves_and_room_that_is_left(
+async def test_a_dry_run_shows_moved_load_and_remaining_headroom(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
@@ -101,7 +101,7 @@ async def test_a_dry_run_shows_load_that_moves_and_room_that_is_left(
         assert as_json.json["room"]["executors"] == 1
 
 
-async def test_a_drain_without_room_says_what_to_do(
+async def test_a_drain_without_headroom_suggests_a_remedy(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -192,7 +192,7 @@ async def test_executors_with_the_same_rejection_share_a_line():
     assert against == ["WHY-NOT e2, e4: it rests", "WHY-NOT e3: it failed to start on e3 lately"]
 
 
-async def test_an_interrupted_wait_for_a_move_says_that_it_goes_on(monkeypatch):
+async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
     async def interrupted(_):
         raise KeyboardInterrupt
 

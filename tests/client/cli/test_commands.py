@@ -138,7 +138,7 @@ async def test_waiting_for_a_drain_that_cannot_end_times_out(
     assert "continues" in late.err
 
 
-async def test_an_interrupted_wait_leaves_the_drain_going_and_says_so(
+async def test_an_interrupted_wait_reports_that_the_drain_continues(
     callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -165,7 +165,7 @@ async def test_an_interrupted_wait_leaves_the_drain_going_and_says_so(
         assert [drain.state for drain in await operator.drains(namespace)] == ["blocked"]
 
 
-async def test_on_a_terminal_a_bar_shows_how_far_a_drain_is(
+async def test_a_terminal_shows_a_drain_progress_bar(
     shardctl, callback_log, cluster, namespace, monkeypatch
 ):
     monkeypatch.setattr("tests.client.cli_run.Stream", Terminal)
@@ -269,7 +269,7 @@ async def test_parking_requires_a_reason(shardctl, operator, namespace):
     assert (await shardctl("shard", "unpin", "a")).status == cli_errors.DONE
 
 
-async def test_all_pages_of_shards_are_one_list(shardctl, monkeypatch):
+async def test_all_pages_of_shards_are_merged_into_one_list(shardctl, monkeypatch):
     await shardctl("shard", "declare", *(f"k{number}" for number in range(7)))
     monkeypatch.setattr("shard_coordinator.cli.commands.shards.PAGE_LIMIT", 3)
     listed = await shardctl("shard", "list", "-o", "jsonl")
@@ -282,7 +282,7 @@ async def test_all_pages_of_shards_are_one_list(shardctl, monkeypatch):
     assert len((await shardctl("shard", "list", "--limit", "5", "-o", "name")).lines) == 5
 
 
-async def test_an_unknown_shard_is_not_found_and_not_made(shardctl):
+async def test_an_unknown_shard_is_reported_and_not_created(shardctl):
     missing = await shardctl("shard", "show", "nothing")
     assert missing.status == cli_errors.NOT_FOUND
     assert "shard_not_found" in missing.err
@@ -402,7 +402,7 @@ async def test_events_are_watched_until_interrupted(cluster, operator, namespace
             await watching.wait()
 
 
-async def test_a_mass_failure_is_shown_warned_of_and_proceeded_with(shardctl):
+async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     quiet = await shardctl("mass-failure", "status")
     assert ["state", "none"] in [line.split() for line in quiet.lines]
     unasked = await shardctl("mass-failure", "proceed", "--reason", "rack 4")
@@ -446,7 +446,9 @@ async def test_check_is_critical_when_no_node_responds():
     assert result.out.startswith("CRITICAL")
 
 
-async def test_the_environment_sets_what_flags_do_not(cluster, namespace, monkeypatch, tmp_path):
+async def test_the_environment_supplies_defaults_for_flags(
+    cluster, namespace, monkeypatch, tmp_path
+):
     token = tmp_path / "token"
     token.write_text("secret\n")
     token.chmod(0o600)
@@ -458,7 +460,7 @@ async def test_the_environment_sets_what_flags_do_not(cluster, namespace, monkey
     assert other.status == cli_errors.NOT_FOUND
 
 
-async def test_the_token_of_the_file_is_sent(tmp_path):
+async def test_the_token_from_the_token_file_is_sent(tmp_path):
     token = tmp_path / "token"
     token.write_text("secret\n")
     token.chmod(0o600)

@@ -1,4 +1,4 @@
-"""What people type and pipe into `shardctl`."""
+"""Forms of input that users type or pipe into `shardctl`."""
 
 import io
 

@@ -79,7 +79,7 @@ def test_group_without_a_subcommand_prints_help():
         (errors.IncarnationClosed("x", cause="left"), cli_errors.REFUSED),
     ],
 )
-def test_each_kind_of_failure_has_its_status_and_says_what_to_try(error, status):
+def test_each_failure_has_its_exit_status_and_a_hint(error, status):
     assert cli_errors.exit_code(error) == status
     line = cli_errors.format_error("shardctl x", error)
     assert "\n" not in line

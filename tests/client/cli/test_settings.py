@@ -46,7 +46,7 @@ def test_invalid_times(text):
     assert parse_time(text, NOW) is None
 
 
-def test_a_time_of_the_machines_own_zone_is_understood():
+def test_a_time_in_the_local_zone_is_parsed():
     assert parse_time("00:00", datetime.now(UTC).astimezone()) is not None
 
 
@@ -66,7 +66,7 @@ def test_a_time_of_the_machines_own_zone_is_understood():
         (504, "outcome_unknown", cli_errors.UNREACHABLE),
     ],
 )
-async def test_each_class_of_refusals_has_its_exit_status(answered, reason, status):
+async def test_each_error_class_has_its_exit_status(answered, reason, status):
     # Transient errors are retried until the timeout.
     is_tried_again = status == cli_errors.UNREACHABLE
     async with serving(problem(answered, reason)) as node:
@@ -184,7 +184,7 @@ def test_config_directory_follows_xdg(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_each_shell_gets_a_script_that_asks_the_command(shell):
+def test_each_shell_gets_a_completion_script(shell):
     script = run("completion", shell)
     assert script.status == 0
     assert f"_SHARDCTL_COMPLETE={shell}_complete" in script.out
@@ -192,7 +192,7 @@ def test_each_shell_gets_a_script_that_asks_the_command(shell):
         subprocess.run(["/bin/bash", "-n"], input=script.out, text=True, check=True, timeout=20)
 
 
-def test_words_are_completed_from_the_tree_of_commands(monkeypatch):
+def test_completions_follow_the_command_tree(monkeypatch):
     monkeypatch.setenv("_SHARDCTL_COMPLETE", "bash_complete")
     monkeypatch.setenv("COMP_WORDS", "shardctl executor dr")
     monkeypatch.setenv("COMP_CWORD", "2")

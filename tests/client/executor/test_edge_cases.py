@@ -18,7 +18,7 @@ async def fake(virtual_time):
     return FakeCoordinator(virtual_time)
 
 
-async def test_the_lease_counts_from_the_send_although_the_answer_comes_late(fake, callback_log):
+async def test_the_lease_starts_at_the_send_time_despite_a_late_response(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -46,7 +46,7 @@ async def test_only_the_first_heartbeats_of_an_incarnation_are_joining(fake, cal
     )
 
 
-async def test_an_expired_incarnation_joins_again_under_a_fresh_one(fake, callback_log):
+async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -75,7 +75,7 @@ async def test_repeated_rejoins_are_rate_limited(fake, callback_log):
         fake.heartbeat_error = None
 
 
-async def test_a_cause_that_is_not_known_ends_the_executor(fake, callback_log):
+async def test_an_unknown_close_cause_ends_the_executor(fake, callback_log):
     async def body():
         async with fake.executor(callback_log):
             fake.heartbeat_error = error_response(409, "incarnation_closed", cause="of tomorrow")
@@ -96,7 +96,7 @@ async def test_a_cause_that_is_not_known_ends_the_executor(fake, callback_log):
         (503, "recovering"),
     ],
 )
-async def test_once_joined_a_refused_heartbeat_is_tried_again(fake, callback_log, status, reason):
+async def test_a_rejected_heartbeat_is_retried_after_joining(fake, callback_log, status, reason):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -154,9 +154,7 @@ async def test_an_executor_is_entered_once(fake, callback_log):
 # Clock jumps
 
 
-async def test_a_start_that_waits_for_its_turn_never_begins_after_the_lease_is_lost(
-    fake, callback_log
-):
+async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_log):
     first_is_free = asyncio.Event()
 
     async def start(shard):
@@ -174,7 +172,7 @@ async def test_a_start_that_waits_for_its_turn_never_begins_after_the_lease_is_l
         assert callback_log.lines == [("e1", "start", "a"), ("e1", "stop", "a")]
 
 
-async def test_a_callback_that_held_the_loop_past_the_lease_is_stopped_before_anything_starts(
+async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_starts(
     fake, callback_log
 ):
     async def start(shard):
@@ -210,7 +208,7 @@ async def test_a_shard_that_is_not_renewed_is_stopped(fake, callback_log):
 # Polls and acknowledgements
 
 
-async def test_acknowledgements_are_sent_again_until_they_are_answered(fake, callback_log):
+async def test_acknowledgements_are_retried_until_they_get_a_response(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -221,7 +219,7 @@ async def test_acknowledgements_are_sent_again_until_they_are_answered(fake, cal
         assert fake.acks[0]["released"] == [{"key": "a", "epoch": 5}]
 
 
-async def test_a_set_that_still_asks_for_a_release_is_answered_again(fake, callback_log):
+async def test_a_repeated_release_request_is_acknowledged_again(fake, callback_log):
     fake.assign(a=(5, "release"))
     async with fake.executor(callback_log):
         # Each unchanged poll repeats the acknowledgement, in case it was lost.
@@ -229,16 +227,14 @@ async def test_a_set_that_still_asks_for_a_release_is_answered_again(fake, callb
         assert callback_log.lines == []
 
 
-async def test_the_first_poll_asks_for_the_whole_set_and_the_next_for_what_is_newer(
-    fake, callback_log
-):
+async def test_the_first_poll_is_full_and_later_ones_are_incremental(fake, callback_log):
     async with fake.executor(callback_log):
         await until(lambda: len(fake.polls) >= 2)
         assert "after=" not in fake.polls[0]
         assert re.search(r"after=c1%3A1&wait=[345](\.\d+)?s$", fake.polls[1])  # jittered
 
 
-async def test_after_a_lost_lease_the_whole_set_is_asked_for_again(fake, callback_log):
+async def test_a_full_poll_follows_a_lost_lease(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -271,9 +267,7 @@ async def test_stale_assignments_are_polled_again(fake, callback_log):
         Response(200, {}, b'{"cursor": "nonsense", "assignments": []}'),
     ],
 )
-async def test_a_poll_that_is_refused_is_tried_again_and_stops_nothing(
-    fake, callback_log, response
-):
+async def test_a_rejected_poll_is_retried_and_stops_nothing(fake, callback_log, response):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
@@ -287,7 +281,7 @@ async def test_a_poll_that_is_refused_is_tried_again_and_stops_nothing(
 
 
 @pytest.mark.parametrize(("status", "reason"), [(422, "invalid"), (409, "incarnation_closed")])
-async def test_acknowledgements_that_are_refused_are_not_repeated_for_ever(
+async def test_rejected_acknowledgements_are_not_retried_forever(
     fake, callback_log, status, reason
 ):
     fake.assign(a=(5, "run"))
@@ -323,7 +317,7 @@ async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, call
 # Shutdown
 
 
-async def test_leaving_says_so_waits_for_releases_and_deregisters(fake, callback_log):
+async def test_leaving_is_announced_waits_for_releases_and_deregisters(fake, callback_log):
     fake.assign(a=(5, "run"))
     executor = fake.executor(callback_log, leave_timeout_s=10.0)
     await executor.__aenter__()
@@ -362,7 +356,7 @@ async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
-async def test_a_body_that_is_cancelled_leaves_in_order_and_stays_cancelled(fake, callback_log):
+async def test_a_cancelled_body_leaves_gracefully_and_stays_cancelled(fake, callback_log):
     async def body():
         async with fake.executor(callback_log):
             await asyncio.sleep(10)
@@ -384,7 +378,7 @@ async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake, ca
             try:
                 await asyncio.sleep(10)
             except asyncio.CancelledError:
-                await asyncio.sleep(0)  # a body that goes on regardless
+                await asyncio.sleep(0)  # a body that ignores cancellation
 
     with pytest.raises(IncarnationClosed):
         await body()

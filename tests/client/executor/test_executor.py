@@ -47,7 +47,7 @@ def start(cluster, namespace, callback_log):
 # Joining and leaving
 
 
-async def test_an_executor_runs_what_it_is_given_and_is_gone_after_it_left(
+async def test_an_executor_runs_its_shards_and_deregisters_on_exit(
     start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b/ü"])
@@ -96,14 +96,14 @@ async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
     assert missing.value.reason == "namespace_not_found"
 
 
-async def test_joining_ends_with_its_deadline_and_says_why(callback_log):
+async def test_joining_times_out_with_a_reason(callback_log):
     nobody = [f"http://127.0.0.1:{free_port()}"]
     with pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
         async with callback_log.executor(nobody, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
 
 
-async def test_an_error_of_the_body_comes_out_after_everything_stopped(
+async def test_an_error_in_the_body_is_raised_after_all_shards_stop(
     start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -255,7 +255,7 @@ async def test_the_load_of_handles_reaches_the_coordinator(
         await until_load(operator, namespace, 0.25)
 
 
-async def test_loads_may_come_from_one_function_instead(start, operator, namespace):
+async def test_loads_can_come_from_a_single_callback(start, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     async with start("e1", loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0}) as executor:
         await until(executor.running)
@@ -327,7 +327,7 @@ async def test_permission_ends_with_the_lease_although_the_stop_hangs(
             assert shard.lease_left_s == 0.0
             cluster.heal("e1")
             await until(lambda: first.lease_state is LeaseState.CONNECTED)
-            assert first.running() == {}  # what still stops belongs to the lost incarnation
+            assert first.running() == {}  # the pending stops belong to the lost incarnation
         hung.set()
 
 
@@ -401,7 +401,7 @@ async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
 # Closed incarnations
 
 
-async def test_a_newer_process_under_the_same_name_ends_the_older_one_loudly(
+async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
     start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -421,7 +421,7 @@ async def test_a_newer_process_under_the_same_name_ends_the_older_one_loudly(
     assert [event for _, event in callback_log.of("a")] == ["start", "stop", "start", "stop"]
 
 
-async def test_an_evicted_executor_ends_loudly_and_stops_everything(
+async def test_an_evicted_executor_stops_its_shards_and_raises(
     start, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])

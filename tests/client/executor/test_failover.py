@@ -1,4 +1,4 @@
-"""The kit against three real nodes: leaders come and go, executors and routers do not notice."""
+"""Leader changes in a real three-node cluster do not affect executors and routers."""
 
 import asyncio
 import time
@@ -23,7 +23,7 @@ async def test_leadership_goes_to_the_node_that_was_named(three_nodes):
         assert (await operator.cluster()).leader == target
 
 
-async def test_a_lost_leader_stops_no_shard_and_no_look_up(three_nodes):
+async def test_losing_the_leader_interrupts_no_shard_or_lookup(three_nodes):
     callback_log, endpoints = CallbackLog(), three_nodes.endpoints
     states = []
     async with (

@@ -21,7 +21,7 @@ def executor(cluster, name="e1", **options):
     return Executor(cluster.endpoints, namespace="test", name=name, **options)
 
 
-async def test_what_is_before_the_yield_starts_a_shard_and_what_is_after_stops_it():
+async def test_a_generator_starts_before_its_yield_and_stops_after_it():
     calls = []
     async with LocalCluster() as cluster:
         instance = executor(cluster)
@@ -109,7 +109,7 @@ async def test_cancelling_a_start_cancels_the_generator():
     assert left == ["cleaned up"]
 
 
-async def test_it_yields_once():
+async def test_a_generator_must_yield_exactly_once():
     async def never(_shard):
         if False:
             yield

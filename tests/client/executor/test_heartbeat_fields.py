@@ -89,7 +89,7 @@ async def test_queued_and_unfinished_starts_are_reported(heartbeats):
             assert set(heartbeats[-1].starting) == {"0", "1"} - executor.running().keys()
 
 
-async def test_a_released_leader_costs_one_immediate_retry(heartbeats):
+async def test_an_older_leader_costs_one_immediate_retry(heartbeats):
     states = []
     async with LocalCluster(shard_count=1) as cluster:
         node = Downgradable(cluster)

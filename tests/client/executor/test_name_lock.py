@@ -89,7 +89,7 @@ def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
             os.kill(int(child), signal.SIGKILL)
 
 
-def test_names_and_namespaces_have_locks_of_their_own(tmp_path):
+def test_each_name_and_namespace_has_its_own_lock(tmp_path):
     locks = [
         NameLock(tmp_path, namespace, name)
         for namespace, name in (("a", "b-c"), ("a-b", "c"), ("a", "x:1@h"), ("b", "b-c"))
@@ -105,7 +105,7 @@ def test_the_longest_names_fit_a_file_system(tmp_path):
     name_lock.close()
 
 
-def test_only_what_was_acknowledged_is_written_and_the_older_proof_stays_until_then(tmp_path):
+def test_the_lock_keeps_the_old_incarnation_until_the_new_one_is_acknowledged(tmp_path):
     first = lock(tmp_path)
     first.take()
     first.write("i1")
@@ -161,7 +161,7 @@ def sealed(name):
     ],
     ids=["empty", "torn", "longer", "other", "two", "foreign", "noise"],
 )
-def test_what_was_not_written_by_a_holder_proves_nothing(tmp_path, content):
+def test_content_not_written_by_a_holder_is_no_proof_of_death(tmp_path, content):
     (tmp_path / "jobs+e1.lock").write_bytes(content)
     name_lock = lock(tmp_path)
     assert name_lock.take()
@@ -199,14 +199,14 @@ def test_a_non_regular_file_is_rejected(tmp_path):
             lock(tmp_path, name).take()
 
 
-def test_the_folder_is_made_and_is_the_users_own(tmp_path):
+def test_the_lock_folder_is_created_private_to_the_user(tmp_path):
     name_lock = lock(tmp_path / "run" / "locks")
     assert name_lock.take()
     assert (tmp_path / "run" / "locks").stat().st_mode & 0o077 == 0
     name_lock.close()
 
 
-def test_a_descriptor_that_somebody_closed_is_never_written_to(tmp_path):
+def test_a_closed_descriptor_is_never_written_to(tmp_path):
     name_lock = lock(tmp_path)
     name_lock.take()
     os.close(name_lock._file)
@@ -237,7 +237,9 @@ def dead(folder, incarnation):
     name_lock.close()
 
 
-async def test_the_proof_is_given_until_the_executor_has_joined(fake, callback_log, tmp_path):
+async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(
+    fake, callback_log, tmp_path
+):
     dead(tmp_path, "i0")
     fake.heartbeat_error = error_response(503, "no_leader")
     executor = fake.executor(callback_log, lock_dir=tmp_path)
@@ -249,7 +251,7 @@ async def test_the_proof_is_given_until_the_executor_has_joined(fake, callback_l
     await until(lambda: len(fake.heartbeats) > count_before + 1)
     await executor.__aexit__(None, None, None)
     flags = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
-    joined = flags.index(None)  # the first heartbeat after the one that was answered
+    joined = flags.index(None)  # the first heartbeat after the acknowledged one
     assert joined >= 2
     assert set(flags[:joined]) == {"i0"}
     assert set(flags[joined:]) == {None}
@@ -275,9 +277,7 @@ async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
     after.close()
 
 
-async def test_a_former_process_that_dies_while_its_successor_joins_is_proven_dead(
-    fake, callback_log, tmp_path
-):
+async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, callback_log, tmp_path):
     previous = lock(tmp_path)
     previous.take()
     previous.write("i0")
@@ -292,9 +292,7 @@ async def test_a_former_process_that_dies_while_its_successor_joins_is_proven_de
     await executor.__aexit__(None, None, None)
 
 
-async def test_an_incarnation_that_joined_again_is_the_one_that_is_written(
-    fake, callback_log, tmp_path
-):
+async def test_the_lock_records_the_rejoined_incarnation(fake, callback_log, tmp_path):
     async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
         first = executor.incarnation
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")

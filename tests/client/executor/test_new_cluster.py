@@ -69,7 +69,7 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
         assert executor.running() == {"a": 5, "b": 6}
 
 
-async def test_the_loser_of_a_conflict_stops_when_its_set_says_so(fake, callback_log):
+async def test_the_loser_of_a_conflict_stops_when_its_assignments_change(fake, callback_log):
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
         shard = callback_log.shards["e1", "b"]

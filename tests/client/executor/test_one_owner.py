@@ -65,7 +65,7 @@ async def disturb(rng, cluster):
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_at_no_instant_two_executors_may_act_on_a_shard(seed):
+async def test_two_executors_never_act_on_a_shard_at_once(seed):
     rng = random.Random(seed)
     witness = OwnershipChecker()
 

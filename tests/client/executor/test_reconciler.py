@@ -94,7 +94,7 @@ def test_nothing_starts_before_the_first_acknowledged_heartbeat():
     assert driver.reconciler.cursor is None
 
 
-def test_an_assigned_shard_is_held_from_its_start_and_runs_once_that_ended():
+def test_an_assigned_shard_is_held_while_starting_and_runs_afterwards():
     driver = connected()
     assert driver.feed(assigned(2, a=(5, "run"))) == [Start("a", 5)]
     assert driver.reconciler.held() == {"a": 5}  # it may be acted on from now on
@@ -103,31 +103,31 @@ def test_an_assigned_shard_is_held_from_its_start_and_runs_once_that_ended():
     assert driver.reconciler.held() == driver.reconciler.running() == {"a": 5}
 
 
-def test_the_same_set_again_changes_nothing():
+def test_repeated_assignments_change_nothing():
     driver = running()
     assert driver.feed(assigned(2, a=(5, "run"))) == []
 
 
-def test_a_set_below_the_cursor_of_the_granting_heartbeat_is_dropped():
+def test_assignments_older_than_the_granting_heartbeat_are_dropped():
     driver = Driver()
     driver.feed(Renewed(at(9)))
     assert driver.feed(assigned(8, a=(5, "run"))) == []
     assert driver.feed(assigned(9, a=(5, "run"))) == [Start("a", 5)]
 
 
-def test_an_older_set_is_dropped():
+def test_older_assignments_are_dropped():
     driver = running()
     assert driver.feed(assigned(1)) == []
     assert driver.reconciler.held() == {"a": 5}
 
 
-def test_a_set_of_another_cluster_is_dropped():
+def test_assignments_from_another_cluster_are_dropped():
     driver = running()
     assert driver.feed(assigned(99, "c2")) == []
     assert driver.reconciler.held() == {"a": 5}
 
 
-def test_while_suspended_nothing_starts_and_the_next_renewal_makes_up_for_it():
+def test_starts_are_deferred_while_suspended_until_the_next_renewal():
     driver = connected()
     driver.feed(Suspended())
     assert driver.feed(assigned(2, a=(5, "run"))) == []
@@ -149,7 +149,7 @@ def test_a_skipped_start_is_not_a_failure():
     assert driver.feed(Renewed(at(2))) == [Start("a", 5)]
 
 
-def test_a_start_is_wanted_until_its_set_says_otherwise():
+def test_a_start_is_wanted_until_the_assignments_withdraw_it():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.reconciler.is_wanted("a")
@@ -162,7 +162,7 @@ def test_a_start_is_wanted_until_its_set_says_otherwise():
 # Stops
 
 
-def test_a_released_shard_stops_first_and_is_acknowledged_then():
+def test_a_release_is_acknowledged_after_the_stop():
     driver = running()
     assert driver.feed(assigned(3, a=(5, "release"))) == [Stop("a", 5)]
     assert driver.reconciler.held() == {"a": 5}
@@ -170,20 +170,20 @@ def test_a_released_shard_stops_first_and_is_acknowledged_then():
     assert driver.reconciler.held() == {}
 
 
-def test_an_empty_set_means_hold_nothing():
+def test_empty_assignments_stop_all_shards():
     driver = running()
     assert driver.feed(assigned(3)) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
     assert driver.reconciler.is_empty
 
 
-def test_a_stop_that_raised_has_ended_too():
+def test_a_stop_that_raised_counts_as_ended():
     driver = running()
     driver.feed(assigned(3, a=(5, "release")))
     assert driver.feed(CallbackEnded("a", "OSError: disk")) == [released("a", 5)]
 
 
-def test_a_start_under_way_ends_before_its_stop_begins():
+def test_a_start_in_progress_ends_before_its_stop_begins():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.feed(assigned(3, a=(5, "release"))) == []
@@ -205,7 +205,7 @@ def test_an_epoch_that_was_released_is_never_started_again():
     assert driver.feed(assigned(5, a=(6, "run"))) == [Start("a", 6)]
 
 
-def test_a_release_of_what_does_not_run_is_acknowledged_with_each_set():
+def test_releasing_a_shard_that_is_not_running_is_acknowledged_each_time():
     driver = connected()
     assert driver.feed(assigned(2, a=(5, "release"))) == [released("a", 5)]
     assert driver.feed(assigned(2, a=(5, "release"))) == [released("a", 5)]
@@ -226,13 +226,13 @@ def test_a_higher_epoch_is_adopted_while_the_start_is_under_way():
     assert driver.reconciler.held() == {"a": 8}
 
 
-def test_a_release_of_a_later_epoch_is_acknowledged_under_that_as_soon_as_the_stop_ended():
+def test_a_release_is_acknowledged_with_its_later_epoch_after_the_stop():
     driver = running()
     assert driver.feed(assigned(3, a=(8, "release"))) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == [released("a", 8)]
 
 
-def test_a_release_that_was_asked_for_while_an_orphan_stopped_is_acknowledged_at_its_end():
+def test_a_release_requested_during_an_orphans_stop_is_acknowledged_after_it():
     driver = running()
     driver.feed(Closed(), Renewed(at(4)), assigned(4, a=(9, "release")))
     assert driver.feed(CallbackEnded("a")) == [released("a", 9)]
@@ -244,7 +244,7 @@ def test_a_lower_epoch_is_never_run():
     assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
 
 
-def test_an_overdue_shard_stops_even_if_its_set_still_says_run():
+def test_an_overdue_shard_stops_even_if_still_assigned():
     driver = running()
     assert driver.feed(Renewed(at(3), frozenset({"a"}))) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
@@ -252,7 +252,7 @@ def test_an_overdue_shard_stops_even_if_its_set_still_says_run():
     assert driver.feed(assigned(4, a=(6, "run"))) == [Start("a", 6)]
 
 
-def test_an_overdue_shard_is_not_started_by_a_set_from_before():
+def test_an_overdue_shard_is_not_started_by_older_assignments():
     driver = connected()
     driver.feed(Renewed(at(3), frozenset({"a"})))
     assert driver.feed(assigned(2, a=(5, "run"))) == []
@@ -260,7 +260,7 @@ def test_an_overdue_shard_is_not_started_by_a_set_from_before():
     assert driver.feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
-def test_an_overdue_shard_that_is_named_no_more_is_not_started_again_by_its_old_set():
+def test_a_formerly_overdue_shard_is_not_restarted_by_old_assignments():
     # The stop hung until the shard was reassigned, and no poll has shown that yet.
     driver = running()
     driver.feed(Renewed(at(3), frozenset({"a"})), Renewed(at(9)))
@@ -316,13 +316,13 @@ def test_after_a_lost_lease_nothing_starts_below_the_cursor_that_restored_it():
     assert driver.feed(assigned(7, a=(5, "run"))) == [Start("a", 5)]
 
 
-def test_a_set_that_arrives_without_a_lease_is_dropped():
+def test_assignments_that_arrive_without_a_lease_are_dropped():
     driver = running()
     driver.feed(Lost(), CallbackEnded("a"))
     assert driver.feed(assigned(9, a=(5, "run"))) == []
 
 
-def test_a_lease_won_back_before_the_stop_ended_starts_again_after_it():
+def test_a_lease_regained_during_a_stop_restarts_the_shard_afterwards():
     driver = running()
     driver.feed(Lost(), Renewed(at(3)), assigned(3, a=(5, "run")))
     assert driver.feed(CallbackEnded("a")) == [Start("a", 5)]
@@ -334,7 +334,7 @@ def test_a_shard_stopped_by_lease_loss_is_released_on_request():
     assert driver.feed(assigned(3, a=(5, "release"))) == [released("a", 5)]
 
 
-def test_a_start_under_way_is_not_acted_on_again_after_a_loss():
+def test_a_start_in_progress_never_regains_permission_after_a_lease_loss():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.feed(Lost()) == [Revoke("a", 5)]
@@ -349,7 +349,7 @@ def test_a_start_under_way_is_not_acted_on_again_after_a_loss():
     assert driver.reconciler.running() == {"a": 9}
 
 
-def test_a_start_that_failed_after_a_loss_is_tried_again_with_permission():
+def test_a_start_that_failed_after_a_lease_loss_is_retried_with_permission():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")), Lost(), Renewed(at(7)), assigned(7, a=(5, "run")))
     driver.feed(CallbackEnded("a", "boom"))
@@ -396,7 +396,7 @@ def test_released_shards_are_not_in_last_held():
     assert driver.reconciler.last_held() == {}
 
 
-def test_a_closed_incarnation_stops_everything_and_its_shards_are_held_no_more():
+def test_a_closed_incarnation_stops_and_forgets_all_shards():
     driver = running()
     assert driver.feed(Closed()) == [Stop("a", 5)]
     assert driver.reconciler.held() == {}
@@ -412,7 +412,7 @@ def test_a_start_of_a_closed_incarnation_is_stopped_before_the_next_start():
     assert driver.feed(CallbackEnded("a")) == [Start("a", 9)]
 
 
-def test_a_new_cluster_changes_nothing_until_its_set_arrives():
+def test_a_new_cluster_changes_nothing_until_its_assignments_arrive():
     driver = running()
     assert driver.feed(Renewed(at(1, "c2"))) == []
     assert driver.reconciler.held() == {"a": 5}
@@ -423,7 +423,7 @@ def test_a_new_cluster_changes_nothing_until_its_set_arrives():
 # Failed starts
 
 
-def test_a_failed_start_is_tried_again_and_reported_when_the_tries_are_used_up():
+def test_a_failed_start_is_retried_and_reported_after_the_last_attempt():
     driver = connected()
     actions = driver.feed(assigned(2, a=(5, "run")))
     tries = 0
@@ -450,12 +450,12 @@ def exhausted():
     return driver
 
 
-def test_a_start_that_failed_for_good_is_reported_with_each_set_that_still_wants_it():
+def test_an_exhausted_start_is_reported_while_it_stays_assigned():
     driver = exhausted()
     assert driver.feed(assigned(2, a=(5, "run"))) == [failed("a", 5, "boom")]
 
 
-def test_a_start_that_failed_for_good_is_not_tried_again_after_a_loss_but_reported():
+def test_an_exhausted_start_is_reported_but_not_retried_after_a_lease_loss():
     # The failure report may still arrive and cause a reassignment.
     driver = exhausted()
     assert driver.feed(Lost(), Renewed(at(7)), TimePassed()) == []
@@ -463,12 +463,12 @@ def test_a_start_that_failed_for_good_is_not_tried_again_after_a_loss_but_report
     assert driver.feed(assigned(8, a=(9, "run"))) == [Start("a", 9)]
 
 
-def test_a_start_that_failed_for_good_is_forgotten_with_its_incarnation():
+def test_an_exhausted_start_is_forgotten_with_its_incarnation():
     driver = exhausted()
     assert driver.feed(Closed(), Renewed(at(7)), assigned(7, a=(9, "run"))) == [Start("a", 9)]
 
 
-def test_a_start_that_failed_for_good_is_tried_under_a_new_epoch():
+def test_an_exhausted_start_is_retried_under_a_new_epoch():
     assert exhausted().feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
@@ -484,7 +484,7 @@ def test_no_failed_start_is_tried_again_without_a_lease():
     assert driver.feed(TimePassed()) == []
 
 
-def test_a_long_error_is_cut():
+def test_a_long_error_is_truncated():
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     for _ in range(START_TRIES_MAX - 1):
@@ -575,7 +575,7 @@ def test_a_prepare_that_ends_after_its_lease_was_lost_is_stopped():
 # Shutdown
 
 
-def test_a_leaving_executor_starts_nothing_and_runs_on_until_released():
+def test_a_leaving_executor_starts_nothing_and_serves_until_released():
     driver = running()
     assert driver.feed(Leaving()) == []
     assert driver.feed(assigned(3, a=(5, "run"), b=(6, "run"))) == []
@@ -591,7 +591,7 @@ def test_stops_all_stops_shards_without_releasing_them():
     assert driver.reconciler.live_count == 0
 
 
-def test_a_leaving_executor_lets_go_of_what_it_prepared():
+def test_a_leaving_executor_drops_its_prepared_shards():
     driver = connected(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
     assert driver.feed(Leaving()) == [Stop("a", 5)]
@@ -600,7 +600,7 @@ def test_a_leaving_executor_lets_go_of_what_it_prepared():
 # Misuse and limits
 
 
-def test_the_end_of_a_callback_that_was_not_asked_for_is_an_error():
+def test_an_unexpected_callback_completion_is_an_error():
     driver = running()
     with pytest.raises(LookupError):
         driver.feed(CallbackEnded("a"))
@@ -627,7 +627,7 @@ def test_memory_of_releases_is_bounded(monkeypatch):
     assert list(driver.reconciler._released._released) == ["k7", "k8", "k9"]
 
 
-def test_a_release_is_remembered_though_sets_without_the_shard_came_since():
+def test_a_release_is_remembered_after_later_assignments_omit_the_shard():
     driver = running()
     driver.feed(assigned(3, a=(5, "release")), CallbackEnded("a"), assigned(4))
     assert driver.feed(assigned(5, a=(5, "run"))) == []
@@ -696,14 +696,14 @@ def test_a_hung_stop_fails_the_same_epoch_after_the_lease_is_regained(
     assert driver.feed(assigned(7, a=(11, "run"))) == [Start("a", 11)]
 
 
-def test_a_stop_that_ends_soon_after_the_lease_was_won_again_lets_its_epoch_run_again():
+def test_a_stop_that_ends_soon_after_the_lease_is_regained_allows_the_same_epoch():
     driver = running("a", 5)
     driver.feed(Lost(), Renewed(at(3), ttl_s=10.0), assigned(4, a=(5, "run")))
     driver.now = 9.0
     assert driver.feed(CallbackEnded("a")) == [Start("a", 5)]
 
 
-def test_a_stop_under_a_lease_that_holds_is_waited_for_whatever_is_assigned():
+def test_a_stop_under_a_valid_lease_is_always_awaited():
     driver = running("a", 5)
     driver.feed(assigned(2, a=(5, "release")), assigned(3, a=(9, "run")))
     driver.now = 1000.0

@@ -1,4 +1,4 @@
-"""A shard's stop runs to its end before the key starts again, or the operator is told."""
+"""A shard's stop completes before the key starts again, or an event reports the failure."""
 
 import asyncio
 import contextlib
@@ -85,7 +85,7 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
 
 
 @pytest.mark.parametrize("has_peer", [False, True])
-async def test_saves_begin_at_once_if_nobody_stays(has_peer):
+async def test_saves_begin_at_once_if_no_executor_remains(has_peer):
     async with service(1) as (cluster, counters), counters.executor("a") as a:
         await counters.fill(a, 4)
         async with counters.executor("b") if has_peer else contextlib.nullcontext(a) as b:

@@ -41,7 +41,7 @@ async def test_shutdown_finishes_without_an_acknowledgement(fake, callback_log):
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
-async def test_an_executor_may_leave_before_its_body_ends(fake, callback_log):
+async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log, leave_timeout_s=5.0) as executor:
         await until(executor.running)
@@ -89,9 +89,7 @@ async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
     await leaving
 
 
-async def test_user_code_that_does_not_let_itself_be_cancelled_does_not_hold_up_leaving(
-    fake, callback_log, caplog
-):
+async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log, caplog):
     ends = asyncio.Event()
 
     asyncio.get_running_loop().call_later(10.0, ends.set)
@@ -113,9 +111,7 @@ async def test_user_code_that_does_not_let_itself_be_cancelled_does_not_hold_up_
     ends.set()
 
 
-async def test_an_executor_that_was_cancelled_while_it_joined_stops_what_it_had_begun(
-    fake, callback_log
-):
+async def test_cancellation_during_the_join_stops_started_shards(fake, callback_log):
     fake.assign(a=(5, "run"))
     executor = fake.executor(callback_log)
     executor._join = asyncio.Event().wait  # assignments arrive before `__aenter__` returns

@@ -178,7 +178,7 @@ async def test_on_lease_must_be_a_plain_function(fake):
         fake.executor(leave_timeout_s=0.2, on_start=print, on_stop=print, on_lease=told)
 
 
-async def test_a_start_that_hangs_over_a_loss_never_acts_again(fake):
+async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
     hangs, begun = asyncio.Event(), []
 
     async def start(shard):
@@ -233,9 +233,7 @@ async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fak
         hangs.set()
 
 
-async def test_a_start_that_blocks_for_a_lease_and_then_raises_costs_the_lease_and_no_more(
-    fake, virtual_time
-):
+async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(fake, virtual_time):
     states, tried = [], []
 
     def stand_still():

@@ -61,7 +61,7 @@ def test_admitted_blocks_other_threads():
     assert done == ["earlier", "later"]
 
 
-def test_a_service_of_your_own():
+def test_the_custom_service_example_works():
     log = []
     append = example("service", log=log)["append"]
     append("jobs", "a", 5, "one")

@@ -8,7 +8,7 @@ from tests.client.fencing.examples import example, token
 
 
 class Bucket:
-    """Objects with ETags, and a hook between what a caller does in two steps."""
+    """An object store with ETags, and a hook that runs between a caller's read and write."""
 
     def __init__(self):
         self.bodies = {}
@@ -107,7 +107,7 @@ def test_payloads_round_trip():
         assert objects.opened(objects.sealed(token(2**53 - 1), payload)) == (2**53 - 1, payload)
 
 
-def test_objects():
+def test_the_objects_example_works():
     bucket = Bucket()
     page = example("objects", bucket=bucket)
     assert page["load"](token(5)) is None
@@ -120,7 +120,7 @@ def test_objects():
 
 
 class S3:
-    """What the recipe uses of boto3's client, over objects with ETags."""
+    """The part of boto3's S3 client that the recipe uses."""
 
     class exceptions:  # noqa: N801 - boto3's name
         class NoSuchKey(Exception):  # noqa: N818
@@ -155,7 +155,7 @@ class S3:
             raise self.exceptions.ClientError("PreconditionFailed")
 
 
-def test_s3():
+def test_the_s3_example_works():
     s3 = S3()
     bucket = example("s3")["Bucket"](s3, "rooms")
     page = example("objects", bucket=bucket)

@@ -126,7 +126,7 @@ def test_the_test_store_detects_unfenced_writes(tmp_path):
         assert kinds == ["epoch falls", "two writers"]
 
 
-def test_a_row_that_carries_its_epoch(database):
+def test_a_row_can_store_its_own_epoch(database):
     database.execute("CREATE TABLE rooms (shard PRIMARY KEY, state, epoch)")
     database.execute("INSERT INTO rooms VALUES ('a', '', 0)")
     save_row = example("conditional")["save_row"]

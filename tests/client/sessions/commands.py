@@ -24,12 +24,12 @@ SLIP_CHANCE = 0.1
 
 @dataclass
 class Plan:
-    """A command line, and what holds after it exits with 0."""
+    """A command line, and its expected effect after exit status 0."""
 
     arguments: str
     effect: dict = field(default_factory=dict)
     moves: Callable[[str, str], bool] = lambda _executor, _key: False
-    """The running shards that it asks to stop, apart from those that the facts displace."""
+    """The running shards that it stops explicitly, apart from those that `displaces` covers."""
     is_done: Callable[[], bool] = lambda: True
     """Checks results that are not facts."""
     writes: str | None = None
@@ -296,7 +296,7 @@ COMMANDS = {
 
 
 def displaces(facts, executor, key, count):
-    """Whether the facts ask an executor that runs `count` shards to stop this one."""
+    """Whether the cluster's state requires an executor with `count` shards to stop this one."""
 
     def fact(subject, name, default=None):
         return facts.get((SERVED, subject, name), default)

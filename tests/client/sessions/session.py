@@ -107,7 +107,7 @@ class Step:
         assert "internal error" not in output
         if status == errors.DONE:
             wanted = changes(self.before, self.before | self.plan.effect)
-            assert done == wanted, "exit 0, but the effect is not the one asked for"
+            assert done == wanted, "exit 0 without the expected effect"
         elif status != errors.INTERRUPTED:
             assert not done, "a refused command changed something"
         elif self.name in BATCHED:

@@ -18,7 +18,7 @@ async def test_coroutines_run_on_the_loop_and_plain_functions_in_threads():
     assert await run_callback(threading.current_thread) is not threading.current_thread()
 
 
-async def test_every_kind_of_callable_is_understood():
+async def test_every_kind_of_callable_is_supported():
     class Called:
         async def __call__(self, word):
             return f"{word} {threading.current_thread() is threading.main_thread()}"
@@ -36,7 +36,7 @@ async def test_threads_are_daemons_so_that_a_hung_callback_cannot_keep_the_proce
     assert await run_callback(lambda: threading.current_thread().daemon)
 
 
-async def test_what_a_callback_raises_comes_back_as_text():
+async def test_a_callback_error_is_returned_as_text():
     async def awry():
         raise OSError("disk")
 
@@ -70,7 +70,7 @@ async def test_a_task_that_is_cancelled_stays_cancelled():
         await task
 
 
-async def test_a_thread_that_ends_after_its_caller_was_cancelled_harms_nobody():
+async def test_a_thread_may_end_after_its_caller_was_cancelled():
     release = threading.Event()
     task = asyncio.create_task(run_callback(release.wait, 5))
     await asyncio.sleep(0.02)
@@ -81,7 +81,7 @@ async def test_a_thread_that_ends_after_its_caller_was_cancelled_harms_nobody():
     await asyncio.sleep(0.05)
 
 
-def test_a_thread_that_outlives_its_loop_harms_nobody():
+def test_a_thread_may_outlive_its_loop():
     release = threading.Event()
 
     async def leave_early():
@@ -104,7 +104,7 @@ async def test_context_variables_reach_a_thread():
     assert await run_callback(word.get) == "told"
 
 
-async def test_a_callback_for_which_there_is_no_thread_waits_for_one(monkeypatch):
+async def test_a_callback_waits_for_a_free_thread(monkeypatch):
     tries = []
     start = threading.Thread.start
 

@@ -47,7 +47,7 @@ def test_a_leader_may_be_a_node_that_was_not_configured():
     assert nodes.pick(needs_leader=False) in {A, B, C}
 
 
-def test_a_leader_that_failed_is_not_followed_again_at_once():
+def test_a_failed_leader_is_not_retried_at_once():
     nodes = three()
     nodes.observe_leader(C, 0.0)
     nodes.observe_failure(C, 0.0)
@@ -57,7 +57,7 @@ def test_a_leader_that_failed_is_not_followed_again_at_once():
     assert nodes.leader == C
 
 
-def test_a_leader_that_refuses_is_forgotten_but_may_be_named_again():
+def test_a_leader_that_refuses_is_forgotten_until_the_next_hint():
     nodes = three()
     nodes.observe_leader(C, 0.0)
     nodes.observe_refusal(C)
@@ -66,14 +66,14 @@ def test_a_leader_that_refuses_is_forgotten_but_may_be_named_again():
     assert nodes.leader == C
 
 
-def test_failures_of_another_node_leave_the_reads_where_they_are():
+def test_failures_of_another_node_do_not_move_reads():
     nodes = three()
     here = nodes.pick(needs_leader=False)
     nodes.observe_failure(next(url for url in (A, B, C) if url != here), 0.0)
     assert nodes.pick(needs_leader=False) == here
 
 
-def test_a_user_of_tls_is_not_led_to_plain_http():
+def test_a_tls_client_is_not_redirected_to_plain_http():
     nodes = Endpoints(["https://a", "https://b"], random.Random(0))
     nodes.observe_leader("http://b", 0.0)
     assert nodes.leader is None
@@ -126,6 +126,6 @@ def test_a_malformed_address_is_rejected(text):
         parse_endpoints(text)
 
 
-def test_no_endpoint_at_all_is_refused():
+def test_an_empty_endpoint_list_is_rejected():
     with pytest.raises(ValueError, match="at least one"):
         Endpoints([], random.Random(0))

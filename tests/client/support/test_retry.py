@@ -11,7 +11,7 @@ from shard_coordinator._support.retry import (
 )
 
 
-def test_waits_lie_anywhere_below_a_bound_that_doubles_up_to_the_cap():
+def test_delays_are_jittered_below_a_doubling_capped_bound():
     rng = random.Random(1)
     for failures, bound in ((1, 0.1), (2, 0.2), (4, 0.8), (7, CAP_S), (10_000, CAP_S)):
         waits = [full_jitter_s(failures, rng) for _ in range(500)]
@@ -28,7 +28,7 @@ def test_retry_after_is_respected_and_jittered():
     assert spread_s(-1.0, rng) == 0.0
 
 
-def test_retries_are_a_burst_then_a_share_of_the_requests():
+def test_the_retry_budget_allows_a_burst_and_then_a_ratio():
     budget = RetryBudget(burst=3, per_request=0.5, per_s=0.0)
     assert [budget.spend(0.0) for _ in range(4)] == [True, True, True, False]
     budget.earn(0.0)
@@ -37,7 +37,7 @@ def test_retries_are_a_burst_then_a_share_of_the_requests():
     assert budget.spend(0.0)
 
 
-def test_a_lone_caller_earns_retries_by_waiting():
+def test_the_retry_budget_refills_over_time():
     budget = RetryBudget(burst=1, per_request=0.0, per_s=0.5)
     assert budget.spend(0.0)
     assert not budget.spend(1.0)

@@ -151,7 +151,7 @@ def test_the_wrong_kind_of_work_is_refused_with_the_right_method():
         LoadRecorder().call("a", compute, 1)
 
 
-def test_memory_is_bounded_when_nothing_takes_the_figures():
+def test_memory_is_bounded_when_loads_are_never_collected():
     cpu = ThreadCpu(names_max=3)
     for key in "abcde":
         cpu.call(("", key), int)

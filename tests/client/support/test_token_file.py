@@ -34,7 +34,7 @@ class Clock:
         return self.now
 
 
-def test_a_renewed_file_is_looked_at_once_a_second(path):
+def test_the_file_is_checked_once_a_second(path):
     clock = Clock()
     token_file = TokenFile(path, monotonic=clock)
     write(path, "second one")
@@ -70,7 +70,7 @@ def test_the_modes_of_mounted_secrets_are_accepted(path, mode):
 
 
 @pytest.mark.parametrize("text", ["", "  ", "a\nb", "a\x07", "secret-ü", "x" * 5000])
-def test_a_file_without_a_token_is_refused_and_not_repeated(path, text):
+def test_a_file_without_a_token_is_rejected_without_echoing_it(path, text):
     write(path, text)
     with pytest.raises(TokenFileError, match="must contain one line") as raised:
         TokenFile(path)
@@ -121,7 +121,7 @@ async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
     assert responses[-1] == []
 
 
-async def test_every_part_of_the_kit_takes_a_file(path):
+async def test_every_client_accepts_a_token_file(path):
     async with serving(problem(403, "forbidden")) as node:
         with pytest.raises(errors.Forbidden):
             async with Executor(

@@ -9,7 +9,7 @@ from shard_coordinator.testing import LoneShard, freeze
 PLACEMENT = {"orders": "e1", "mail": "e2"}
 
 
-def test_a_frozen_router_is_a_router_that_answers_at_once():
+def test_a_frozen_router_responds_immediately():
     router = freeze(PLACEMENT, addresses={"e1": "10.0.0.1:80"})
     assert isinstance(router, Router)
     owner = router.owner("orders")
@@ -31,7 +31,7 @@ async def test_router_methods_work_without_a_coordinator():
             await router.lookup("new")
 
 
-async def test_a_move_raises_the_epoch_and_a_park_takes_the_owner_away():
+async def test_a_move_raises_the_epoch_and_a_park_removes_the_owner():
     router = freeze(PLACEMENT)
     before = router.owner("orders")
     moved = router.move("orders", "e2")

@@ -48,7 +48,7 @@ async def test_a_fixed_namespace_has_its_shards_from_the_start():
         assert sorted(instance.running()) == ["0", "1", "2", "3"]
 
 
-async def test_a_minute_brings_its_heartbeats_and_takes_no_time():
+async def test_a_virtual_minute_sends_heartbeats_without_real_delay():
     async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as instance:
         wall, sent, began_at = time.monotonic(), cluster.wire.requests_total, cluster.now()
         await asyncio.sleep(60)
@@ -76,7 +76,7 @@ async def test_a_shard_moves_by_handoff_and_never_overlaps():
         assert not callback_log.shards["e1", "orders"].may_act()
 
 
-async def test_what_is_pinned_comes_back():
+async def test_a_pinned_shard_returns_to_its_executor():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
@@ -118,7 +118,7 @@ async def test_lost_heartbeats_suspend_and_heal():
         await cluster.until(lambda: instance.lease_state is LeaseState.CONNECTED, within_s=5)
 
 
-async def test_an_executor_that_is_cut_off_is_not_told_what_happens():
+async def test_a_partitioned_executor_receives_no_updates():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
@@ -262,7 +262,7 @@ async def test_an_executor_that_is_superseded_ends_as_in_production():
                 await cluster.advance(30)
 
 
-async def test_after_a_block_beyond_the_lease_nothing_is_acted_on_and_lost_is_told_first():
+async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything_acts():
     lease_states, callback_log = [], CallbackLog()
     async with (
         LocalCluster() as cluster,
@@ -313,7 +313,7 @@ async def test_until_fails_at_its_deadline():
             await cluster.until(lambda: False, within_s=5)
 
 
-def test_a_test_that_waits_for_ever_ends():
+def test_a_test_that_waits_forever_is_ended():
     async def main():
         async with LocalCluster(time_limit_s=60) as cluster, executor(cluster, CallbackLog(), "e1"):
             await asyncio.Event().wait()
@@ -322,7 +322,7 @@ def test_a_test_that_waits_for_ever_ends():
         asyncio.run(main())
 
 
-async def test_latency_is_time_like_any_other():
+async def test_latency_passes_in_virtual_time():
     async with LocalCluster() as cluster:
         cluster.wire.latency_s = 0.2
         began_at = cluster.now()

@@ -28,7 +28,7 @@ def run():
     return running
 
 
-def test_an_hour_takes_no_time_and_passes_in_order(run):
+def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
     async def main(times):
         began_at, times_seen = times.now(), []
 
@@ -96,7 +96,7 @@ def test_time_advances_while_a_thread_is_blocked(run):
     assert time.monotonic() - wall < 10
 
 
-def test_sockets_go_on_working(run):
+def test_sockets_work_in_virtual_time(run):
     async def main(_times):
         async def echo(reader, writer):
             writer.write(await reader.readline())

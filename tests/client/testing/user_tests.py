@@ -44,7 +44,7 @@ class Counters:
 
 
 def where(router: Router, key: str) -> str:
-    """Code that only asks for owners."""
+    """Code that only looks up owners."""
     owner = router.owner(key)
     return "nowhere" if owner is None else owner.address
 

@@ -41,7 +41,7 @@ async def test_each_test_has_a_cluster_of_its_own(
     assert shard_cluster.owners() == {}
 
 
-async def test_time_is_not_virtual_where_no_cluster_is_asked_for() -> None:
+async def test_time_is_real_without_a_cluster_fixture() -> None:
     wall = time.monotonic()
     await asyncio.sleep(0.02)
     assert time.monotonic() - wall >= 0.015

@@ -54,7 +54,7 @@ SHAPES = {
 }
 
 
-def test_the_library_is_the_version_this_was_written_for():
+def test_the_pysyncobj_version_is_the_expected_one():
     assert version("pysyncobj") == pysyncobj.version.VERSION == adapter.VERSION_EXPECTED == "0.3.17"
 
 
@@ -67,7 +67,7 @@ def test_only_the_adapter_and_the_engine_import_pysyncobj():
     assert importers == {"adapter.py", "engine.py"}
 
 
-def test_every_private_name_used_is_known_to_this_contract():
+def test_every_private_name_used_is_covered_here():
     assert set(USED) <= set(METHODS) | set(SHAPES)
     assert len(USED) >= 20
 
@@ -95,7 +95,7 @@ OVERRIDDEN = (
 )
 
 
-def test_what_is_overridden_is_called_by_the_library():
+def test_the_library_calls_every_overridden_method():
     source = inspect.getsource(SyncObj)
     for name in OVERRIDDEN:
         assert f"self.__{name}(" in source
@@ -161,7 +161,7 @@ def test_fail_reasons_have_the_expected_values():
     assert reasons == (0, 3, 4, 7)
 
 
-def test_a_repeated_log_line_of_the_library_is_let_through_once():
+def test_a_repeated_library_log_line_appears_once():
     limit = adapter.RateLimitFilter(interval_s=60)
     record = adapter.logger.makeRecord("x", 40, "f", 1, "again %d", (1,), None)
     other = adapter.logger.makeRecord("x", 40, "f", 1, "other", (), None)

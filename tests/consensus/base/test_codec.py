@@ -29,7 +29,7 @@ APPEND = {
 }
 
 
-def test_a_message_comes_back_as_it_was_sent():
+def test_a_message_round_trips():
     assert decode_message(pack(APPEND)) == APPEND
 
 
@@ -43,7 +43,7 @@ def test_random_bytes_are_malformed_or_a_message(data):
 
 
 @given(st.data())
-def test_a_cut_message_is_malformed(data):
+def test_a_truncated_message_is_malformed(data):
     content = pack(APPEND)
     cut = data.draw(st.integers(0, len(content) - 1))
     with pytest.raises(Malformed):
@@ -67,24 +67,24 @@ def test_a_pickle_is_malformed_and_not_executed():
     [msgpack.ExtType(1, b"x"), msgpack.Timestamp(1, 2)],
     ids=["extension", "timestamp"],
 )
-def test_no_type_beyond_plain_data_is_read(value):
+def test_only_plain_data_types_are_decoded(value):
     with pytest.raises(Malformed):
         unpack(msgpack.packb({"type": "ping", "x": value}))
 
 
-def test_no_object_is_written():
+def test_objects_cannot_be_encoded():
     with pytest.raises(TypeError):
         pack({"x": {1, 2}})
     with pytest.raises(TypeError):
         pack(Exploit())
 
 
-def test_nesting_without_end_is_malformed():
+def test_excessive_nesting_is_malformed():
     with pytest.raises(Malformed):
         unpack(b"\x91" * 100_000)
 
 
-def test_a_length_that_lies_costs_no_memory():
+def test_a_false_length_allocates_no_memory():
     with pytest.raises(Malformed):
         unpack(b"\xdd" + struct.pack(">I", 0xFFFFFFFF))
     with pytest.raises(Malformed):
@@ -135,7 +135,7 @@ def test_a_snapshot_round_trips():
 
 
 @given(st.data())
-def test_a_snapshot_with_one_changed_byte_does_not_open(data):
+def test_a_snapshot_with_one_changed_byte_is_rejected(data):
     encoded = bytearray(encode_snapshot(((b"\0a", 4, 1), (b"\0b", 5, 1)), b"state"))
     encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
     with pytest.raises(Malformed):

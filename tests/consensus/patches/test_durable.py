@@ -83,7 +83,7 @@ def test_a_crash_within_the_step_sends_nothing(fault):
     assert again.log() == ([(1, 0)] if fault is Fault.CUT_BEFORE else [(1, 0), (2, 3)])
 
 
-def test_a_conflict_cuts_the_end_on_disk_as_well():
+def test_a_conflict_also_truncates_the_log_on_disk():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.follow(term=3, entries=[entry(2, 3), entry(3, 3), entry(4, 3)])
@@ -233,7 +233,7 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     assert len(again.log()) == 2
 
 
-def test_a_large_snapshot_goes_to_disk_in_batches_and_cuts_the_log_only_then():
+def test_a_large_snapshot_is_written_in_batches_before_the_log_is_truncated():
     disk = SimDisk("n1")
     journal = Journal(disk, disk.load())
     for index in range(1, 20):
@@ -252,7 +252,7 @@ def test_a_large_snapshot_goes_to_disk_in_batches_and_cuts_the_log_only_then():
     assert disk.chunks == {(18, 0): b"y"}
 
 
-def test_a_long_cut_goes_to_disk_in_batches():
+def test_a_long_truncation_is_written_in_batches():
     disk = SimDisk("n1")
     journal = Journal(disk, disk.load())
     count = 3 * DELETES_PER_STEP_MAX
@@ -271,7 +271,7 @@ def test_a_long_cut_goes_to_disk_in_batches():
 # Quarantine.
 
 
-def test_a_journal_that_was_admitted_needs_no_quarantine_and_an_empty_one_does():
+def test_only_an_empty_journal_needs_quarantine():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
     assert harness.raft.is_quarantined
@@ -319,7 +319,7 @@ def test_a_restarted_founder_resends_the_founder_list():
     assert passed["nonces"]["n1"] == request["nonce"]
 
 
-def test_a_journal_that_was_still_waiting_waits_again():
+def test_a_quarantined_journal_stays_quarantined_after_a_restart():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
     for peer in ("n2", "n3"):
@@ -368,7 +368,7 @@ def test_a_peer_with_an_outdated_journal_is_ignored_and_notified():
     assert votes(harness) == [6]
     harness.raft.link_closed("n3")
     harness.raft.link_opened("n3")
-    harness.receive("n3", "rejoin", nonce="e" * 16, views={}, stamp=0)  # it came back empty
+    harness.receive("n3", "rejoin", nonce="e" * 16, views={}, stamp=0)  # it restarted empty
     harness.step()
     assert harness.sent("n3", "rejoin_ack")
 
@@ -432,7 +432,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     assert harness.machine.values == ["late"]
 
 
-def test_a_follower_whose_disk_is_full_hears_nothing_until_there_is_room():
+def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.follow(term=3, entries=[entry(2, 3)])
@@ -491,7 +491,7 @@ def test_a_slow_sync_does_not_cost_the_leadership(took_s, leads):
     disk.harness, disk.took_s = harness, took_s
     harness.now += 0.1
     harness.propose(b"x")
-    harness.step()  # half a second after the others were heard
+    harness.step()  # half a second after the other peers' last messages
     disk.harness = None
     harness.step()
     assert harness.engine.is_leader == leads
@@ -500,7 +500,7 @@ def test_a_slow_sync_does_not_cost_the_leadership(took_s, leads):
 # Journals refused at startup.
 
 
-def test_a_snapshot_that_is_no_more_readable_is_refused_by_name():
+def test_an_unreadable_snapshot_is_rejected_by_name():
     disk = SimDisk("n1")
     run_leader(disk, compaction_min_entries=10)
     name = next(iter(disk.chunks))
@@ -519,7 +519,7 @@ def test_a_snapshot_that_is_no_more_readable_is_refused_by_name():
         (lambda disk: setattr(disk, "snapshot", None), "does not continue its snapshot"),
     ],
 )
-def test_a_log_that_does_not_fit_is_refused(damage, expected):
+def test_an_inconsistent_log_is_rejected(damage, expected):
     disk = SimDisk("n1")
     run_leader(disk, compaction_min_entries=10)
     damage(disk)
@@ -535,7 +535,7 @@ def test_nothing_is_persisted_without_a_storage_directory():
     assert DurableLog.name == "durable"
 
 
-async def test_one_node_alone_finds_its_state_again(tmp_path):
+async def test_a_single_node_recovers_its_state(tmp_path):
     async with cluster(1, storage_dir=str(tmp_path)) as nodes:
         node = await nodes.elected()
         node.set_cluster_id("c1")  # synced in the next step

@@ -18,7 +18,7 @@ def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, lead
 
 
 @pytest.mark.parametrize(("without", "expected"), [((), [3]), (("step-down",), [])])
-def test_a_stale_leader_is_told_the_higher_term_only_with_the_patch(without, expected):
+def test_a_stale_leader_is_sent_the_higher_term_only_with_the_patch(without, expected):
     harness = Harness(*without)
     harness.follow(term=3, leader="n3")
     harness.sent()
@@ -27,14 +27,14 @@ def test_a_stale_leader_is_told_the_higher_term_only_with_the_patch(without, exp
 
 
 @pytest.mark.parametrize(("without", "leads"), [((), False), (("step-down",), True)])
-def test_a_leader_that_is_told_a_higher_term_ends_only_with_the_patch(without, leads):
+def test_a_leader_steps_down_on_a_higher_term_only_with_the_patch(without, leads):
     harness = Harness(*without)
     term = harness.lead()
     harness.receive("n2", "higher_term", term=term + 1)
     assert harness.engine.is_leader is leads
 
 
-def test_a_lower_term_that_is_told_changes_nothing():
+def test_a_notice_of_a_lower_term_changes_nothing():
     harness = Harness()
     term = harness.lead()
     harness.receive("n2", "higher_term", term=term)
@@ -45,7 +45,7 @@ def test_a_lower_term_that_is_told_changes_nothing():
 
 
 @pytest.mark.parametrize(("without", "climbs"), [((), False), (("pre-vote",), True)])
-def test_a_node_nobody_would_vote_for_leaves_the_term_alone_only_with_the_patch(without, climbs):
+def test_an_unelectable_node_keeps_its_term_only_with_the_patch(without, climbs):
     harness = Harness(*without)
     harness.follow(term=1)
     harness.advance(10)
@@ -53,7 +53,7 @@ def test_a_node_nobody_would_vote_for_leaves_the_term_alone_only_with_the_patch(
     assert (harness.engine.term == 1) is not climbs
 
 
-def test_a_majority_of_pre_votes_makes_a_candidate_and_one_of_another_round_does_not():
+def test_only_pre_votes_of_the_current_round_make_a_candidate():
     harness = Harness()
     harness.follow(term=1)
     harness.advance(1.2)
@@ -79,7 +79,7 @@ def granted_votes(harness):
     return [(m["type"], m["term"]) for m in harness.sent("n3") if m["type"] != "pre_vote"]
 
 
-def test_a_pre_vote_is_granted_only_when_no_live_leader_is_heard():
+def test_a_pre_vote_is_granted_only_without_a_live_leader():
     harness = Harness()
     harness.follow(term=1)
     harness.sent()
@@ -223,7 +223,7 @@ def test_rounds_are_paced_only_under_load():
         assert harness.raft.probe.due_s(harness.now) == 0.0
         harness.step()
         (probe,) = harness.sent("n2", "probe")
-        assert harness.raft.probe.due_s(harness.now) is None, "the answer brings the next step"
+        assert harness.raft.probe.due_s(harness.now) is None, "the response triggers the next step"
         harness.receive("n2", "probe_ack", id=probe["id"], term=term)
         assert results == [[term]] * callers
     alone = request_confirmation(harness)

@@ -22,7 +22,7 @@ from tests.consensus.snapshots import encode_snapshot
 
 @pytest.mark.parametrize(("without", "ends"), [((), False), (("journal-floor",), True)])
 @pytest.mark.parametrize("cut", ["deleteEntriesTo", "deleteEntriesFrom"])
-def test_a_cut_past_the_end_leaves_a_working_node_only_with_the_patch(without, ends, cut):
+def test_truncating_past_the_end_is_harmless_only_with_the_patch(without, ends, cut):
     harness = Harness(*without)
     harness.follow(entries=[entry(2, 1), entry(3, 1)])
     getattr(harness.engine.log, cut)(0 if cut == "deleteEntriesFrom" else 99)
@@ -36,7 +36,7 @@ def test_a_cut_past_the_end_leaves_a_working_node_only_with_the_patch(without, e
         assert harness.raft.fatal is None
 
 
-def test_a_log_knows_its_size_whatever_is_cut():
+def test_the_log_size_is_correct_after_any_truncation():
     harness = Harness()
     log = harness.engine.log
     before = log.size_bytes
@@ -72,7 +72,7 @@ def with_poison(*without):
     return harness
 
 
-def test_an_entry_the_machine_raises_on_is_answered_with_a_value_and_the_next_is_applied():
+def test_an_entry_that_raises_gets_a_result_and_the_next_is_applied():
     harness = with_poison()
     assert harness.machine.values == ["before", "after"]
     failed = ApplyFailed(4, "ZeroDivisionError: poison")
@@ -155,7 +155,7 @@ def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(with
 
 
 def leader_with_lagging_follower(*without, entries):
-    """A leader, a follower that has all, and n3 that lacks so many entries."""
+    """A leader, an up-to-date follower, and n3 with missing entries."""
     harness = Harness(*without)
     harness.lead()
     harness.raft.link_closed("n3")
@@ -203,7 +203,7 @@ def test_a_paused_peer_that_disconnects_stays_disconnected():
 # once
 
 
-def test_a_proposal_that_was_queued_when_the_leadership_went_is_refused_not_forwarded():
+def test_a_proposal_queued_at_a_leader_change_is_refused_not_forwarded():
     harness = Harness()
     term = harness.lead()
     harness.propose()
@@ -284,7 +284,7 @@ def test_no_entry_changes_the_members_only_with_the_patch(without, members):
     assert harness.machine.values == []
 
 
-def test_no_peer_asks_a_leader_to_change_the_members():
+def test_member_change_requests_from_peers_are_ignored():
     harness = Harness()
     harness.lead()
     harness.receive("n2", "apply_command", command=b"\2" + b"\x93\xa3add\xa2n4\xa2n4")
@@ -325,7 +325,7 @@ class OlderSlicedMachine:
         raise UnknownEntry(f"format {len([*parts]) + 1}")
 
 
-def test_a_node_ends_at_an_entry_that_it_does_not_read_and_never_steps_over_it():
+def test_a_node_exits_at_an_unreadable_entry():
     harness = Harness(machine=OlderMachine())
     harness.follow(entries=[entry(2, 1, b"a"), entry(3, 1, b"new"), entry(4, 1, b"b")], commit=4)
     harness.step()
@@ -335,7 +335,7 @@ def test_a_node_ends_at_an_entry_that_it_does_not_read_and_never_steps_over_it()
     assert harness.engine.applied_index == 2
 
 
-def test_a_node_ends_at_a_snapshot_that_it_does_not_read():
+def test_a_node_exits_at_an_unreadable_snapshot():
     harness = Harness(machine=OlderSlicedMachine())
     store = harness.raft.snapshots
     encoded = encode_snapshot((entry(4, 1), entry(5, 1)), b"x")

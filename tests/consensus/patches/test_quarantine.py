@@ -47,7 +47,7 @@ def test_an_empty_node_gives_no_vote():
     assert harness.engine.term == 0
 
 
-def test_without_quarantine_an_empty_node_gives_a_vote_it_may_have_given_before():
+def test_without_quarantine_an_empty_node_can_vote_twice():
     harness = Harness("quarantine")
     assert len(request_vote(harness)) == 1
 
@@ -59,7 +59,7 @@ def test_an_empty_node_never_campaigns():
     assert harness.sent(kind="pre_vote") == []
 
 
-def test_nothing_is_acknowledged_before_every_member_has_answered_this_start():
+def test_nothing_is_acknowledged_until_every_member_has_replied():
     harness, nonce = empty_node()
     receive_rejoin_ack(harness, "n2", nonce)
     harness.follow(term=5, entries=[entry(2, 5)])
@@ -101,12 +101,12 @@ def test_the_answer_of_a_member_in_quarantine_does_not_count():
     assert harness.sent("n2", "next_node_idx") == []
 
 
-def test_the_highest_term_answered_is_adopted_and_a_leader_of_a_lower_one_is_refused():
+def test_the_highest_replied_term_is_adopted_and_lower_leaders_are_refused():
     harness, nonce = empty_node()
     receive_rejoin_ack(harness, "n2", nonce, term=5)
     receive_rejoin_ack(
         harness, "n3", nonce, term=6
-    )  # it stood in term 6, and may have this node's vote
+    )  # n3 was a candidate in term 6, and may have this node's vote
     assert harness.engine.term == 6
     harness.follow(term=5, leader="n2", entries=[entry(2, 5)])
     assert harness.engine.last_index == 1
@@ -186,13 +186,13 @@ def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_othe
     [(("n2",), ("n2", "n3")), (("n2", "n3"), ("n2",))],
     ids=["one is missing", "they do not know each other"],
 )
-def test_a_cluster_is_not_bootstrapped_when(peers, known):
+def test_bootstrap_is_blocked_by_an_unmet_condition(peers, known):
     harness, nonce = empty_node()
     receive_fresh_acks(harness, nonce, peers, known)
     assert harness.raft.is_quarantined
 
 
-def test_a_cluster_is_not_bootstrapped_when_a_member_remembers():
+def test_a_member_with_state_prevents_bootstrap():
     harness, nonce = empty_node()
     receive_fresh_acks(harness, nonce, peers=("n2",))
     receive_rejoin_ack(
@@ -242,7 +242,7 @@ def test_the_override_bootstraps_nothing_against_a_member_with_state():
     assert harness.raft.is_quarantined
 
 
-def test_a_waiting_node_says_what_it_waits_for_once_in_five_seconds(caplog):
+def test_a_waiting_node_logs_its_reason_every_five_seconds(caplog):
     harness = Harness(admitted=False)
     harness.raft.link_closed("n3")
     with caplog.at_level(logging.WARNING, "coordinator.consensus"):
@@ -271,7 +271,7 @@ def test_the_override_waits_while_a_running_member_refuses_the_link():
     assert harness.raft.is_quarantined
 
 
-def test_a_node_that_reaches_a_member_with_state_helps_no_bootstrap():
+def test_a_node_that_reaches_a_member_with_state_joins_no_bootstrap():
     harness, nonce = empty_node()
     receive_rejoin_ack(harness, "n3", nonce, term=4)
     harness.receive("n2", "rejoin", nonce="n2-start", views={})

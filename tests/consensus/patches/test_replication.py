@@ -33,7 +33,10 @@ def test_a_late_resend_drops_no_acknowledged_entry():
     harness.follow(entries=FOUR[:2])
     assert harness.engine.last_index == 5
     (ack,) = harness.sent("n2", "next_node_idx")
-    assert (ack["next_node_idx"], ack["success"]) == (4, True)  # what this message proved
+    assert (ack["next_node_idx"], ack["success"]) == (
+        4,
+        True,
+    )  # the highest index that this message confirms
 
 
 def test_without_prefix_match_a_late_resend_drops_acknowledged_entries():
@@ -49,7 +52,7 @@ def test_an_old_empty_append_drops_nothing_and_commits_no_further_than_it_proves
     assert harness.engine.commit_index == 3
 
 
-def test_a_real_conflict_still_cuts_the_log():
+def test_a_real_conflict_still_truncates_the_log():
     harness = acknowledged_follower()
     harness.follow(term=2, leader="n3", entries=[FOUR[0], entry(3, 2)])
     assert harness.log() == [(1, 0), (2, 1), (3, 2)]
@@ -126,7 +129,7 @@ def test_every_message_carries_the_term_of_its_sender():
 
 
 def mismatches(*without):
-    """The answers to two pipelined appends that both lie beyond the local log."""
+    """The responses to two pipelined appends that are both beyond the local log."""
     harness = acknowledged_follower(*without)
     harness.follow(prev=(5, 1), commit=3)  # 3 is committed here, 4 and 5 may still be cut
     harness.sent()
@@ -147,7 +150,7 @@ def test_without_reset_order_pipelined_mismatches_contradict_each_other():
 
 
 def uncommitted_tail(*without):
-    """n1 holds 2 to 5 of a former leader, none of it committed; n3 leads the next term."""
+    """n1 has the uncommitted entries 2 to 5 of a previous leader; n3 leads the next term."""
     harness = acknowledged_follower(*without)
     harness.step()
     assert harness.engine.commit_index == 1
@@ -223,7 +226,7 @@ def test_a_snapshot_the_machine_cannot_restore_is_never_acknowledged(caplog):
     assert acknowledgements(harness) == []
 
 
-def test_a_snapshot_of_what_is_held_keeps_the_entries_behind_it(caplog):
+def test_a_snapshot_of_existing_entries_keeps_later_ones(caplog):
     harness = acknowledged_follower()
     send_snapshot(harness, snapshot(4, 1), term=1)
     assert caplog.records == []  # no error is logged
@@ -243,7 +246,7 @@ def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
     assert harness.log() == [(3, 2), (4, 2)]
 
 
-def test_without_snapshot_cap_a_snapshot_of_what_is_held_drops_acknowledged_entries():
+def test_without_snapshot_cap_a_redundant_snapshot_drops_acknowledged_entries():
     harness = acknowledged_follower("snapshot-cap")
     send_snapshot(harness, snapshot(4, 1), term=1)
     assert harness.log()[-1] == (4, 1)
@@ -306,7 +309,7 @@ def grow(harness, count, *, rounds=4):
 
 
 @pytest.mark.parametrize(("without", "follows"), [((), True), (("snapshot-cap",), False)])
-def test_a_slow_receiver_can_go_on_from_the_snapshot_it_is_being_sent(without, follows):
+def test_a_slow_receiver_can_continue_from_its_snapshot(without, follows):
     harness = Harness(*without, compaction_min_entries=10)
     harness.lead()
     grow(harness, 15)
@@ -319,7 +322,7 @@ def test_a_slow_receiver_can_go_on_from_the_snapshot_it_is_being_sent(without, f
     assert (harness.engine.first_index == covered - 1) is follows
 
 
-def test_a_receiver_that_is_too_slow_does_not_make_the_log_grow_without_end():
+def test_a_slow_receiver_does_not_make_the_log_grow_unbounded():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
     grow(harness, 15)
@@ -330,7 +333,7 @@ def test_a_receiver_that_is_too_slow_does_not_make_the_log_grow_without_end():
         assert len(harness.engine.log) <= 4 * 10 + 2 * 15
 
 
-def test_the_snapshot_a_receiver_gets_is_one_snapshot_from_its_first_chunk_to_its_last():
+def test_all_chunks_sent_to_a_receiver_belong_to_one_snapshot():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
     grow(harness, 15)

@@ -60,7 +60,7 @@ def run_one_slice(harness):
 
 
 def leader(count):
-    """Leads, and has applied so many entries that a snapshot is due."""
+    """A leader that has applied enough entries for a snapshot to be due."""
     harness = Harness(machine=SlicedMachine(), compaction_min_entries=count + 2)
     harness.lead()
     commit(harness, *[f"value {number}" for number in range(count)])
@@ -81,7 +81,7 @@ def commit(harness, *values):
 # Creating
 
 
-def test_the_log_is_cut_only_when_the_last_slice_is_made():
+def test_the_log_is_truncated_only_after_the_last_slice():
     harness = leader(12)
     store = harness.raft.snapshots
     assert store.is_creating
@@ -103,7 +103,7 @@ def test_slices_wait_for_their_turn():
     assert harness.machine.made <= parts_before + 1
 
 
-def test_a_snapshot_holds_what_was_there_when_it_was_begun():
+def test_a_snapshot_holds_the_state_at_its_start():
     harness = leader(12)
     store = harness.raft.snapshots
     begun_at = harness.engine.applied_index
@@ -118,7 +118,7 @@ def test_a_snapshot_holds_what_was_there_when_it_was_begun():
     assert harness.machine.values[-1] == "later"
 
 
-def test_a_log_that_is_too_large_is_compacted_once_not_again_and_again():
+def test_an_oversized_log_is_compacted_only_once():
     harness = Harness(machine=SlicedMachine(), compaction_min_bytes=100)
     harness.lead()
     commit(harness, *["x" * 50] * 4)
@@ -236,7 +236,7 @@ def test_a_stale_leaders_append_installs_nothing():
     assert harness.machine.values == []
 
 
-def test_a_snapshot_that_cannot_be_read_to_its_end_is_gone_and_asked_for_again(caplog):
+def test_an_unreadable_snapshot_is_discarded_and_requested_again(caplog):
     harness = receiver(*VALUES[:3], "poison", *VALUES)
     while harness.raft.snapshots.is_reading:
         run_one_slice(harness)
@@ -249,7 +249,7 @@ def test_a_snapshot_that_cannot_be_read_to_its_end_is_gone_and_asked_for_again(c
     assert harness.machine.values == []
 
 
-def test_a_large_snapshot_of_what_is_held_already_is_not_even_read():
+def test_a_large_redundant_snapshot_is_not_read():
     harness = Harness(machine=SlicedMachine())
     entries = [entry(index, 2) for index in range(2, 9)]
     harness.follow(term=2, leader="n3", entries=entries)
@@ -294,7 +294,7 @@ def test_a_part_beyond_the_limit_is_neither_written_nor_read():
         SnapshotReader().feed((PART_BYTES_MAX + 1).to_bytes(4, "little"))
 
 
-def test_a_part_that_swells_beyond_the_limit_is_refused(monkeypatch):
+def test_a_part_that_decompresses_beyond_the_limit_is_rejected(monkeypatch):
     data = encoded("x" * 5000)
     reader = SnapshotReader()
     reader.feed(data)
@@ -303,7 +303,7 @@ def test_a_part_that_swells_beyond_the_limit_is_refused(monkeypatch):
         next(reader.parts())
 
 
-def test_what_follows_the_end_of_a_snapshot_is_refused():
+def test_trailing_data_after_a_snapshot_is_rejected():
     reader = SnapshotReader()
     with pytest.raises(Malformed):
         reader.feed(encoded("one") + b"more")

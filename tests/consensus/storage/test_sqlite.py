@@ -59,7 +59,7 @@ def entries(first, count, term=1, size=20):
 
 
 def copy_as_if_killed(folder, to):
-    """What a process that was killed at this moment leaves on disk."""
+    """Copy the files as a killed process would leave them."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(folder, to)
     return to
@@ -88,7 +88,7 @@ def open_error(folder, node="n1"):
 # Recovery.
 
 
-def test_a_new_folder_gives_nothing_and_then_what_was_committed(tmp_path):
+def test_a_new_journal_is_empty_and_then_returns_its_commits(tmp_path):
     folder = tmp_path / "not" / "there"
     with journal(folder) as (file, recovered):
         assert recovered == RecoveredState()
@@ -106,7 +106,7 @@ def test_a_new_folder_gives_nothing_and_then_what_was_committed(tmp_path):
         assert list(recovered.entries) == [*entries(2, 2), *entries(4, 1, term=3)]
 
 
-def test_what_was_committed_outlives_a_kill(tmp_path):
+def test_commits_survive_a_kill(tmp_path):
     left = journal_after_crash(tmp_path / "a")
     with journal(left) as (_, recovered):
         assert (recovered.term, recovered.vote) == (6, "v5")
@@ -178,9 +178,7 @@ def apply_script(journal_file, script):
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(script=operations)
-def test_any_order_of_changes_comes_back_from_the_file_as_from_the_simulators_disk(
-    fast_dir, script
-):
+def test_the_file_matches_the_simulated_disk_for_any_changes(fast_dir, script):
     folder = fast_dir / "journal"
     shutil.rmtree(folder, ignore_errors=True)
     sim = SimDisk("n1")
@@ -199,7 +197,7 @@ def test_any_order_of_changes_comes_back_from_the_file_as_from_the_simulators_di
         )
 
 
-def test_every_commit_is_synced_and_the_file_is_kept_from_others(tmp_path):
+def test_every_commit_is_synced_and_the_file_is_private(tmp_path):
     with journal(tmp_path) as (file, _):
         pragmas = [
             file._db.execute(f"pragma {name}").fetchone()[0]
@@ -222,7 +220,7 @@ def test_a_large_snapshot_leaves_no_large_write_ahead_file(tmp_path):
 # Crashes.
 
 
-def test_a_write_ahead_file_torn_anywhere_gives_whole_steps(fast_dir):
+def test_a_torn_wal_recovers_only_complete_steps(fast_dir):
     left = journal_after_crash(fast_dir / "a")
     wal = left / f"{FILE_NAME}-wal"
     content = wal.read_bytes()
@@ -239,7 +237,7 @@ def test_a_write_ahead_file_torn_anywhere_gives_whole_steps(fast_dir):
     assert seen == set(range(7))
 
 
-def test_a_damaged_last_step_is_a_torn_one_and_a_damaged_middle_is_refused(tmp_path):
+def test_a_damaged_last_step_is_dropped_and_a_damaged_middle_is_rejected(tmp_path):
     left = journal_after_crash(tmp_path / "a")
     wal = left / f"{FILE_NAME}-wal"
     content = bytearray(wal.read_bytes())
@@ -255,7 +253,7 @@ def test_a_damaged_last_step_is_a_torn_one_and_a_damaged_middle_is_refused(tmp_p
     assert "write-ahead file is damaged at frame 0" in open_error(left)
 
 
-def test_a_crash_while_the_file_is_made_leaves_none(tmp_path):
+def test_a_crash_during_creation_leaves_no_file(tmp_path):
     (tmp_path / "journal.new").write_bytes(b"half of it")
     with journal(tmp_path) as (_, recovered):
         assert recovered == RecoveredState()
@@ -371,7 +369,7 @@ def test_a_lost_main_file_is_noticed(tmp_path):
     assert "is missing, but its write-ahead file exists" in open_error(left)
 
 
-def test_a_folder_is_for_one_process(tmp_path):
+def test_only_one_process_can_open_a_folder(tmp_path):
     with journal(tmp_path):
         assert "in use by another process" in open_error(tmp_path)
         program = (
@@ -454,7 +452,7 @@ def small_filesystem(folder, kilobytes):
         subprocess.run(["/bin/umount", "-l", str(folder)], check=True, timeout=10)
 
 
-def test_a_small_filesystem_fills_up_and_nothing_that_was_taken_is_lost(tmp_path):
+def test_a_full_filesystem_loses_no_accepted_commit(tmp_path):
     with small_filesystem(tmp_path / "small", 600) as folder:
         file, _ = opened(folder)
         written = 0
@@ -491,7 +489,7 @@ def test_freed_pages_are_reused(fast_dir):
                 file.commit(Batch(entries=entries(at, 100, size=100)))
             file.commit(Batch(delete_before=first + 1990))
         wal = (fast_dir / f"{FILE_NAME}-wal").stat().st_size
-    # Five megabytes went through it, a quarter of one at a time.
+    # Five megabytes were written, a quarter of a megabyte at a time.
     assert (fast_dir / FILE_NAME).stat().st_size < 1_000_000
     assert wal < 6_000_000
 

@@ -37,7 +37,7 @@ def address_book(noted=None):
     return Addresses("n1", TABLE, noted)
 
 
-def test_an_address_is_the_configured_one_until_a_newer_revision_says_otherwise():
+def test_the_configured_address_applies_until_a_newer_revision():
     addresses = address_book()
     assert addresses.lookup("n2") == "b:2"
     assert addresses.learn({"n2": (7, "d:4")}) == ["n2"]
@@ -49,7 +49,7 @@ def test_an_address_is_the_configured_one_until_a_newer_revision_says_otherwise(
     assert addresses.lookup("n2") == "b:2"
 
 
-def test_a_move_to_where_a_member_is_configured_is_kept_and_moves_nothing():
+def test_a_move_to_the_configured_address_is_recorded_without_effect():
     addresses = address_book()
     assert addresses.learn({"n2": (7, "b:2")}) == []
     assert addresses.moved == {"n2": (7, "b:2")}
@@ -115,7 +115,7 @@ def test_received_moves_are_validated(message):
         decode_moved(message)
 
 
-def test_a_hello_that_tells_of_every_move_fits_the_handshake():
+def test_a_hello_with_every_move_fits_the_handshake():
     moved = {f"{number:063}": (1 << 61, "h" * 261) for number in range(MOVED_MAX)}
     hello = Hello("n" * 63, "m" * 63, "c" * 36, "u" * 512, "a" * 261, moved, (1, 2))
     encoded = encode_hello(hello)
@@ -160,7 +160,7 @@ def test_a_member_reads_the_format_in_force_or_is_refused_with_advice():
 
 
 class MovableCluster(Cluster):
-    """A cluster whose nodes each have a table of their own."""
+    """A cluster in which each node has its own peer table."""
 
     def __init__(self, size=3, **settings):
         super().__init__(size, **settings)
@@ -201,7 +201,7 @@ async def make_leader(nodes, name):
 
 @contextlib.asynccontextmanager
 async def load(node):
-    """Writes without end, and counts what was acknowledged; the first failure fails the test."""
+    """Write continuously and count acknowledgements. The first failure fails the test."""
     count = [0]
 
     async def write():
@@ -229,7 +229,7 @@ async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed
             await until(lambda: written[0] > 50)
             await nodes.kill(replaced)
             address = nodes.move(replaced)
-            for node in nodes.nodes.values():  # as the replicated state machine tells them
+            for node in nodes.nodes.values():  # as the replicated state machine would
                 node.set_address(replaced, address, 7)
             await nodes.boot(replaced)
             await until(lambda: nodes.nodes[replaced].status().role == "follower")
@@ -257,7 +257,7 @@ async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_addr
         await until(lambda: created.nodes["n1"].status().role == "follower")
         await created.nodes["n2"].propose(b"after")
         await until(lambda: created.machines["n1"].values == ["before", "after"])
-        # The others come back from their journals, and know where it is, whatever their tables say.
+        # The others restart from their journals, whose address overrides their peer tables.
         for name in ("n2", "n3"):
             await created.kill(name)
             await created.boot(name, storage_dir=str(tmp_path / name))
@@ -269,7 +269,7 @@ async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_addr
 
 
 async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
-    """n1 moved; n3, which dials it, comes back empty with a table that does not know."""
+    """n1 has moved. n3, which dials it, restarts empty with an outdated peer table."""
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
         await nodes.kill("n1")
@@ -285,7 +285,7 @@ async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
         assert {peer.name for peer in returned.status().peers if peer.connected} == {"n1", "n2"}
 
 
-async def test_a_node_that_was_linked_before_the_move_is_told_of_it():
+async def test_an_already_linked_node_is_notified_of_a_move():
     async with movable_cluster() as nodes:
         await nodes.kill("n1")
         address = nodes.move("n1")
@@ -295,7 +295,7 @@ async def test_a_node_that_was_linked_before_the_move_is_told_of_it():
         await until(lambda: "n1" in nodes.nodes["n3"]._links.up)
 
 
-async def test_the_former_process_of_a_moved_member_is_no_peer_any_more(caplog):
+async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
     caplog.set_level(logging.WARNING)
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
@@ -310,7 +310,7 @@ async def test_the_former_process_of_a_moved_member_is_no_peer_any_more(caplog):
         await nodes.nodes["n2"].propose(b"x")
         del nodes.nodes["n3"]
         try:
-            await nodes.boot("n3")  # while the former still runs
+            await nodes.boot("n3")  # while the old process still runs
             await until(lambda: nodes.nodes["n3"].status().role == "follower")
             assert not old_node.status().has_quorum
         finally:
@@ -339,7 +339,7 @@ async def test_an_unregistered_address_is_rejected_with_advice():
         writer.close()
 
 
-async def test_a_hello_may_bring_the_news_of_its_own_move():
+async def test_a_hello_can_announce_its_own_move():
     async with lone_member() as nodes:
         reader, writer = await connect(nodes)
         moved = {"n2": (3, "127.0.0.1:9")}
@@ -353,7 +353,7 @@ async def test_a_hello_may_bring_the_news_of_its_own_move():
         writer.close()
 
 
-async def test_a_journal_keeps_where_members_were_moved_to(tmp_path):
+async def test_the_journal_stores_member_moves(tmp_path):
     created = Cluster(3, storage_dir=str(tmp_path / "n1"))
     await created.boot("n1")
     created.nodes["n1"].set_address("n3", "127.0.0.1:9", 7)

@@ -89,7 +89,7 @@ class Poison:
     ],
     ids=["http", "bytes", "frame", "ping", "vote", "stock hello", "pickle", "stock admin"],
 )
-async def test_an_unknown_client_gets_no_byte_and_its_connection_ends(greeting):
+async def test_an_unknown_client_is_disconnected_without_a_response(greeting):
     async with lone_member() as nodes:
         reader, writer = await connect(nodes)
         writer.write(greeting)
@@ -98,7 +98,7 @@ async def test_an_unknown_client_gets_no_byte_and_its_connection_ends(greeting):
         assert nodes.nodes["n1"].status().term == 0
 
 
-async def test_a_stock_node_of_the_library_gets_nowhere():
+async def test_a_stock_pysyncobj_node_cannot_connect():
     async with lone_member() as nodes:
         own = f"127.0.0.1:{free_ports(1)[0]}"
         settings = {"autoTick": False, "connectionRetryTime": 0.0}
@@ -123,7 +123,7 @@ async def test_an_unknown_client_that_sends_nothing_is_closed_in_time():
         writer.close()
 
 
-async def test_the_oldest_of_too_many_unknown_clients_gives_way_and_members_still_get_in():
+async def test_the_oldest_unknown_client_is_evicted_so_members_can_connect():
     async with lone_member() as nodes:
         outsiders = [await connect(nodes) for _ in range(9)]
         assert await read_until_closed(outsiders[0][0], 1.0) == b""
@@ -268,7 +268,7 @@ async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
         assert isinstance(await reply_to_hello(nodes, cluster_id="other"), Hello)
 
 
-async def test_a_link_of_another_cluster_ends_when_the_own_is_learned():
+async def test_a_link_to_another_cluster_closes_once_the_own_id_is_known():
     async with lone_member() as nodes:
         reader, writer = await as_member(nodes, cluster_id="other")
         await read_frame(reader)
@@ -286,20 +286,20 @@ async def test_a_link_of_another_cluster_ends_when_the_own_is_learned():
     ],
     ids=["meant for another", "unknown", "itself"],
 )
-def test_a_hello_is_refused_when(hello, reason):
+def test_an_invalid_hello_is_rejected(hello, reason):
     rejection = check_hello(hello, own_name="n1", members=MEMBERS, cluster_id=None)
     assert rejection is not None
     assert rejection.reason.startswith(reason)
 
 
 @pytest.mark.parametrize("field", ["name", "to", "api_url", "address"])
-def test_a_hello_brings_no_line_ends_into_headers_and_logs(field):
+def test_a_hello_cannot_inject_newlines_into_headers_or_logs(field):
     fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), field: "http://n2\r\nX-Evil: 1"}
     with pytest.raises(Malformed):
         decode_hello(pack(fields))
 
 
-def test_a_hello_of_another_format_is_refused_and_says_both():
+def test_a_hello_of_another_format_is_rejected_with_both_versions():
     fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), "format": 99}
     reply = decode_hello(pack(fields))
     assert reply == Rejection("format 99 is not supported; expected 1")
@@ -337,7 +337,7 @@ async def test_insecure_allows_a_port_off_loopback():
         ("localhost.evil.org", False),
     ],
 )
-def test_loopback_is_what_only_this_machine_reaches(host, expected):
+def test_only_local_addresses_count_as_loopback(host, expected):
     assert is_loopback(host) is expected
 
 
@@ -349,7 +349,7 @@ def test_addresses_have_a_host_and_a_port():
             split_address_lenient(wrong)
 
 
-async def test_links_come_back_after_the_listener_was_away():
+async def test_links_reconnect_after_the_listener_restarts():
     async with cluster() as c:
         await c.elected()
         await c.kill("n1")
@@ -375,7 +375,7 @@ class FakeTransport:
 
 
 def idle_link(links):
-    """A link that is up, what it reads from, and what it delivered."""
+    """Return an open link, its transport and the messages that it delivered."""
     link, delivered = Link(links, None), []
     link.transport, link.is_up = FakeTransport(), True
     links.deliver = lambda _link, message: delivered.append(message)
@@ -386,7 +386,7 @@ PING = framed(pack({"type": "ping"}))
 SMALL_PER_TURN = READ_BUDGET_BYTES // (FRAME_COST_BYTES + len(PING) - 4) + 1
 
 
-async def test_a_link_that_brings_many_messages_lets_others_have_their_turn_and_loses_none():
+async def test_a_busy_link_yields_to_others_and_loses_no_messages():
     async with lone_member() as nodes:
         link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
         link.data_received(PING * (2 * SMALL_PER_TURN + 1))

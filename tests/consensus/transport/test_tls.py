@@ -87,7 +87,7 @@ async def connect_with(nodes, context):
 
 @pytest.fixture
 def decoded(monkeypatch):
-    """Every frame that anybody tried to decode."""
+    """Record every frame that is passed to a decoder."""
     frames = []
 
     def noted(decode):
@@ -188,7 +188,7 @@ async def test_nothing_is_decoded_from_a_peer_without_a_members_certificate(
         assert not any(peer.connected for peer in nodes.nodes["n1"].status().peers)
 
 
-async def test_a_member_cannot_speak_in_the_name_of_another(certs):
+async def test_a_member_cannot_impersonate_another(certs):
     async with lone_member(certs) as nodes:
         reader, writer = await connect_with(nodes, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
@@ -206,7 +206,7 @@ async def test_tls_below_1_3_is_refused(certs):
 
 
 async def test_a_dialler_sends_no_hello_to_the_wrong_member(certs, caplog):
-    """n2 dials n1, and n3's certificate answers there."""
+    """n2 dials n1, but gets n3's certificate."""
     nodes = TlsCluster(certs)
     impostor = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     impostor.load_cert_chain(certs / "n3.pem", certs / "n3.key")
@@ -306,7 +306,7 @@ def serial_of(folder, node):
 
 
 async def presented_serial(nodes):
-    """The serial number of the certificate that n1 shows to whoever connects now."""
+    """The serial number of the certificate that n1 presents on new connections."""
     context = client_context(nodes.folder, "n2")
     context.load_verify_locations(nodes.folder / "ca.pem")
     context.verify_mode = ssl.CERT_REQUIRED
@@ -334,7 +334,7 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(ce
         writer.close()
 
 
-async def test_a_half_renewed_certificate_leaves_the_former_in_use_until_it_is_whole(certs, caplog):
+async def test_a_half_renewed_certificate_is_not_used_until_complete(certs, caplog):
     new = make_certs(copy_of(certs, certs.parent / "new"), "n1")
     async with lone_member(certs) as nodes:
         old_serial = serial_of(certs, "n1")
@@ -416,7 +416,7 @@ def unusable_certificates(certs, what):
         ("password", r"private key has a password"),
     ],
 )
-async def test_a_node_does_not_start_with(certs, foreign, what, expected):
+async def test_unusable_certificates_prevent_startup(certs, foreign, what, expected):
     shutil.copy(foreign / "ca.pem", certs.parent / "foreign.pem")
     config = ConsensusConfig(
         name="n1",
@@ -452,7 +452,7 @@ def test_an_expiring_certificate_is_logged_daily(certs, caplog):
     assert caplog.text.count("certificate_ends") == 2
 
 
-def test_a_session_without_the_peers_certificate_ends_with_an_alert_only_after_it_spoke(certs):
+def test_a_session_without_a_peer_certificate_ends_with_an_alert_after_its_first_bytes(certs):
     certificates = Certificates(files_of(certs, "n1"), "n1")
     with pytest.raises(Untrusted) as strange:
         certificates.session(is_server=True).receive(b"x" * 100)
@@ -477,7 +477,7 @@ def acceptor_of(shared_certs):
 
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
 @given(data=st.data())
-def test_any_bytes_of_an_unknown_client_are_half_a_handshake_or_untrusted(acceptor_of, data):
+def test_arbitrary_bytes_give_an_incomplete_or_untrusted_handshake(acceptor_of, data):
     """Random bytes and corrupted ClientHello messages."""
     flight = acceptor_of.session(is_server=False).begin()
     rng = random.Random(data.draw(st.integers(0, 2**32)))

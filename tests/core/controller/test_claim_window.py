@@ -71,7 +71,7 @@ def is_recovered(world: World) -> bool:
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
-def test_a_fleet_that_never_lost_its_lease_goes_on_without_a_stop(kind: NamespaceKind) -> None:
+def test_a_fleet_with_valid_leases_continues_without_a_stop(kind: NamespaceKind) -> None:
     world = running_world(kind=kind)
     before, epochs = (
         world.owners,
@@ -87,7 +87,7 @@ def test_a_fleet_that_never_lost_its_lease_goes_on_without_a_stop(kind: Namespac
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
-def test_a_fleet_that_lost_its_lease_gets_back_what_it_held(kind: NamespaceKind) -> None:
+def test_a_fleet_with_expired_leases_gets_its_shards_back(kind: NamespaceKind) -> None:
     world = running_world(kind=kind)
     before = world.owners
     world.lose_cluster(back_after_s=3 * LEASE_S)
@@ -162,7 +162,7 @@ def test_a_leader_stall_extends_the_window() -> None:
     assert world.namespace.info.window is None
 
 
-def test_outcomes_that_stay_unknown_do_not_cost_a_shard() -> None:
+def test_unknown_outcomes_lose_no_shard() -> None:
     world = running_world()
     before = world.owners
     world.loss_rng = random.Random(1)
@@ -191,7 +191,7 @@ def test_the_claim_window_and_initial_hold_overlap() -> None:
     assert world.max_steps_per_tick < 6
 
 
-# What a heartbeat is worth in a window.
+# Heartbeats during the window.
 
 
 def build_heartbeat(executor: str = "e1", **changes: object) -> Heartbeat:
@@ -228,7 +228,7 @@ def uncommitted_keys(state: ClusterState, soft: SoftState, heartbeat: Heartbeat)
 
 
 def adopt(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> c.Applied:
-    """As the leader does before it answers."""
+    """Commit the claims, as the leader does before it responds."""
     claims = tuple(soft.claims.uncommitted(namespace_of(state), heartbeat))
     command = replace(claim(heartbeat.executor, incarnation=heartbeat.incarnation), claims=claims)
     outcome = applied(state, command)
@@ -259,7 +259,7 @@ def test_an_unknown_incarnation_joins_only_with_a_claim() -> None:
     assert late.cause == "expired"
 
 
-def test_a_longer_lease_from_before_is_committed_before_the_heartbeat_is_answered() -> None:
+def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     waits_s = window_s(state)
@@ -286,14 +286,14 @@ def window_s(state: ClusterState) -> float:
     return window.lease_s
 
 
-def test_what_a_join_claims_is_the_highest_epoch_it_brings() -> None:
+def test_a_join_claims_the_highest_reported_epoch() -> None:
     assert highest_claim(build_heartbeat(joining=True, shards=shard_reports(s0=7))) is None
     assert highest_claim(build_heartbeat(shards=None)) == 0
     assert highest_claim(build_heartbeat(shards=shard_reports(s0=7, s1=9), last_held={"2": 8})) == 9
     assert highest_claim(build_heartbeat(shards={}, last_held={"2": 8})) == 8
 
 
-def test_a_heartbeat_is_not_acknowledged_before_what_it_holds_is_adopted() -> None:
+def test_a_heartbeat_is_acknowledged_only_after_its_claims_are_adopted() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     heartbeat = build_heartbeat(shards=shard_reports(s0=7, s1=8))
@@ -365,7 +365,7 @@ def test_an_impossible_epoch_is_refused() -> None:
     )
 
 
-def test_a_successor_that_waits_claims_nothing_and_is_answered() -> None:
+def test_a_waiting_successor_claims_nothing_and_gets_a_response() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
@@ -378,7 +378,7 @@ def test_a_successor_that_waits_claims_nothing_and_is_answered() -> None:
     )
 
 
-# What was last held.
+# Last held shards.
 
 
 def last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int) -> None:
@@ -386,7 +386,7 @@ def last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, last_held=keys))
 
 
-def test_the_highest_epoch_of_what_was_last_held_counts() -> None:
+def test_the_highest_last_held_epoch_counts() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     last_held(state, soft, "e1", s0=7, s1=9)
@@ -487,7 +487,7 @@ def test_an_invalid_key_has_a_specific_error() -> None:
     assert key_error("é") == ""
 
 
-def test_the_epoch_of_a_claim_is_adopted_for_who_is_on_record_only() -> None:
+def test_a_claimed_epoch_is_adopted_only_for_the_recorded_owner() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     assert uncommitted_keys(state, soft, build_heartbeat("e9", shards=shard_reports(s0=7))) == []

@@ -63,7 +63,7 @@ def test_the_next_wake_is_the_next_deadline_of_a_handoff() -> None:
     assert (soft.handoffs.open, soft.handoffs.overdue) == ({}, {})
 
 
-def test_placements_are_cut_to_what_one_command_may_carry() -> None:
+def test_placements_are_truncated_to_the_command_size_limit() -> None:
     many = [Placement("k" * 256, "e" * 128)] * 1000
     chunk = first_chunk(many)
     assert 0 < len(chunk) < len(many)
@@ -71,7 +71,7 @@ def test_placements_are_cut_to_what_one_command_may_carry() -> None:
     assert first_chunk(many[:3]) == many[:3]
 
 
-def test_vacant_shards_beyond_one_command_follow_in_further_ones() -> None:
+def test_excess_unassigned_shards_follow_in_further_commands() -> None:
     state = empty(policy=Policy(initial_hold_s=0))
     applied(state, join("e1"))
     keys = tuple("k" * 250 + str(number) for number in range(PLANNED_MAX))

@@ -19,7 +19,7 @@ OFF = quick_policy(mode=BalancerMode.OFF)
 
 
 def fleet(executors: int, shards: int, *, policy: Policy | None = None, **loads: float) -> World:
-    """A fleet at rest, every executor of version v1; loads are 1 except where they are given."""
+    """A settled fleet at version v1. Loads default to 1."""
     heavy = {key.removeprefix("k"): load for key, load in loads.items()}
     world = World(
         executors, shards, policy=policy or quick_policy(), load=lambda key: heavy.get(key, 1.0)
@@ -63,7 +63,7 @@ def is_balanced(world: World, within: int = 1) -> bool:
 # Rolling deploys.
 
 
-def test_a_rolling_deploy_of_executors_that_will_be_back_moves_nothing() -> None:
+def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
     world = fleet(8, 40)
     before, since = world.owners, world.now
     epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
@@ -95,7 +95,7 @@ def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
     assert len(gone) == 20
 
 
-def test_all_executors_that_restart_at_once_and_will_be_back_keep_every_shard() -> None:
+def test_simultaneous_announced_restarts_keep_every_shard() -> None:
     world = fleet(5, 20)
     before = world.owners
     for member in world.members.values():
@@ -113,7 +113,7 @@ def test_all_executors_that_restart_at_once_and_will_be_back_keep_every_shard() 
 
 @pytest.mark.parametrize("together", [1, 2])
 @pytest.mark.parametrize("gap_s", [2, 12])
-def test_in_a_rolling_deploy_with_handoff_a_shard_moves_only_off_who_restarts_and_to_the_new(
+def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executors(
     together: int, gap_s: float
 ) -> None:
     world = fleet(8, 40)
@@ -140,7 +140,7 @@ def test_in_a_rolling_deploy_with_handoff_a_shard_moves_only_off_who_restarts_an
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_leaders_that_are_lost_at_any_moment_of_a_deploy_change_nothing_of_that(seed: int) -> None:
+def test_leader_changes_during_a_deploy_add_no_moves(seed: int) -> None:
     rng = random.Random(seed)
     world = fleet(6, 24, policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0))))
     new: set[str] = set()
@@ -168,7 +168,7 @@ def test_leaders_that_are_lost_at_any_moment_of_a_deploy_change_nothing_of_that(
 
 
 def run_with_elections(world: World, rng: random.Random) -> None:
-    """Some seconds in which a leader may be lost and another one come."""
+    """Run for a few seconds, possibly with a leader change."""
     world.run(rng.choice((0.1, 0.5, 2.0)))
     if rng.random() < 0.5:
         world.lose_leader()
@@ -177,7 +177,7 @@ def run_with_elections(world: World, rng: random.Random) -> None:
         world.run(rng.choice((0.1, 0.5, 2.0)))
 
 
-def test_a_deploy_that_is_rolled_back_goes_to_the_former_version_again() -> None:
+def test_a_rollback_moves_shards_to_the_previous_version() -> None:
     world = fleet(6, 30)
     for name in ("e1", "e2"):
         restart(world, name, "v2", back_within_s=0, down_s=2)
@@ -190,7 +190,7 @@ def test_a_deploy_that_is_rolled_back_goes_to_the_former_version_again() -> None
     assert is_balanced(world)
 
 
-def test_one_executor_of_a_new_version_does_not_get_all_that_was_lost() -> None:
+def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
     world = fleet(10, 100, policy=OFF)
     restart(world, "e1", "v2", back_within_s=20, down_s=2)
     world.run(2)
@@ -204,7 +204,7 @@ def test_one_executor_of_a_new_version_does_not_get_all_that_was_lost() -> None:
     assert max(counts.values()) - min(counts.values()) <= 1
 
 
-def test_nothing_is_moved_for_balance_while_versions_differ_up_to_the_hold() -> None:
+def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
     world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
@@ -223,7 +223,7 @@ def test_nothing_is_moved_for_balance_while_versions_differ_up_to_the_hold() -> 
     assert {target for *_, target in moves(world, since)} == {"e2", "e3", "e4", "e5"}
 
 
-def test_versions_that_come_and_go_do_not_hold_the_balance_for_ever() -> None:
+def test_changing_versions_do_not_pause_balancing_forever() -> None:
     world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
@@ -233,7 +233,7 @@ def test_versions_that_come_and_go_do_not_hold_the_balance_for_ever() -> None:
     assert moves(world, since) != []
 
 
-def test_an_executor_that_is_away_counts_as_the_version_that_it_had() -> None:
+def test_a_restarting_executor_counts_as_its_previous_version() -> None:
     world = fleet(2, 12)
     restart(world, "e1", "v2", back_within_s=20, down_s=2)
     world.add("e3").version = "v2"
@@ -245,12 +245,10 @@ def test_an_executor_that_is_away_counts_as_the_version_that_it_had() -> None:
     assert world.sent(c.StartHandoffs, since) == []
 
 
-# Who does not come back, or not in good order.
+# Executors that return late or never.
 
 
-def test_an_executor_that_is_not_back_in_time_is_followed_by_others_and_its_shards_move_once() -> (
-    None
-):
+def test_shards_of_an_executor_that_returns_late_move_once() -> None:
     world = fleet(3, 12)
     since = world.now
     world.members["e1"].announce_leaving(6)
@@ -265,7 +263,7 @@ def test_an_executor_that_is_not_back_in_time_is_followed_by_others_and_its_shar
     assert is_balanced(world)
 
 
-def test_no_executor_is_relieved_of_what_it_means_to_keep() -> None:
+def test_shards_kept_for_a_restart_are_not_moved() -> None:
     world = fleet(3, 12)
     for key in world.owners:
         world.apply_command(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
@@ -278,7 +276,7 @@ def test_no_executor_is_relieved_of_what_it_means_to_keep() -> None:
     assert world.sent(c.StartHandoffs, since) == []
 
 
-def test_a_promise_is_cut_to_what_the_namespace_allows() -> None:
+def test_the_announced_return_time_is_capped_by_the_policy() -> None:
     world = fleet(3, 12, policy=replace(quick_policy(), return_window_s=5))
     world.members["e1"].announce_leaving(600)
     world.run(1)
@@ -288,7 +286,7 @@ def test_a_promise_is_cut_to_what_the_namespace_allows() -> None:
 
 
 @pytest.mark.parametrize(("back_within_s", "owned_after_s"), [(20.0, 20.0), (6.0, BOUND_S)])
-def test_an_executor_that_dies_on_its_way_out_is_waited_for_from_its_last_heartbeat(
+def test_a_reservation_after_a_crash_while_leaving_counts_from_the_last_heartbeat(
     back_within_s: float, owned_after_s: float
 ) -> None:
     world = fleet(3, 12)
@@ -302,7 +300,7 @@ def test_an_executor_that_dies_on_its_way_out_is_waited_for_from_its_last_heartb
     assert took_s == pytest.approx(owned_after_s, abs=5 * TICK_S)
 
 
-def test_an_executor_that_died_on_its_way_out_and_is_back_in_time_has_its_shards_again() -> None:
+def test_an_executor_that_crashed_while_leaving_and_returns_in_time_keeps_its_shards() -> None:
     world = fleet(3, 12)
     before = world.owners
     member = world.members["e1"]
@@ -316,7 +314,7 @@ def test_an_executor_that_died_on_its_way_out_and_is_back_in_time_has_its_shards
     assert world.owners == before
 
 
-def test_a_new_leader_waits_the_whole_window_again_and_never_less() -> None:
+def test_a_new_leader_restarts_the_reservation_window() -> None:
     world = fleet(3, 12)
     world.members["e1"].announce_leaving(8)
     world.run(1)
@@ -327,7 +325,7 @@ def test_a_new_leader_waits_the_whole_window_again_and_never_less() -> None:
     assert took_s == pytest.approx(8, abs=3 * TICK_S)
 
 
-def test_a_stalled_leader_counts_that_time_against_no_executor() -> None:
+def test_a_leader_stall_extends_reservations() -> None:
     world = fleet(3, 12)
     world.members["e1"].announce_leaving(8)
     world.run(1)
@@ -340,7 +338,7 @@ def test_a_stalled_leader_counts_that_time_against_no_executor() -> None:
 
 
 @pytest.mark.parametrize("action", [drain("e1"), evict("e1")], ids=["drain", "evict"])
-def test_an_action_meanwhile_places_the_shards_at_once(action: c.Command) -> None:
+def test_an_operator_action_places_reserved_shards_at_once(action: c.Command) -> None:
     world = fleet(3, 12)
     world.members["e1"].announce_leaving(20)
     world.run(1)
@@ -351,7 +349,7 @@ def test_an_action_meanwhile_places_the_shards_at_once(action: c.Command) -> Non
     assert isinstance(world.state.apply(end_reservation("e1")), c.Refused)
 
 
-def test_a_drain_moves_away_what_a_leaving_executor_meant_to_keep() -> None:
+def test_a_drain_moves_shards_kept_for_a_restart() -> None:
     world = fleet(3, 12)
     world.members["e1"].announce_leaving(20)
     world.run(5)
@@ -361,12 +359,10 @@ def test_a_drain_moves_away_what_a_leaving_executor_meant_to_keep() -> None:
     world.run_until(lambda w: w.status("e1") == "drained", 5)
 
 
-# What others reported.
+# Regression cases.
 
 
-def test_after_a_restart_of_one_and_then_the_other_the_load_is_level_again_within_a_minute() -> (
-    None
-):
+def test_load_is_balanced_within_a_minute_after_two_restarts() -> None:
     world = fleet(2, 12)
     restart(world, "e1", "v1", back_within_s=0, down_s=3)
     assert world.counts == {"e1": 0, "e2": 12}
@@ -377,7 +373,7 @@ def test_after_a_restart_of_one_and_then_the_other_the_load_is_level_again_withi
     assert world.counts == {"e1": 6, "e2": 6}
 
 
-def test_a_returning_executor_is_not_taken_for_an_empty_one() -> None:
+def test_a_returning_executor_is_not_treated_as_empty() -> None:
     world = fleet(3, 30)
     before, since = world.owners, world.now
     restart(world, "e2", "v1", back_within_s=20, down_s=8)
@@ -398,7 +394,7 @@ def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
     assert "e4" not in {source for *_, source, _ in changes}
 
 
-def test_no_shard_is_without_an_owner_while_it_is_handed_over_and_none_without_a_target() -> None:
+def test_every_shard_has_an_owner_and_a_target_during_its_handoff() -> None:
     world = fleet(3, 12)
     since = world.now
     world.members["e1"].announce_leaving()
@@ -418,7 +414,7 @@ def test_no_shard_is_without_an_owner_while_it_is_handed_over_and_none_without_a
 
 
 def projected_load(world: World, name: str) -> float:
-    """Its load and what is on its way to it."""
+    """The executor's load, including incoming handoffs."""
     keys = {*world.namespace.owned(name), *world.namespace.incoming(name)}
     return sum(world.load(key) or 0.0 for key in keys)
 
@@ -437,7 +433,7 @@ def run_within_load_limit(
         assert projected_load(world, name) <= allowed(window) + 1e-6, f"in window {window}"
 
 
-def test_a_late_joiner_is_filled_by_a_quarter_of_its_share_in_each_window_and_then_has_it() -> None:
+def test_a_late_joiner_gains_a_quarter_of_its_share_per_window() -> None:
     world = fleet(3, 60, policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60))
     world.add("e4").version = "v1"
     run_within_load_limit(world, "e4", 4 * WINDOW_S, lambda window: min(1.0, window / 4) * 15)
@@ -446,7 +442,7 @@ def test_a_late_joiner_is_filled_by_a_quarter_of_its_share_in_each_window_and_th
     assert is_balanced(world)
 
 
-def test_of_few_heavy_shards_a_newcomer_gets_one_in_each_window() -> None:
+def test_a_newcomer_gets_one_heavy_shard_per_window() -> None:
     world = fleet(2, 6, policy=quick_policy(move_budget_ratio=1.0))
     world.add("e3").version = "v1"
     world.run(WINDOW_S - TICK_S)
@@ -466,7 +462,7 @@ def test_idle_shards_ramp_up_too() -> None:
         world.tick()
 
 
-def test_what_is_lost_meanwhile_goes_to_a_newcomer_once_the_others_are_full() -> None:
+def test_lost_shards_go_to_a_newcomer_once_the_others_are_full() -> None:
     world = fleet(4, 40, policy=OFF)
     world.members["e1"].is_alive = False
     world.run(BOUND_S - 3)
@@ -476,7 +472,7 @@ def test_what_is_lost_meanwhile_goes_to_a_newcomer_once_the_others_are_full() ->
     assert world.counts == {"e2": 12, "e3": 12, "e4": 12, "e5": 4}
 
 
-def test_when_no_executor_else_is_left_a_newcomer_gets_all() -> None:
+def test_a_newcomer_gets_all_shards_if_no_other_executor_is_left() -> None:
     world = fleet(1, 12, policy=OFF)
     world.members["e1"].is_alive = False
     world.run(BOUND_S - 3)
@@ -485,9 +481,7 @@ def test_when_no_executor_else_is_left_a_newcomer_gets_all() -> None:
     assert world.counts == {"e2": 12}
 
 
-def test_newcomers_take_more_than_their_ramp_before_anyone_holds_more_than_twice_its_share() -> (
-    None
-):
+def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> None:
     world = fleet(4, 60, policy=OFF)
     for name in ("e2", "e3"):
         world.members[name].is_alive = False
@@ -501,7 +495,7 @@ def test_newcomers_take_more_than_their_ramp_before_anyone_holds_more_than_twice
     assert counts["e4"] <= 2 * 60 / 7 + 1
 
 
-def test_heavy_shards_are_placed_first_whatever_everyone_may_hold() -> None:
+def test_heavy_shards_are_placed_first_despite_ramps() -> None:
     world = fleet(5, 30, policy=OFF, k0=80.0, k5=80.0)
     assert (world.owners["0"], world.owners["5"]) == ("e1", "e1")
     world.add("e6").version = "v1"
@@ -511,11 +505,11 @@ def test_heavy_shards_are_placed_first_whatever_everyone_may_hold() -> None:
     world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     settled(world, 3)
     for heir in {world.owners["0"] or "", world.owners["5"] or ""}:
-        # The light ones lie elsewhere.
+        # The light shards are on other executors.
         assert world.counts[heir] == before[heir] + 1
 
 
-def test_a_new_leader_takes_who_holds_nothing_for_a_newcomer() -> None:
+def test_a_new_leader_treats_empty_executors_as_newcomers() -> None:
     world = fleet(4, 40, policy=OFF)
     world.add("e5").version = "v1"
     world.run(1)
@@ -528,7 +522,7 @@ def test_a_new_leader_takes_who_holds_nothing_for_a_newcomer() -> None:
     assert 0 < world.counts["e5"] <= 0.25 * 3 * 10
 
 
-def test_executors_that_are_there_at_the_first_placement_are_no_newcomers() -> None:
+def test_executors_present_at_the_first_placement_have_no_ramp() -> None:
     world = World(2, 12, policy=OFF)
     settled(world)
     assert world.controller is not None
@@ -541,7 +535,7 @@ def test_executors_that_are_there_at_the_first_placement_are_no_newcomers() -> N
     ]
 
 
-def test_what_is_kept_for_a_restart_is_no_reason_to_fill_anyone_else_faster() -> None:
+def test_reserved_shards_do_not_speed_up_a_ramp() -> None:
     world = fleet(3, 30)
     restart(world, "e1", "v1", back_within_s=20, down_s=2)
     world.run_until(World.is_settled, 3)

@@ -1,4 +1,4 @@
-"""The first placement waits for the fleet, in whatever order the leader hears of its joins."""
+"""The first placement waits for the fleet, in whatever order its executors join."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.core.builders import applied, fleet, join, namespace_of
 
 
 @pytest.mark.parametrize("together", [1, 12])
-def test_the_first_to_join_an_old_namespace_wait_for_the_others(together: int) -> None:
+def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(together: int) -> None:
     state = fleet(0, 24)
     hold_s = namespace_of(state).info.policy.initial_hold_s
     controller = Controller(state, 0.0)

@@ -75,7 +75,7 @@ def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
     assert isinstance(command, c.FinishOverdue)
 
 
-def test_a_successor_that_fell_silent_is_not_closed_before_its_predecessor_is_over() -> None:
+def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> None:
     state = fleet(1, 1, policy=balancer(mode=BalancerMode.OFF))
     applied(state, join("e1", "e1-2"))
     controller = Controller(state, NOW)

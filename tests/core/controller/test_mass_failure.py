@@ -42,7 +42,7 @@ def heal(world: World, *executors: str) -> None:
 
 
 def proceed(world: World) -> c.Outcome:
-    """What the API does on the leader."""
+    """Proceed with the failover, as the API does on the leader."""
     assert world.controller is not None
     soft = world.controller.soft_state(world.namespace, world.now)
     command = proceed_command(
@@ -65,7 +65,7 @@ def is_holding(world: World) -> bool:
 # Holding.
 
 
-def test_of_half_a_fleet_that_falls_silent_nothing_is_taken_away() -> None:
+def test_half_a_fleet_going_silent_loses_no_shard() -> None:
     world = fleet()
     owners, started_at = world.owners, world.now
     cut_off(world, *names(1, 6))
@@ -80,7 +80,7 @@ def test_of_half_a_fleet_that_falls_silent_nothing_is_taken_away() -> None:
     assert world.max_steps_per_tick <= 4
 
 
-def test_executors_that_return_run_what_they_had_and_losses_are_losses_again() -> None:
+def test_returning_executors_keep_their_shards_and_normal_failover_resumes() -> None:
     world = fleet()
     owners, started_at = world.owners, world.now
     epochs = {key: shard.epoch for key, shard in world.namespace.shards.items()}
@@ -98,7 +98,7 @@ def test_executors_that_return_run_what_they_had_and_losses_are_losses_again() -
     assert "e1" not in world.namespace.executors
 
 
-def test_executors_that_return_one_after_the_other_all_keep_what_they_had() -> None:
+def test_executors_that_return_one_by_one_keep_their_shards() -> None:
     world = fleet()
     owners, started_at = world.owners, world.now
     cut_off(world, *names(1, 6))
@@ -112,7 +112,7 @@ def test_executors_that_return_one_after_the_other_all_keep_what_they_had() -> N
     assert (world.owners, world.moved(started_at)) == (owners, [])
 
 
-def test_once_enough_are_back_the_rest_have_one_more_lease_and_are_lost() -> None:
+def test_once_enough_return_the_rest_expire_after_one_more_lease() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(LATE_S)
@@ -127,7 +127,7 @@ def test_once_enough_are_back_the_rest_have_one_more_lease_and_are_lost() -> Non
     assert world.max_steps_per_tick <= 5
 
 
-def test_the_extra_lease_begins_again_when_others_fall_silent_and_with_every_leader() -> None:
+def test_the_extra_lease_restarts_on_new_silence_and_on_a_new_leader() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -146,7 +146,7 @@ def test_the_extra_lease_begins_again_when_others_fall_silent_and_with_every_lea
     assert sorted(world.namespace.executors) == sorted(["e1", *names(7, 12)])
 
 
-def test_a_leader_that_stands_still_while_it_waits_for_the_rest_waits_longer() -> None:
+def test_a_leader_stall_extends_the_extra_lease() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -162,7 +162,7 @@ def test_a_leader_that_stands_still_while_it_waits_for_the_rest_waits_longer() -
     assert len(world.namespace.executors) == 12
 
 
-def test_newcomers_can_make_the_silent_few() -> None:
+def test_newcomers_can_bring_the_silent_below_the_ratio() -> None:
     world = fleet(6, 12)
     cut_off(world, *names(1, 3))
     world.run(2 * LEASE_S)
@@ -173,7 +173,7 @@ def test_newcomers_can_make_the_silent_few() -> None:
     settled(world)
 
 
-def test_nothing_is_placed_on_the_silent_and_nothing_moved_for_balance() -> None:
+def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
     world = fleet(6, 12, policy=quick_policy(Policy(mass_failure_hold_s=None)))
     cut_off(world, *names(1, 3))
     world.run(2 * LEASE_S)
@@ -191,7 +191,7 @@ def test_nothing_is_placed_on_the_silent_and_nothing_moved_for_balance() -> None
     [(3, 2), (4, 2), (12, 5)],
     ids=["two of three", "two of four", "five of twelve"],
 )
-def test_fewer_than_three_or_than_the_ratio_are_ordinary_losses(executors, silent) -> None:
+def test_losses_below_the_minimum_count_or_ratio_fail_over_normally(executors, silent) -> None:
     world = fleet(executors, 24)
     cut_off(world, *names(1, silent))
     world.run(BOUND_S + 2.5)
@@ -200,14 +200,14 @@ def test_fewer_than_three_or_than_the_ratio_are_ordinary_losses(executors, silen
     settled(world)
 
 
-def test_the_ratio_is_the_namespaces_own() -> None:
+def test_the_ratio_is_set_per_namespace() -> None:
     world = fleet(policy=replace(OFF, mass_failure_ratio=1.0))
     cut_off(world, *names(1, 11))
     world.run(BOUND_S + 2.5)
     assert list(world.namespace.executors) == ["e12"]
 
 
-def test_when_all_three_vanish_nothing_is_taken_and_the_first_back_decides() -> None:
+def test_losing_all_three_executors_moves_nothing() -> None:
     world = fleet(3, 9)
     owners = world.owners
     cut_off(world, *names(1, 3))
@@ -218,7 +218,7 @@ def test_when_all_three_vanish_nothing_is_taken_and_the_first_back_decides() -> 
     assert (world.owners, world.namespace.info.mass_failure) == (owners, None)
 
 
-def test_a_silence_that_ends_before_any_lease_raises_nothing() -> None:
+def test_silence_shorter_than_a_lease_raises_no_alarm() -> None:
     world = fleet()
     cut_off(world, *names(1, 12))
     world.run(LEASE_S - 3)
@@ -227,7 +227,7 @@ def test_a_silence_that_ends_before_any_lease_raises_nothing() -> None:
     assert world.sent(c.RaiseMassFailure) == []
 
 
-def test_a_stalled_leader_takes_nobodys_silence_for_an_outage() -> None:
+def test_a_leader_stall_raises_no_alarm() -> None:
     world = fleet()
     assert world.controller is not None
     world.now += 3 * LEASE_S
@@ -238,10 +238,10 @@ def test_a_stalled_leader_takes_nobodys_silence_for_an_outage() -> None:
     assert world.sent(c.RaiseMassFailure) == []
 
 
-# What goes on.
+# Operations that continue during a hold.
 
 
-def test_an_eviction_is_an_action_and_is_never_held_up() -> None:
+def test_an_eviction_proceeds_during_an_alarm() -> None:
     world = fleet()
     cut_off(world, *names(1, 7))
     world.run(2 * LEASE_S)
@@ -252,7 +252,7 @@ def test_an_eviction_is_an_action_and_is_never_held_up() -> None:
     assert None not in world.owners.values()
 
 
-def test_executors_that_said_that_they_leave_are_no_surprise() -> None:
+def test_leaving_executors_do_not_count_toward_an_alarm() -> None:
     world = fleet()
     for name in names(1, 6):
         world.members[name].status = ExecutorStatus.LEAVING
@@ -276,7 +276,7 @@ def test_a_restart_gets_its_shards_back_while_the_alarm_holds() -> None:
     assert all(world.runs(key) == ["e1"] for key, owner in owners.items() if owner == "e1")
 
 
-def test_a_live_executor_is_drained_and_a_silent_one_keeps_what_it_has() -> None:
+def test_a_drain_during_an_alarm_moves_only_shards_of_live_executors() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -292,7 +292,7 @@ def test_a_live_executor_is_drained_and_a_silent_one_keeps_what_it_has() -> None
     assert all(world.namespace.shards[key].target is None for key in (*silent, pinned))
 
 
-def test_a_stop_owed_by_a_silent_executor_is_not_taken_for_done() -> None:
+def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     policy = replace(OFF, handoff=HandoffPolicy(release_timeout_s=4.0))
     world = fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
@@ -317,7 +317,7 @@ def test_a_stop_owed_by_a_silent_executor_is_not_taken_for_done() -> None:
     assert world.owners[key] == "e7"
 
 
-def test_the_lease_of_an_overdue_shard_takes_nothing_from_a_silent_executor() -> None:
+def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
     policy = replace(OFF, handoff=HandoffPolicy(release_timeout_s=4.0))
     world = fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
@@ -336,7 +336,7 @@ def test_the_lease_of_an_overdue_shard_takes_nothing_from_a_silent_executor() ->
 # Proceeding.
 
 
-def test_a_proceed_command_gives_up_the_silent_and_ends_with_them() -> None:
+def test_proceeding_fails_over_the_silent_executors_and_ends_the_alarm() -> None:
     world = fleet()
     unmoved = {key: owner for key, owner in world.owners.items() if owner not in names(1, 6)}
     cut_off(world, *names(1, 6))
@@ -368,7 +368,7 @@ def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
     assert world.state.image() == again
 
 
-def test_the_next_outage_is_held_back_again() -> None:
+def test_a_second_outage_is_held_again() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -381,12 +381,12 @@ def test_the_next_outage_is_held_back_again() -> None:
     assert world.owners == owners
 
 
-def test_others_who_fall_silent_before_it_is_over_raise_it_again() -> None:
+def test_new_silent_executors_raise_the_alarm_again() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
-    world.elect()  # full leases again: those given up are there for one more
+    world.elect()  # the new leader grants full leases, also to given-up executors
     world.run(1)
     cut_off(world, *names(7, 9))
     world.run(LATE_S)
@@ -395,7 +395,7 @@ def test_others_who_fall_silent_before_it_is_over_raise_it_again() -> None:
     assert len(world.sent(c.RaiseMassFailure)) == 2
 
 
-def test_once_those_given_up_are_gone_it_is_over_and_another_silence_is_one_by_itself() -> None:
+def test_silence_after_a_finished_alarm_is_judged_separately() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -412,7 +412,7 @@ def test_once_those_given_up_are_gone_it_is_over_and_another_silence_is_one_by_i
 # Leaders.
 
 
-def test_a_new_leader_keeps_the_alarm_until_it_has_heard_enough_itself() -> None:
+def test_a_new_leader_keeps_the_alarm_until_enough_executors_report() -> None:
     world = fleet(policy=replace(OFF, mass_failure_hold_s=None))
     owners = world.owners
     cut_off(world, *names(1, 6))
@@ -430,7 +430,7 @@ def test_a_new_leader_keeps_the_alarm_until_it_has_heard_enough_itself() -> None
     assert kinds(world) == [EventKind.MASS_FAILURE_RAISED, EventKind.MASS_FAILURE_OVER]
 
 
-def test_an_outage_that_begins_with_a_change_of_leaders_is_held_back_too() -> None:
+def test_an_outage_that_begins_with_a_leader_change_is_held() -> None:
     world = fleet()
     owners = world.owners
     world.lose_leader()
@@ -454,7 +454,7 @@ def test_a_proceed_command_outlives_its_leader() -> None:
     assert world.namespace.info.mass_failure is None
 
 
-def test_one_given_up_that_responds_again_keeps_its_shards_and_is_counted_on() -> None:
+def test_a_given_up_executor_that_responds_again_keeps_its_shards() -> None:
     world = fleet()
     hers = {key for key, owner in world.owners.items() if owner == "e1"}
     cut_off(world, *names(1, 9))
@@ -474,7 +474,7 @@ def test_one_given_up_that_responds_again_keeps_its_shards_and_is_counted_on() -
     assert not world.namespace.executors["e1"].given_up
 
 
-def test_a_new_leader_cannot_say_at_once_who_is_silent() -> None:
+def test_a_new_leader_needs_time_to_identify_silent_executors() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
@@ -491,7 +491,7 @@ def test_a_new_leader_cannot_say_at_once_who_is_silent() -> None:
 # Bounds and troubles.
 
 
-def test_an_action_names_as_many_as_fit_and_the_alarm_is_raised_again_for_the_rest(
+def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = fleet()
@@ -508,7 +508,7 @@ def test_an_action_names_as_many_as_fit_and_the_alarm_is_raised_again_for_the_re
     assert world.namespace.info.mass_failure is None
 
 
-def test_a_loss_proposed_before_the_alarm_is_settled_although_it_holds() -> None:
+def test_a_loss_proposed_before_the_alarm_still_completes() -> None:
     world = fleet()
     cut_off(world, *names(1, 7))
     world.run(LEASE_S - 2)
@@ -538,7 +538,7 @@ def test_a_namespace_without_executors_has_no_outage() -> None:
     assert controller.step(world.state, world.now, WALL_MS).commands == ()
 
 
-def test_an_outage_right_after_leases_were_made_longer_is_held_back_as_well() -> None:
+def test_an_outage_right_after_a_lease_increase_is_held() -> None:
     world = fleet(policy=replace(OFF, mass_failure_hold_s=None))
     world.apply_command(set_policy(replace(world.namespace.info.policy, lease_ttl_s=6 * LEASE_S)))
     cut_off(world, *names(1, 6))
@@ -549,7 +549,7 @@ def test_an_outage_right_after_leases_were_made_longer_is_held_back_as_well() ->
     assert world.moved(since) == []
 
 
-def test_whoever_was_silent_only_did_not_crash_and_does_not_hide_a_storm_that_follows() -> None:
+def test_silence_is_not_counted_as_a_crash_and_hides_no_later_storm() -> None:
     world = fleet()
     cut_off(world, *names(1, 6))
     world.run(2 * BOUND_S)

@@ -31,7 +31,7 @@ def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, c.CloseIncarn
     return controller, soft, command
 
 
-def test_an_expiry_of_unknown_outcome_stays_in_force_and_is_proposed_again() -> None:
+def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
     state = fleet(2, 2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, None, state, NOW + 10.2)
@@ -45,7 +45,7 @@ def test_an_expiry_of_unknown_outcome_stays_in_force_and_is_proposed_again() -> 
     assert soft.leases.deadline("e1", "e1-1") is None
 
 
-def test_an_expiry_that_was_refused_lets_its_incarnation_renew_again() -> None:
+def test_a_refused_expiry_allows_renewals_again() -> None:
     state = fleet(2, 2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, c.Refused(Reason.CONFLICT, "no"), state, NOW + 10.2)
@@ -53,7 +53,7 @@ def test_an_expiry_that_was_refused_lets_its_incarnation_renew_again() -> None:
     assert soft.stats.expirations_total == 0
 
 
-def test_an_expiry_that_was_applied_is_counted_and_its_lease_forgotten() -> None:
+def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
     state = fleet(2, 2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
@@ -63,7 +63,7 @@ def test_an_expiry_that_was_applied_is_counted_and_its_lease_forgotten() -> None
     assert controller.step(state, NOW + 10.3, AT_MS).wake_at > NOW + 10.3
 
 
-def test_an_executor_that_leaves_or_is_evicted_is_no_expiry() -> None:
+def test_leaving_and_eviction_do_not_count_as_expiries() -> None:
     state = fleet(3, 3)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)

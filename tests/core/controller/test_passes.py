@@ -48,7 +48,7 @@ pytestmark = pytest.mark.long
 
 NOW = 1000.0
 SHARDS = 6_000
-"""Enough for a pass of several slices; few enough to be made in a moment."""
+"""Enough shards for a pass of several slices, and few enough to create quickly."""
 
 
 @dataclass
@@ -142,7 +142,7 @@ def moves_of(step: Step) -> list[tuple[str, str]]:
     ]
 
 
-def test_a_pass_over_many_shards_takes_several_steps_that_ask_to_be_called_at_once() -> None:
+def test_a_large_pass_takes_several_steps_with_immediate_wakeups() -> None:
     large = LargeNamespace()
     first = large.step()
     assert (first.commands, first.wake_at) == ((), NOW + 20)
@@ -154,7 +154,7 @@ def test_a_pass_over_many_shards_takes_several_steps_that_ask_to_be_called_at_on
     assert large.soft.balancer.last_pass is not None
 
 
-def test_the_plan_in_slices_is_the_plan_at_once() -> None:
+def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
     first, other = LargeNamespace(), LargeNamespace()
     _, step = first.until_commands()
     snapshot = run_to_completion(build_planner_input(other.namespace, other.soft, NOW + 20))
@@ -163,7 +163,7 @@ def test_the_plan_in_slices_is_the_plan_at_once() -> None:
     assert moves_of(step) == [(move.key, move.target) for move in plan.moves]
 
 
-def test_no_slice_is_much_larger_than_it_should_be() -> None:
+def test_slice_size_is_bounded() -> None:
     large = LargeNamespace()
     slices: list[Incremental[object]] = [build_planner_input(large.namespace, large.soft, NOW + 20)]
     snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
@@ -175,7 +175,7 @@ def test_no_slice_is_much_larger_than_it_should_be() -> None:
 
 
 @pytest.mark.parametrize("after", [0, 1, 2, 3, 4])
-def test_a_loss_comes_first_and_none_of_its_shards_is_then_moved(after: int) -> None:
+def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(after: int) -> None:
     large = LargeNamespace()
     for _ in range(after):
         large.step()
@@ -193,7 +193,7 @@ def test_a_loss_comes_first_and_none_of_its_shards_is_then_moved(after: int) -> 
     assert not large.namespace.placeable
 
 
-def test_what_was_pinned_parked_or_moved_meanwhile_is_left_out_of_the_plan() -> None:
+def test_shards_changed_during_a_pass_are_left_out_of_the_plan() -> None:
     steps, step = LargeNamespace().until_commands()
     planned = moves_of(step)
     large = LargeNamespace()
@@ -238,7 +238,7 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
     assert [executor.name for executor in snapshot.executors] == ["e1", "e3", "e4"]
 
 
-def test_a_shard_that_failed_to_start_somewhere_is_kept_away_from_there_by_balance() -> None:
+def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     large = LargeNamespace()
     _, step = large.until_commands()
     key, target = moves_of(step)[0]
@@ -254,7 +254,7 @@ def test_a_shard_that_failed_to_start_somewhere_is_kept_away_from_there_by_balan
     assert snapshot.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
 
-def test_executors_are_counted_again_when_something_of_theirs_changed() -> None:
+def test_changed_executors_are_recounted() -> None:
     large = LargeNamespace()
     before = build_fleet(large.namespace, large.soft, NOW + 20)
     assert build_fleet(large.namespace, large.soft, NOW + 20) == before
@@ -282,7 +282,7 @@ def test_a_required_move_runs_between_two_slices() -> None:
     assert large.soft.balancer.running_pass is not None
 
 
-def test_a_claim_window_that_opens_ends_the_pass_and_no_step_is_asked_for_at_once() -> None:
+def test_a_claim_window_ends_the_pass_without_an_immediate_wakeup() -> None:
     large = LargeNamespace()
     large.step()
     window = empty(1, is_recovering=True)
@@ -343,7 +343,7 @@ def test_incremental_totals_match_a_recount() -> None:
     assert followed.loads == pytest.approx(counted.loads)
 
 
-def test_a_report_of_all_that_is_owned_is_not_looked_up_again() -> None:
+def test_a_complete_report_is_not_looked_up_again() -> None:
     large = LargeNamespace()
     snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
     report = large.soft.loads.last_report("e1")

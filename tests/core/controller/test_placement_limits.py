@@ -21,7 +21,7 @@ KEYS = [f"k{number}" for number in range(6 * EACH)]
 
 
 def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
-    """Many shards, vacant or spread evenly behind what the first one has anyway."""
+    """Many shards, either unassigned or spread evenly after the first executor's fixed share."""
     state = bootstrapped()
     policy = Policy(lease_ttl_s=LEASE_S, mass_failure_ratio=1.0, initial_hold_s=0.0)
     applied(

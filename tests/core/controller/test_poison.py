@@ -107,7 +107,7 @@ def test_one_poison_shard_is_found_within_the_bound_and_nothing_else_is_parked(
 
 
 @pytest.mark.parametrize("proves_death", [True, False])
-def test_executors_of_which_one_at_a_time_is_up_find_it_by_halves(
+def test_poison_is_found_by_bisection_when_one_executor_is_up_at_a_time(
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
     world = supervised_world(2, 40, after_s=15.0, proves_death=proves_death)
@@ -119,7 +119,7 @@ def test_executors_of_which_one_at_a_time_is_up_find_it_by_halves(
     settled(world)
 
 
-def test_the_only_executor_parks_nothing() -> None:
+def test_a_single_executor_parks_nothing() -> None:
     world = supervised_world(1, 8)
     poison(world, "7")
     world.run(90)
@@ -175,7 +175,7 @@ def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothi
     assert world.new_owners(since) <= {"e1"}
 
 
-def test_a_second_crash_in_place_is_followed_by_a_placement_that_tells_shards_apart() -> None:
+def test_a_second_crash_in_place_scatters_the_suspects() -> None:
     world = supervised_world(4, 40)
     owned = [key for key, owner in world.owners.items() if owner == "e1"]
     for _ in range(2):
@@ -187,7 +187,7 @@ def test_a_second_crash_in_place_is_followed_by_a_placement_that_tells_shards_ap
     assert all(len(world.namespace.shards[key].strikes) == 2 for key in owned)
 
 
-def test_what_shards_were_present_at_is_forgotten_once_they_ran_long_enough() -> None:
+def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
     world = supervised_world(2, 6)
     crash(world, "e1")
     settled(world)
@@ -197,7 +197,7 @@ def test_what_shards_were_present_at_is_forgotten_once_they_ran_long_enough() ->
     assert keys_with_strikes(world) == []
 
 
-def test_what_met_something_new_is_remembered_from_then_on_whatever_it_met_before() -> None:
+def test_a_new_strike_restarts_the_forgetting_period() -> None:
     def crash(at_ms: int) -> None:
         ended = close("e1", incarnation=f"e1-{at_ms - 1}")
         applied(state, replace(ended, is_crash=True, at_ms=at_ms))
@@ -223,13 +223,13 @@ def test_what_met_something_new_is_remembered_from_then_on_whatever_it_met_befor
     crash(STRIKES_MAX + 3)
     assert due(310.0 + STRIKE_TTL_S) == []
     forget()
-    crash(STRIKES_MAX + 4)  # one, as at the last look
+    crash(STRIKES_MAX + 4)  # one strike, as at the last scan
     assert due(320.0 + STRIKE_TTL_S) == []
     assert due(310.0 + 2 * STRIKE_TTL_S) == []
     assert due(320.0 + 2 * STRIKE_TTL_S) == ["0"]
 
 
-def test_nothing_is_remembered_of_strikes_once_no_shard_has_any() -> None:
+def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
     world = supervised_world(2, 6)
     crash(world, "e1")
     settled(world)
@@ -261,9 +261,7 @@ def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> No
     ("executors", "bad"), [(2, 1), (5, 1), (6, 2), pytest.param(12, 3, marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("every", [17, 40])
-def test_executors_that_crash_whatever_they_run_park_none_of_their_shards(
-    executors: int, bad: int, every: int
-) -> None:
+def test_executors_that_always_crash_park_no_shard(executors: int, bad: int, every: int) -> None:
     world = supervised_world(executors, 12 * executors)
     started_at = world.now
     while world.now - started_at < 85:
@@ -276,7 +274,7 @@ def test_executors_that_crash_whatever_they_run_park_none_of_their_shards(
     assert parked_keys(world) == []
 
 
-def test_an_executor_that_said_that_it_leaves_does_not_crash() -> None:
+def test_a_leaving_executor_does_not_count_as_crashed() -> None:
     world = settled(World(3, 9, policy=OFF))
     for name in ("e1", "e2"):
         member = world.members[name]
@@ -299,7 +297,7 @@ def test_two_poison_shards_are_both_found() -> None:
     settled(world)
 
 
-def test_a_new_leader_goes_on_from_the_strikes_there_are() -> None:
+def test_a_new_leader_continues_from_the_stored_strikes() -> None:
     world = supervised_world(5, 150)
     poison(world, "7")
     world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, 60)
@@ -364,7 +362,7 @@ def test_the_balancer_does_not_hide_poison() -> None:
     assert parked_keys(world) == ["7"]
 
 
-def test_so_many_crashes_are_remembered_and_each_once() -> None:
+def test_remembered_crashes_are_bounded_and_unique() -> None:
     state = fleet(2, 4)
     tracker = CrashTracker()
     for number in range(CRASHES_MAX + 5):
@@ -383,7 +381,7 @@ def test_a_mass_failure_strikes_no_executor() -> None:
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0) == NO_CRASH
 
 
-def test_only_who_may_have_acted_has_crashed() -> None:
+def test_only_executors_that_may_have_acted_count_as_crashed() -> None:
     state = fleet(3, 6)
     soft = SoftState(namespace_of(state), 0.0)
 

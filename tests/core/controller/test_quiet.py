@@ -135,7 +135,7 @@ def test_an_explanation_names_open_connections():
 
 
 @pytest.mark.parametrize("load", [0.5, 20.0])
-def test_a_scale_out_spreads_idle_shards_and_then_rests(load):
+def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
     world = one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
     world.members["e1"].connected = {"2", "3"}
     world.apply_command(pin("4", "e1"))

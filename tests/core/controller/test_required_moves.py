@@ -27,7 +27,7 @@ from tests.core.controller_world import ReportedShard
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state
 
 
-def test_the_shards_of_a_lost_executor_go_to_pins_first_and_to_the_least_loaded_after() -> None:
+def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
     state = fleet(3, 0, kind=NamespaceKind.OPEN)
     applied(state, declare("heavy", "light", "mine", "gone", "leads"))
     assign(state, *((key, "e1") for key in ("heavy", "light", "mine", "gone", "leads")))
@@ -88,7 +88,7 @@ def test_a_limit_lowered_below_what_is_in_flight_opens_no_further_handoffs() -> 
     assert controller.step(state, NOW, AT_MS).commands == ()
 
 
-def test_a_silent_executor_is_neither_given_shards_nor_relieved() -> None:
+def test_a_silent_executor_is_neither_source_nor_target() -> None:
     state = fleet(2, 4)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 6))

@@ -51,7 +51,7 @@ def test_history_keeps_its_newest_points_in_order() -> None:
     assert [record.at_ms for record in past] == list(range(5, PAST_MAX + 5))
 
 
-def test_a_clock_that_ran_ahead_leaves_no_points_of_the_future() -> None:
+def test_points_from_a_clock_that_ran_ahead_are_dropped() -> None:
     past = append_point((point(1), point(2), point(900)), point(3))
     assert [record.at_ms for record in past] == [1, 2, 3]
     recent = RecentPoints()
@@ -74,7 +74,7 @@ def test_recent_points_are_bounded_and_merge_with_history() -> None:
     ]
 
 
-# What is replicated.
+# Replicated history.
 
 
 def record(number: int, at: BalancePoint | None, *, is_last: bool = True) -> c.RecordLoads:
@@ -94,7 +94,7 @@ def test_history_survives_checkpoints_without_a_point() -> None:
     )
 
 
-# What a leader notes.
+# Sampling on the leader.
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
@@ -113,7 +113,7 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
     assert newest.static_hash == status.hashed.modulo.hottest_utilisation
 
 
-def test_a_point_a_minute_is_in_the_state_and_a_new_leader_shows_it() -> None:
+def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
     busy = world().run(2 * PERIOD_S + 5)
     past = busy.namespace.saved_loads.past
     assert len(past) == 2

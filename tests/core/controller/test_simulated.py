@@ -81,7 +81,7 @@ def test_a_restart_loop_cannot_prolong_the_initial_hold(says_goodbye):
     assert world.now - started_at > (HOLDS_MAX - 1) * hold_s
 
 
-def test_by_hash_a_shards_first_executor_is_decided_by_its_key_alone() -> None:
+def test_hash_placement_depends_only_on_the_key() -> None:
     policy = Policy(initial_placement=InitialPlacement.HASH, balancer=OFF.balancer)
     world = settled(World(3, 30, policy=policy))
     assert world.owners == hash_place(world.owners, ("e3", "e1", "e2"))
@@ -94,10 +94,10 @@ def test_without_executors_nothing_is_written() -> None:
     assert world.steps < 40
 
 
-# Rest.
+# Steady state.
 
 
-def test_at_rest_nothing_is_written_and_the_leader_wakes_about_once_a_second() -> None:
+def test_an_idle_leader_writes_nothing_and_wakes_about_once_a_second() -> None:
     world = settled(World(3, 12, policy=quick_policy()))
     world.run(30)
     steps, revision, written = world.steps, world.namespace.revision, len(world.commands)
@@ -108,7 +108,7 @@ def test_at_rest_nothing_is_written_and_the_leader_wakes_about_once_a_second() -
     assert world.steps - steps <= 4 * 60
 
 
-def test_a_level_fleet_stays_as_it_is_after_a_leader_change() -> None:
+def test_a_balanced_fleet_is_unchanged_by_a_leader_change() -> None:
     world = settled(World(4, 40, policy=quick_policy(), load=lambda key: 1.0 + int(key) % 5))
     world.run(60)
     owners = world.owners
@@ -132,7 +132,7 @@ def test_the_same_events_give_the_same_commands() -> None:
 # Joins and balance.
 
 
-def test_a_late_joiner_gets_a_fair_share_and_the_others_keep_theirs_then_moves_stop() -> None:
+def test_a_late_joiner_gets_a_fair_share_and_then_moves_stop() -> None:
     world = settled(World(3, 40, policy=quick_policy()))
     joined_at = world.now
     world.add("e4")
@@ -191,7 +191,7 @@ def test_a_crash_reassigns_only_its_own_shards_within_a_lease() -> None:
     assert held_at_most(world, 1)
 
 
-def test_loss_and_new_owners_are_one_command_so_that_no_shard_is_ownerless_in_between() -> None:
+def test_a_loss_and_its_reassignment_are_one_command() -> None:
     world = settled(World(3, 12, policy=OFF))
     world.members["e2"].is_alive = False
     since = world.now
@@ -213,7 +213,7 @@ def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
     assert world.counts["e1"] == 4
 
 
-def test_when_all_are_lost_their_shards_wait_for_the_next_to_come() -> None:
+def test_shards_wait_for_a_new_executor_when_all_are_lost() -> None:
     world = settled(World(2, 6, policy=OFF))
     for member in world.members.values():
         member.is_alive = False
@@ -235,7 +235,7 @@ def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
     assert world.owners == before
 
 
-def test_a_stalled_leader_expires_no_executor_for_it() -> None:
+def test_a_leader_stall_expires_no_executor() -> None:
     world = settled(World(2, 8, policy=OFF))
     before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     controller = world.controller
@@ -276,7 +276,7 @@ def test_a_leader_change_shorter_than_half_a_lease_costs_no_executor_a_shard() -
 
 
 @pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
-def test_a_drain_is_completed_by_any_leader_whenever_the_former_one_is_lost(
+def test_a_drain_completes_after_a_leader_change_at_any_moment(
     policy: Policy,
 ) -> None:
     for after_ticks in range(6):
@@ -292,7 +292,7 @@ def test_a_drain_is_completed_by_any_leader_whenever_the_former_one_is_lost(
 
 
 @pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
-def test_a_leader_lost_at_any_moment_of_a_restart_and_a_loss_leaves_nothing_stuck(
+def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
     policy: Policy,
 ) -> None:
     for after_ticks in range(0, 130, 13):
@@ -310,7 +310,7 @@ def test_a_leader_lost_at_any_moment_of_a_restart_and_a_loss_leaves_nothing_stuc
 # A shorter lease.
 
 
-def test_a_lease_made_shorter_never_cuts_a_longer_one_that_is_still_out() -> None:
+def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
     world = settled(World(2, 4, policy=OFF))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.run(2)
@@ -318,13 +318,13 @@ def test_a_lease_made_shorter_never_cuts_a_longer_one_that_is_still_out() -> Non
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
     world.elect()
-    # The check of every tick is that e1, whose lease is still good, has no second beside it.
+    # Every tick checks that no second executor runs a shard while e1's lease is valid.
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 20)
     assert took_s >= BOUND_S - TICK_S
     world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
 
 
-def test_a_shorter_lease_holds_for_losses_once_the_longer_ones_are_over() -> None:
+def test_a_shorter_lease_applies_once_the_longer_ones_expire() -> None:
     world = settled(World(2, 4, policy=OFF))
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
@@ -371,7 +371,7 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
     assert held_at_most(world, 2)
 
 
-def test_a_drain_keeps_to_its_handoffs_in_flight() -> None:
+def test_a_drain_respects_its_handoff_limit() -> None:
     world = settled(World(2, 40, policy=Policy(drain_in_flight=3, balancer=OFF.balancer)))
     world.apply_command(drain("e1"))
     for _ in range(150):
@@ -394,7 +394,7 @@ def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
     world.run_until(lambda w: w.status("e1") == "drained", 5)
 
 
-def test_an_executor_that_says_it_leaves_is_emptied() -> None:
+def test_a_leaving_executor_is_emptied() -> None:
     world = settled(World(2, 8, policy=OFF))
     world.members["e1"].status = ExecutorStatus.LEAVING
     world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 5)
@@ -402,7 +402,7 @@ def test_an_executor_that_says_it_leaves_is_emptied() -> None:
     assert Cause.LEAVING in causes
 
 
-def test_a_cordoned_executor_keeps_what_it_has_and_gets_nothing() -> None:
+def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
     world = settled(World(2, 8, policy=OFF))
     world.apply_command(cordon("e1"))
     world.members["e2"].is_alive = False
@@ -421,7 +421,7 @@ def test_a_parked_shard_is_run_by_no_executor_until_it_is_unparked() -> None:
     assert world.runs("0") == [world.owners["0"]]
 
 
-def test_a_pinned_shard_is_brought_to_its_executor_and_back_there_after_an_absence() -> None:
+def test_a_pinned_shard_returns_to_its_executor_after_an_absence() -> None:
     world = settled(World(3, 6, policy=quick_policy()))
     world.apply_command(pin("0", "e3"))
     world.run(2)
@@ -434,10 +434,10 @@ def test_a_pinned_shard_is_brought_to_its_executor_and_back_there_after_an_absen
     assert world.owners["0"] == "e3"
 
 
-def test_a_pin_whose_executor_is_silent_moves_its_shard_to_no_executor_else() -> None:
+def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
     world = settled(World(3, 6, policy=OFF))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
-    # Somebody else would be a better place by load.
+    # By load alone, another executor would be the better target.
     for theirs in list(world.namespace.owned("e2")):
         world.apply_command(c.MoveShard(namespace=NS, key=theirs, target="e1", at_ms=0))
     world.run(1)
@@ -449,7 +449,7 @@ def test_a_pin_whose_executor_is_silent_moves_its_shard_to_no_executor_else() ->
     assert world.sent(c.StartHandoffs) == []
 
 
-def test_a_drain_of_a_shards_pin_target_is_shown_as_blocked_by_keeping_the_shard() -> None:
+def test_a_pinned_shard_blocks_the_drain_of_its_executor() -> None:
     world = settled(World(2, 4, policy=OFF))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.apply_command(pin(key, "e1"))
@@ -483,7 +483,7 @@ def test_a_restart_after_a_proven_death_runs_again_at_once() -> None:
     assert world.owners == before
 
 
-def test_two_live_processes_under_one_name_never_overlap_and_the_older_one_is_told() -> None:
+def test_two_processes_with_one_name_never_overlap_and_the_older_is_closed() -> None:
     world = settled(World(2, 4, policy=OFF))
     older = world.members["e1"]
     older.is_cut_off = True
@@ -498,7 +498,7 @@ def test_two_live_processes_under_one_name_never_overlap_and_the_older_one_is_to
     assert len(twin.running) == 2
 
 
-def test_a_successor_that_dies_while_it_waits_is_followed_by_other_executors() -> None:
+def test_shards_of_a_successor_that_dies_while_waiting_go_elsewhere() -> None:
     world = settled(World(2, 4, policy=OFF))
     world.members["e1"].restart()
     world.run(1)
@@ -508,7 +508,7 @@ def test_a_successor_that_dies_while_it_waits_is_followed_by_other_executors() -
     assert took_s <= BOUND_S + 1
 
 
-def test_an_evicted_executors_shards_move_when_its_lease_is_over_and_it_ends() -> None:
+def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
     world = settled(World(2, 4, policy=OFF))
     assert world.controller is not None
     world.controller.soft_state(world.namespace, world.now).leases.close("e1", "e1-1")
@@ -535,7 +535,7 @@ def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() 
     assert world.members["e1"].close_cause == ""
 
 
-def test_a_hung_stop_ends_under_a_new_leader_too_after_a_lease_of_its_own() -> None:
+def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
     policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=OFF.balancer)
     world = settled(World(2, 4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
@@ -548,7 +548,7 @@ def test_a_hung_stop_ends_under_a_new_leader_too_after_a_lease_of_its_own() -> N
     assert took_s == pytest.approx(BOUND_S, abs=0.3)
 
 
-def test_a_warm_up_that_never_ends_is_given_up_and_the_owner_serves_on() -> None:
+def test_a_hung_warm_up_is_aborted_and_the_owner_keeps_serving() -> None:
     policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
@@ -563,7 +563,7 @@ def test_a_warm_up_that_never_ends_is_given_up_and_the_owner_serves_on() -> None
     assert not world.namespace.in_flight
 
 
-def test_where_a_warm_up_hung_the_shard_goes_last() -> None:
+def test_an_executor_where_a_warm_up_hung_is_the_last_choice() -> None:
     policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
@@ -598,7 +598,7 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
     assert len(world.sent(c.MarkOverdue)) == 1
 
 
-def test_a_warm_up_for_an_executor_that_may_get_nothing_any_more_is_given_up_at_once() -> None:
+def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
     policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)), mode=BalancerMode.OFF)
     world = settled(World(2, 2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
@@ -660,7 +660,7 @@ def test_a_failed_start_is_forgotten_after_a_while() -> None:
     assert len(soft.failures) == 0
 
 
-def test_a_drain_goes_where_a_start_failed_rather_than_nowhere() -> None:
+def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None:
     world = World(2, 4, policy=OFF)
     world.members["e1"].fails_on = {"0"}
     settled(world, 10)
@@ -672,7 +672,7 @@ def test_a_drain_goes_where_a_start_failed_rather_than_nowhere() -> None:
 # Namespaces.
 
 
-def test_a_namespace_recreated_waits_for_executors_that_may_still_act_in_the_former_one() -> None:
+def test_a_recreated_namespace_waits_for_the_previous_leases() -> None:
     world = settled(World(2, 4, policy=OFF))
     world.members["e1"].is_cut_off = True
     world.apply_command(c.DeleteNamespace(namespace=NS, force=True))

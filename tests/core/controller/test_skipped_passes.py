@@ -45,7 +45,7 @@ def test_no_voluntary_move_is_made_while_off_paused_or_without_executors() -> No
     assert skip_reason(state, soft) == "off"
 
 
-def test_no_voluntary_move_is_made_on_stale_loads_or_beside_a_silent_executor() -> None:
+def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> None:
     state = fleet(1, 1, policy=balancer(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     soft.balancer.tuning_from = NOW
@@ -58,7 +58,7 @@ def test_no_voluntary_move_is_made_on_stale_loads_or_beside_a_silent_executor() 
     assert skip_reason(state, soft, old + 5.1) == "suspect_executor"
 
 
-def test_a_pass_that_was_skipped_or_made_is_remembered_with_its_reason() -> None:
+def test_the_last_pass_is_recorded_with_its_reason() -> None:
     world = settled(World(2, 8, policy=quick_policy()))
     assert world.controller is not None
     soft = world.controller.soft_state(world.namespace, world.now)
@@ -88,7 +88,7 @@ def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
 
 
 @pytest.mark.parametrize("hold", ["pinned", "cooling", "unmeasured", "parked", "moving"])
-def test_a_shard_that_is_held_is_not_moved_for_balance_and_others_are(hold: str) -> None:
+def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
     # One shard of sixty may be unmeasured without the loads as a whole being stale.
     state = fleet(2, 60, policy=balancer(move_budget_ratio=1.0))
     controller = Controller(state, NOW)

@@ -82,7 +82,7 @@ def test_closed_executors_are_sent_nothing() -> None:
     assert nowhere.unplaced == ("s0", "s1")
 
 
-def test_a_banned_executor_is_passed_over_for_that_shard_only() -> None:
+def test_a_ban_applies_only_to_its_shard() -> None:
     shards = [PlanShard("x", 2.0, banned=frozenset("ab")), PlanShard("y", 1.0)]
     assert placed(place(shards, ABC, {"c": 50.0}, {})) == {"x": "c", "y": "a"}
     assert place(unassigned(1, banned=frozenset("abc")), ABC, {}, {}).unplaced == ("s0",)
@@ -142,7 +142,7 @@ def counts(layout: Fleet, **options: object) -> list[int]:
     return [len(after[spec.name]) for spec in layout.executors]
 
 
-def test_a_pile_of_idle_shards_is_brought_down_to_the_band() -> None:
+def test_excess_idle_shards_are_reduced_to_the_band() -> None:
     piled = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
     assert max(counts(piled)) == 26
     assert counts(piled, budget=3) == [57, 3, 3] or counts(piled, budget=3)[0] == 57
@@ -199,7 +199,7 @@ def test_without_open_executors_nothing_is_levelled() -> None:
     assert level_idle(shut, {"a": [PlanShard("x", 0.0)]}, stop_gap=0.1, budget=5) == ()
 
 
-def test_a_large_executor_may_hold_a_larger_pile() -> None:
+def test_a_larger_executor_may_hold_more_idle_shards() -> None:
     layout = fleet(a=[0.0] * 20, b=[0.0] * 5)
     assert counts(Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), layout.shards)) == [20, 5]
 
@@ -227,13 +227,13 @@ def test_an_empty_fleet_has_empty_figures() -> None:
 NOTHING = ImbalanceBound(spread=0.0, max=0.0, level=0.0, dominant=())
 
 
-def test_light_shards_can_be_level() -> None:
+def test_light_shards_can_be_balanced_exactly() -> None:
     bound = waterfill({"a": 1.0, "b": 2.0, "c": 3.0}, 2)
     assert (bound.spread, bound.max, bound.level, bound.dominant) == (0.0, 3.0, 3.0, ())
 
 
-def test_dominant_shards_are_found_one_after_the_other() -> None:
-    # 9 is over 16/3; what it leaves, 7, makes 3.5 each, and 4 is over that.
+def test_several_dominant_shards_are_found() -> None:
+    # 9 exceeds the mean 16/3. The remaining 7 give 3.5 each, which 4 exceeds too.
     bound = waterfill({"x": 4.0, "y": 9.0, "z": 2.0, "w": 1.0}, 3)
     assert [item.key for item in bound.dominant] == ["y", "x"]
     assert (bound.max, bound.level) == (9.0, 3.0)
@@ -260,7 +260,7 @@ def test_no_executors_have_no_bound(executors: int) -> None:
     assert waterfill({}, 3) == NOTHING
 
 
-def test_shards_without_load_are_bounded_by_nothing() -> None:
+def test_shards_without_load_have_a_zero_bound() -> None:
     assert waterfill({"x": 0.0}, 3) == NOTHING
     assert best_possible({"x": 0.0}, [1.0, 2.0]) == NOTHING
 
@@ -318,7 +318,7 @@ def test_the_allowance_is_the_ratio_rounded_up_and_at_least_two(
     assert budget(ratio).available(shards, 0.0) == moves
 
 
-def test_what_is_spent_comes_back_evenly_over_the_window() -> None:
+def test_the_budget_refills_evenly_over_the_window() -> None:
     move_budget = budget()
     assert move_budget.take(10, 1000, 0.0) == 10
     assert move_budget.available(1000, 5.9) == 0
@@ -328,14 +328,14 @@ def test_what_is_spent_comes_back_evenly_over_the_window() -> None:
     assert move_budget.available(1000, 6000.0) == 10
 
 
-def test_no_more_is_taken_than_is_there() -> None:
+def test_take_is_limited_to_the_available_budget() -> None:
     move_budget = budget()
     assert move_budget.take(25, 1000, 0.0) == 10
     assert move_budget.take(1, 1000, 0.0) == 0
     assert move_budget.take(-3, 1000, 0.0) == 0
 
 
-def test_moves_that_were_not_made_can_be_given_back() -> None:
+def test_unused_moves_can_be_refunded() -> None:
     move_budget = budget()
     move_budget.take(10, 1000, 0.0)
     move_budget.give_back(4)
@@ -344,11 +344,11 @@ def test_moves_that_were_not_made_can_be_given_back() -> None:
     assert move_budget.available(1000, 0.0) == 10
 
 
-def test_a_new_leader_can_carry_on_from_what_was_spent() -> None:
+def test_a_new_leader_restores_the_spent_budget() -> None:
     assert budget(spent=7.0).available(1000, 0.0) == 3
 
 
-def test_a_clock_that_runs_back_refills_nothing() -> None:
+def test_a_backward_clock_refills_nothing() -> None:
     move_budget = budget()
     move_budget.take(10, 1000, 0.0)
     assert move_budget.available(1000, -100.0) == 0

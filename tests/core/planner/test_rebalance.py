@@ -40,7 +40,7 @@ def with_shards(layout: Fleet, executor: str, **changes: object) -> Fleet:
     return Fleet(layout.executors, {**layout.shards, executor: own})
 
 
-def test_the_shard_that_levels_the_two_is_moved() -> None:
+def test_the_shard_that_balances_two_executors_is_moved() -> None:
     plan = plan_tuning(fleet(a=[4, 3, 2, 1], b=[4]))
     assert moves_of(plan) == [("a1", "a", "b")]
     assert plan.stop is StopReason.LEVEL
@@ -56,7 +56,7 @@ def test_the_shard_that_levels_the_two_is_moved() -> None:
     assert plan.after.max_over_mean == 1.0
 
 
-def test_a_level_fleet_is_left_alone() -> None:
+def test_a_balanced_fleet_is_left_alone() -> None:
     plan = plan_tuning(fleet(a=[2, 1], b=[3], c=[1, 1, 1]))
     assert plan.moves == ()
     assert plan.stop is StopReason.LEVEL
@@ -73,7 +73,7 @@ def test_a_gap_just_wider_than_the_stop_gap_is_closed_by_the_ideal_shard() -> No
     assert moves_of(plan_tuning(fleet(a=[0.94, 0.06], b=[0.88]))) == [("a1", "a", "b")]
 
 
-def test_nothing_starts_below_the_start_gap_and_then_goes_on_to_the_stop_gap() -> None:
+def test_tuning_begins_above_the_start_gap_and_ends_at_the_stop_gap() -> None:
     mild = fleet(a=[1.0, 0.075], b=[0.925])
     plan = plan_tuning(mild, start_gap=0.2, stop_gap=0.05)
     assert plan.moves == ()
@@ -108,7 +108,7 @@ def test_an_empty_executor_is_filled_however_light_the_shards_are(shards: int) -
     assert plan.after.max_over_mean < 1.02
 
 
-def test_a_few_heavy_shards_and_many_idle_ones_do_not_hide_that_the_rest_is_light() -> None:
+def test_a_few_heavy_shards_do_not_hide_that_the_rest_is_light() -> None:
     rest = {name: [9.0, *[0.01] * 1000, *[0.0] * 2000] for name in "abc"}
     plan = plan_tuning(fleet(**rest, d=[40.0], z=[]), start_gap=0.2, stop_gap=0.1, budget=3000)
     light = [move for move in plan.moves if move.load == 0.01]
@@ -116,7 +116,7 @@ def test_a_few_heavy_shards_and_many_idle_ones_do_not_hide_that_the_rest_is_ligh
     assert {move.load for move in plan.moves} <= {0.01, 9.0}
 
 
-def test_light_shards_are_left_where_heavier_ones_make_up_the_load() -> None:
+def test_heavier_shards_are_preferred_to_many_light_ones() -> None:
     layout = fleet(a=[3, 2, *[0.001] * 400], b=[4, 1])
     assert plan_tuning(layout).moves == ()
     assert plan_tuning(layout).stop is StopReason.LEVEL
@@ -155,7 +155,7 @@ def test_the_last_move_of_a_budget_goes_to_a_single_move_where_a_swap_would_be_b
     ("changes", "executor"),
     [
         ({"is_open": False}, "a"),  # the source may not receive the counterweight
-        ({"is_source": False}, "b"),  # the target may not give it
+        ({"is_source": False}, "b"),  # the swap partner is banned from the source
     ],
 )
 def test_a_swap_needs_both_executors_open_and_sources(
@@ -183,14 +183,14 @@ def test_the_budget_ends_a_plan_after_exactly_that_many_moves() -> None:
 
 
 @pytest.mark.parametrize("budget", [0, -1])
-def test_without_budget_the_plan_says_so(budget: int) -> None:
+def test_a_plan_reports_an_exhausted_budget(budget: int) -> None:
     plan = plan_tuning(fleet(a=[1.0] * 40, b=[]), budget=budget)
     assert plan.moves == ()
     assert plan.stop is StopReason.BUDGET
     assert plan.blocked == BlockedExecutor("a", BlockedReason.BUDGET)
 
 
-def test_without_budget_a_level_fleet_is_still_level() -> None:
+def test_a_balanced_fleet_is_reported_level_even_without_budget() -> None:
     assert plan_tuning(fleet(a=[1.0], b=[1.0]), budget=0).stop is StopReason.LEVEL
 
 
@@ -201,13 +201,13 @@ def test_executors_at_or_under_the_quiet_mark_are_left_alone() -> None:
     assert moves_of(plan_tuning(uneven, quiet_mark=0.4999)) == [("a1", "a", "b")]
 
 
-def test_the_quiet_ends_a_plan_that_began_above_it() -> None:
+def test_a_plan_ends_at_the_quiet_mark() -> None:
     plan = plan_tuning(fleet(a=[0.4, 0.3, 0.2], b=[0.1]), quiet_mark=0.65)
     assert moves_of(plan) == [("a1", "a", "b")]
     assert plan.stop is StopReason.QUIET
 
 
-def test_behind_a_stuck_hot_executor_quiet_ones_are_left_alone() -> None:
+def test_a_blocked_hot_executor_causes_no_moves_among_quiet_ones() -> None:
     plan = plan_tuning(fleet(a=[2.0], b=[0.3, 0.2], c=[0.1]), quiet_mark=0.5)
     assert plan.stop is StopReason.NOTHING_WORTH_IT
     assert plan.moves == ()
@@ -222,7 +222,7 @@ def test_behind_a_stuck_hot_executor_quiet_ones_are_left_alone() -> None:
         (ShardHold.IN_FLIGHT, BlockedReason.BUDGET),
     ],
 )
-def test_held_shards_count_as_load_stay_and_are_named_as_the_reason(
+def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
     hold: ShardHold, reason: BlockedReason
 ) -> None:
     plan = plan_tuning(with_shards(fleet(a=[3, 2, 1], b=[1]), "a", hold=hold))
@@ -232,14 +232,14 @@ def test_held_shards_count_as_load_stay_and_are_named_as_the_reason(
     assert plan.blocked == BlockedExecutor("a", reason)
 
 
-def test_a_lone_shard_that_could_only_carry_the_heat_elsewhere_is_the_floor() -> None:
+def test_a_single_hot_shard_is_reported_as_the_floor() -> None:
     layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": [PlanShard("x", 1.0, ShardHold.COOLDOWN)], "b": []}
     )
     assert plan_tuning(layout).blocked == BlockedExecutor("a", BlockedReason.FLOOR)
 
 
-def test_of_two_rules_that_each_block_the_one_that_passes_by_itself_is_named() -> None:
+def test_of_two_blocking_rules_the_temporary_one_is_reported() -> None:
     own = [PlanShard("a0", 6.0, ShardHold.PINNED), PlanShard("a1", 5.0, ShardHold.COOLDOWN)]
     layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": own, "b": [PlanShard("b0", 4.0), PlanShard("b1", 3.0)]}
@@ -247,18 +247,18 @@ def test_of_two_rules_that_each_block_the_one_that_passes_by_itself_is_named() -
     assert plan_tuning(layout).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
 
-def test_a_counterweight_in_cooldown_blocks_a_swap() -> None:
+def test_a_swap_partner_in_cooldown_blocks_the_swap() -> None:
     big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
     assert plan_tuning(big).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
 
-def test_a_swap_held_up_on_both_sides_is_blamed_on_the_source() -> None:
+def test_a_swap_blocked_on_both_sides_reports_the_source() -> None:
     big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
     both = with_shards(big, "a", hold=ShardHold.PINNED)
     assert plan_tuning(both).blocked == BlockedExecutor("a", BlockedReason.PINNED)
 
 
-def test_one_held_shard_that_would_have_helped_is_blamed() -> None:
+def test_a_held_shard_that_would_help_is_reported() -> None:
     own = [
         PlanShard("big", 9.0),
         PlanShard("fit", 3.0, ShardHold.PINNED),
@@ -278,7 +278,7 @@ def test_banned_executors_are_never_targets() -> None:
     assert plan_tuning(everywhere).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
 
 
-def test_a_banned_neighbour_of_the_ideal_is_looked_past() -> None:
+def test_the_search_skips_a_banned_candidate() -> None:
     layout = fleet(a=[5, 4, 3, 2, 1], b=[8])
     own = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in layout.shards["a"]]
     assert moves_of(plan_tuning(Fleet(layout.executors, {**layout.shards, "a": own}))) == [
@@ -286,7 +286,7 @@ def test_a_banned_neighbour_of_the_ideal_is_looked_past() -> None:
     ]
 
 
-def test_bans_are_looked_past_for_a_bounded_number_of_neighbours() -> None:
+def test_the_search_skips_a_bounded_number_of_banned_candidates() -> None:
     free, layout = PlanShard("free", 1.0), fleet(a=[], b=[])
     banned = [PlanShard(f"a{at:02d}", 2.0 + at, banned=frozenset("b")) for at in range(40)]
     few = Fleet(layout.executors, {"a": [free, *banned[:12]], "b": []})
@@ -324,7 +324,7 @@ def test_shards_of_an_executor_outside_the_fleet_are_left_out() -> None:
     assert plan.before.total == 8.0
 
 
-def test_where_no_executor_is_open_the_plan_says_so() -> None:
+def test_a_plan_reports_that_no_executor_is_open() -> None:
     shut = with_executor(fleet(a=[3, 2]), "a", is_open=False)
     plan = plan_tuning(shut)
     assert plan.stop is StopReason.NO_EXECUTORS
@@ -334,7 +334,7 @@ def test_where_no_executor_is_open_the_plan_says_so() -> None:
     assert nobody.blocked is None
 
 
-def test_where_nobody_may_be_relieved_nothing_is_blocked() -> None:
+def test_nothing_is_blocked_without_a_source() -> None:
     fixed = with_executor(
         with_executor(fleet(a=[9], b=[1]), "a", is_source=False), "b", is_source=False
     )
@@ -406,7 +406,7 @@ def test_a_shard_too_big_for_a_small_executor_stays_even_if_the_potential_would_
     assert plan_tuning(layout).blocked == BlockedExecutor("large", BlockedReason.FLOOR)
 
 
-def test_shards_of_equal_load_are_told_apart_by_key_whatever_order_they_come_in() -> None:
+def test_equal_loads_are_ordered_by_key() -> None:
     layout = fleet(a=[1] * 9, b=[])
     turned = Fleet(layout.executors[::-1], {name: own[::-1] for name, own in layout.shards.items()})
     assert plan_tuning(turned) == plan_tuning(layout)
@@ -420,7 +420,7 @@ def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
     assert plan_tuning(dear).moves[0].load == 2.0
 
 
-def test_at_no_load_cost_the_larger_gain_wins_whatever_it_carries() -> None:
+def test_without_a_load_cost_the_larger_gain_wins() -> None:
     # 0.9 gains a little more than 0.6 and carries half as much again.
     layout = fleet(a=[0.9, 0.59, 0.51], b=[0.4])
     assert plan_tuning(layout, load_cost=0.0).moves[0].load == 0.9
@@ -462,15 +462,15 @@ def test_a_swap_takes_two_handoff_slots_of_both_sides() -> None:
     assert hands.count("a") == 2
 
 
-def test_a_later_step_that_counts_on_one_held_back_is_held_back_too() -> None:
-    # `c` is filled past its share only on paper: what it would pass on is not there yet.
+def test_a_step_that_depends_on_a_deferred_one_is_deferred_too() -> None:
+    # `c` exceeds its share only in the plan: the shard that it would pass on has not arrived.
     layout = fleet(a=[4, 4, 4, 4, 4], b=[], c=[1, 1, 1])
     limited = plan_tuning(with_executor(layout, "b", in_flight=1), per_executor=1, stop_gap=0.01)
     shards: Shards = apply_moves(layout.shards, limited.moves)
     assert sum(shard.load for shard in shards["c"]) <= 20.0
 
 
-def test_a_twelfth_executor_that_joins_eleven_is_filled_no_faster_than_its_ramp() -> None:
+def test_a_twelfth_executor_is_filled_no_faster_than_its_ramp() -> None:
     joined = fleet(**{name: [1.0] * 12 for name in "abcdefghijk"}, z=[])
     by_count = plan_tuning(joined, ramps={"z": RampAllowance(count=3)})
     assert len(by_count.moves) == 3
@@ -484,7 +484,7 @@ def test_a_twelfth_executor_that_joins_eleven_is_filled_no_faster_than_its_ramp(
     )
 
 
-def test_a_descent_whose_steps_are_all_held_back_ends() -> None:
+def test_planning_ends_when_all_steps_are_deferred() -> None:
     wide = with_executor(fleet(a=[1.0] * 400, b=[]), "b", in_flight=1)
     plan = plan_tuning(wide, per_executor=1, budget=5)
     assert plan.moves == ()
@@ -492,7 +492,7 @@ def test_a_descent_whose_steps_are_all_held_back_ends() -> None:
     assert plan.stop is StopReason.BUDGET
 
 
-def test_an_executor_without_a_step_is_tried_again_when_the_cold_ones_have_changed() -> None:
+def test_a_stuck_executor_is_retried_after_the_cold_ones_change() -> None:
     # `a` may not use any of the first `cold` targets; once they are warm, others are coldest.
     layout = fleet(a=[5, 2, 2, 2], b=[4, 2, 2, 2], c=[1], d=[2])
     own = [replace(shard, banned=frozenset("c")) for shard in layout.shards["a"]]
@@ -503,7 +503,7 @@ def test_an_executor_without_a_step_is_tried_again_when_the_cold_ones_have_chang
 
 @pytest.mark.parametrize("gap", [1e-9, 0.1])
 @pytest.mark.parametrize("load", [1e-300, 5e-324, 1e15])
-def test_loads_at_the_ends_of_the_scale_do_no_harm(load: float, gap: float) -> None:
+def test_extreme_loads_are_handled(load: float, gap: float) -> None:
     plan = plan_tuning(fleet(a=[load, load, load, load], b=[]), start_gap=gap, stop_gap=gap)
     assert len(plan.moves) <= 2
 
@@ -574,7 +574,7 @@ def test_the_rebuilt_tenants_reach_the_quiet_mark_or_the_bound(processes: int) -
     assert round(start.before.hottest_utilisation) == hashed_worst
 
 
-def test_a_tighter_budget_comes_to_the_same_quality() -> None:
+def test_a_tighter_budget_reaches_the_same_balance() -> None:
     layout = hashed(snapshot(FLIGHTS), 10)
     slow, _ = run_passes(layout, 0.05, 0.05)
     fast = plan_tuning(layout, start_gap=0.05, stop_gap=0.05, budget=1000)

@@ -72,7 +72,7 @@ def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
     return sum(excess) / len(excess), moves
 
 
-def test_a_dozen_moves_in_eight_weeks_hold_a_periodic_load_near_the_best_possible() -> None:
+def test_a_dozen_moves_in_eight_weeks_keep_a_periodic_load_near_the_optimum() -> None:
     hash_excess, _ = replayed(72.0, is_balanced=False)
     excess, moves = replayed(72.0, is_balanced=True)
     assert hash_excess > 0.5
@@ -91,7 +91,7 @@ def oscillations(draw: st.DrawFn) -> tuple[list[float], list[int], float, int]:
 
 @settings(max_examples=12, deadline=None)
 @given(oscillations(), st.integers(2, 5))
-def test_loads_that_swing_about_their_mean_are_settled_once_and_then_left_alone(
+def test_oscillating_loads_are_balanced_once_and_then_left_alone(
     swing: tuple[list[float], list[int], float, int], executors: int
 ) -> None:
     loads, begins, amplitude, period = swing

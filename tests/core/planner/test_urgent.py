@@ -105,7 +105,7 @@ def test_equal_shards_end_within_one_of_each_other(counts, limit):
         pytest.param(with_shards(fleet(a=[1, 1], b=[]), "a", hold=ShardHold.PINNED), id="pinned"),
     ],
 )
-def test_nothing_to_move(start):
+def test_an_unimprovable_fleet_gets_no_moves(start):
     result = plan(start)
     assert (result.moves, result.stop) == ((), StopReason.LEVEL)
 

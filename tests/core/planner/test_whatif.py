@@ -46,11 +46,11 @@ def keys_of(scenario: Scenario) -> list[str]:
     return sorted(key for owned in scenario.holdings.by_executor.values() for key in owned.keys)
 
 
-# -- scenarios
+# Scenarios.
 
 
 @given(fleets(), st.integers(1, 9))
-def test_no_shard_is_lost_or_doubled_in_a_fleet_of_another_size(one: Fleet, executors: int) -> None:
+def test_resizing_a_fleet_neither_loses_nor_duplicates_shards(one: Fleet, executors: int) -> None:
     scenario = scenario_of(one)
     changed = resized(scenario, executors)
     assert len(changed.executors) == executors
@@ -72,17 +72,17 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
     assert (nobody.unplaced, nobody.shards) == (4, 0)
 
 
-def test_a_smaller_fleet_loses_those_that_hold_least_and_all_that_are_on_their_way_out() -> None:
+def test_shrinking_removes_leaving_and_least_loaded_executors() -> None:
     layout = fleet(a=[5], b=[1], c=[4], d=[9])
     closed = tuple(
         PlanExecutor("d", is_open=False) if s.name == "d" else s for s in layout.executors
     )
     changed = resized(Scenario(closed, Holdings.of(layout.shards)), 2)
-    # What lay on d is on b, which thereby holds more than c.
+    # d's shards move to b, which then has more load than c.
     assert [spec.name for spec in changed.executors] == ["a", "b"]
 
 
-def test_a_larger_fleet_has_new_executors_like_the_middle_of_the_others() -> None:
+def test_added_executors_have_the_median_capacity() -> None:
     executors = (PlanExecutor("a", 1.0), PlanExecutor("b", 2.0), PlanExecutor("c", 8.0))
     changed = resized(Scenario(executors, Holdings({})), 5)
     assert [(spec.name, spec.capacity) for spec in changed.executors[3:]] == [
@@ -92,7 +92,7 @@ def test_a_larger_fleet_has_new_executors_like_the_middle_of_the_others() -> Non
     assert len(resized(Scenario((), Holdings({})), 2).executors) == 2
 
 
-def test_what_holds_a_shard_for_a_while_does_not_matter_and_a_pin_does() -> None:
+def test_simulations_ignore_temporary_holds_but_respect_pins() -> None:
     shards = {
         "a": [
             PlanShard("p", 1.0, ShardHold.PINNED),
@@ -108,7 +108,7 @@ def test_what_holds_a_shard_for_a_while_does_not_matter_and_a_pin_does() -> None
     assert [spec.in_flight for spec in scenario.executors] == [0, 0]
 
 
-def test_the_table_answers_would_eight_have_been_enough() -> None:
+def test_the_capacity_table_covers_each_fleet_size() -> None:
     layout = hashed(snapshot("mergify_like.csv"), 12)
     table = {
         row.executors: row for row in simulate_sizes(scenario_of(layout), range(8, 13), OPTIONS)
@@ -129,9 +129,7 @@ def test_the_table_answers_would_eight_have_been_enough() -> None:
 
 
 @given(st.lists(st.floats(0.01, 10.0), min_size=1, max_size=30), st.floats(0.5, 30.0))
-def test_so_many_executors_are_needed_and_one_less_is_never_enough(
-    loads: list[float], mark: float
-) -> None:
+def test_the_needed_executor_count_is_minimal(loads: list[float], mark: float) -> None:
     named = {f"s{at}": load for at, load in enumerate(loads)}
     scenario = Scenario((PlanExecutor("a"),), Holdings({"a": ShardLoads.of(list(named), loads)}))
     needed = executors_needed(scenario, mark)
@@ -151,7 +149,7 @@ def test_a_scenario_result_is_the_planners_own_plan() -> None:
     assert result.executors == 2
 
 
-# -- rejections
+# Rejections.
 
 
 def rule(
@@ -261,7 +259,7 @@ def test_without_load_or_room_there_is_nothing_to_reject() -> None:
     assert rejections[0].worth == 0.0
 
 
-def test_alone_a_hot_executor_has_nobody_to_give_to() -> None:
+def test_a_single_hot_executor_has_no_target() -> None:
     layout = fleet(a=[3, 1])
     holdings = Holdings.of(layout.shards)
     assert (
@@ -273,7 +271,7 @@ def test_alone_a_hot_executor_has_nobody_to_give_to() -> None:
 
 
 @given(fleets())
-def test_what_a_plan_passed_over_is_bounded_and_never_what_it_moves(one: Fleet) -> None:
+def test_rejections_are_bounded_and_exclude_moved_shards(one: Fleet) -> None:
     holdings = Holdings.of(one.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=3, per_executor=1)
     plan = plan_pass(one.executors, holdings, options)
@@ -288,7 +286,7 @@ def test_what_a_plan_passed_over_is_bounded_and_never_what_it_moves(one: Fleet) 
             assert verdict.worth <= 1.0 + 1e-9
 
 
-def test_what_is_held_back_is_reported_as_a_limit() -> None:
+def test_deferred_moves_are_reported_as_limited() -> None:
     layout = fleet(a=[3, 3, 3, 3], b=[], c=[])
     holdings = Holdings.of(layout.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=9, per_executor=1)
@@ -298,10 +296,10 @@ def test_what_is_held_back_is_reported_as_a_limit() -> None:
     }
 
 
-# -- hash baseline
+# Hash baseline.
 
 
-def test_the_hash_baseline_is_the_routers_own_hash_and_a_ring_lies_between() -> None:
+def test_the_hash_baseline_matches_the_routers_hash() -> None:
     loads = snapshot("mergify_like.csv")
     names = [f"e{at}" for at in range(10)]
     result = compute_hash_baseline(
@@ -315,7 +313,7 @@ def test_the_hash_baseline_is_the_routers_own_hash_and_a_ring_lies_between() -> 
     assert result.ring != result.modulo
 
 
-def test_a_ring_keeps_most_shards_when_one_executor_comes() -> None:
+def test_a_ring_keeps_most_shards_when_an_executor_joins() -> None:
     """A ring is stable under resizing, but uneven even with equal loads."""
     keys = [str(number) for number in range(3_000)]
     owned = ShardLoads.of(keys, [1.0] * len(keys))
@@ -323,7 +321,7 @@ def test_a_ring_keeps_most_shards_when_one_executor_comes() -> None:
     assert 0.0 < ring.spread < 0.3
 
 
-def test_no_slice_of_the_hash_baseline_is_much_of_it() -> None:
+def test_the_hash_baseline_runs_in_small_slices() -> None:
     """Building a ring of 1,000 executors at once would block the loop for 0.1 s."""
     keys = [str(number) for number in range(2_000)]
     names = [f"e{number}" for number in range(200)]
@@ -336,7 +334,7 @@ def test_no_slice_of_the_hash_baseline_is_much_of_it() -> None:
     assert len(slices) > 2 * 256  # freeing is sliced too
 
 
-def test_a_ring_has_no_end() -> None:
+def test_the_ring_wraps_around() -> None:
     """The ring wraps around, and most buckets of a small ring are empty."""
     points = sorted(
         (blake2s(f"{name}#{n}".encode()).digest(), name) for name in "ab" for n in range(100)
@@ -353,5 +351,5 @@ def test_a_ring_has_no_end() -> None:
     assert result.coldest_utilisation == min(shares.values())
 
 
-def test_without_executors_there_is_nothing_to_hash_to() -> None:
+def test_there_is_no_hash_baseline_without_executors() -> None:
     assert compute_hash_baseline([ShardLoads.of(["s"], [1.0])], {}).modulo.total == 0.0

@@ -71,7 +71,7 @@ def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
         assert explanation.stays
 
 
-def test_a_new_leader_explains_the_moves_of_the_former_one_by_their_events() -> None:
+def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
     world = skewed_world().run(60)
     key = next(k for k, s in world.namespace.shards.items() if s.cause is Cause.BALANCE)
     world.elect()
@@ -82,7 +82,7 @@ def test_a_new_leader_explains_the_moves_of_the_former_one_by_their_events() -> 
     assert " in weight and " in explanation.here
 
 
-def test_a_shard_that_was_moved_cools_down_and_says_for_how_long() -> None:
+def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
     def past_cooldown(w: World) -> list[str]:
         until = soft_state_of(w).balancer.cooldown_until
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
@@ -93,7 +93,7 @@ def test_a_shard_that_was_moved_cools_down_and_says_for_how_long() -> None:
     assert "is in cooldown for" in explanation_of(world, cooling[0]).stays
 
 
-def test_a_level_fleet_says_of_each_shard_why_it_is_on_none_of_the_others() -> None:
+def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
     world = settled_world(4, 12).run(30)
     explanation = explanation_of(world, "0")
     assert {item.executor for item in explanation.elsewhere} == set(world.counts) - {
@@ -143,7 +143,7 @@ def test_pins_parks_drains_and_losses_are_explained() -> None:
     assert here.endswith(f"{now} was the least loaded available executor")
 
 
-def test_a_drain_is_explained_with_the_reason_of_who_ordered_it_also_when_it_is_long() -> None:
+def test_a_drain_explanation_includes_the_operators_long_reason() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
     world.apply_command(replace(drain(owner), reason="kernel " * 100))
@@ -153,7 +153,7 @@ def test_a_drain_is_explained_with_the_reason_of_who_ordered_it_also_when_it_is_
     assert here.count("kernel ") == messages.REASON_CHARS_MAX // len("kernel ")
 
 
-def test_a_shard_that_was_brought_to_its_pin_says_where_it_was() -> None:
+def test_a_shard_moved_to_its_pin_names_its_previous_owner() -> None:
     world = settled_world()
     source = world.namespace.shards["0"].executor or ""
     target = next(name for name in world.counts if name != source)
@@ -164,14 +164,14 @@ def test_a_shard_that_was_brought_to_its_pin_says_where_it_was() -> None:
     )
 
 
-def test_a_shard_that_was_placed_by_its_name_says_so() -> None:
+def test_a_hash_placement_is_explained() -> None:
     by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
     world = settled(World(3, 12, policy=by_name))
     owner = world.namespace.shards["0"].executor
     assert explanation_of(world, "0").here == f"it had no owner, and its key hashes to {owner}"
 
 
-def test_a_lost_executors_shards_say_so() -> None:
+def test_a_move_after_a_loss_is_explained() -> None:
     world = settled_world()
     owned = list(world.namespace.owned("e1"))
     world.members["e1"].die(world.now)
@@ -179,7 +179,7 @@ def test_a_lost_executors_shards_say_so() -> None:
     assert "e1 was lost" in explanation_of(world, owned[0]).here
 
 
-def test_a_lost_executor_stays_in_the_history_of_its_shards_wherever_they_go_on_to() -> None:
+def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     world = settled_world()
     owned = sorted(world.namespace.owned("e1"))
     world.members["e1"].die(world.now)
@@ -202,7 +202,7 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards_wherever_they_go_on_
     }
 
 
-def test_an_executor_that_ended_without_a_shard_is_none_of_its_history() -> None:
+def test_an_executor_that_ended_without_a_shard_is_not_in_its_history() -> None:
     world = settled_world()
     source = owner_of(world, "0")
     target = next(name for name in world.counts if name != source)
@@ -221,12 +221,12 @@ def test_a_paused_balancer_is_the_reason_why_nothing_moves() -> None:
     assert explanation_of(world, "0").stays == f"balancing is skipped: {messages.SKIPS['paused']}"
 
 
-def test_alone_a_shard_has_nowhere_to_go() -> None:
+def test_a_single_executor_leaves_no_alternatives() -> None:
     world = settled_world(1, 3).run(20)
     assert explanation_of(world, "0").stays == "no other executor can receive it"
 
 
-def test_a_vacant_shard_says_that_its_start_failed() -> None:
+def test_an_unassigned_shard_reports_its_failed_start() -> None:
     world = World(1, 1, policy=quick_policy(Policy()))
     [(name, member)] = world.members.items()
     member.fails_on.add("0")
@@ -235,7 +235,7 @@ def test_a_vacant_shard_says_that_its_start_failed() -> None:
     assert explanation.stays == "its start is retried automatically, with backoff"
 
 
-def test_a_shard_without_an_owner_waits_and_one_that_is_kept_says_for_whom() -> None:
+def test_unassigned_and_reserved_shards_are_explained() -> None:
     world = World(0, 2, policy=quick_policy(Policy())).run(2)
     assert explanation_of(world, "0").here == "it is waiting to be assigned"
     assert (
@@ -253,7 +253,7 @@ def test_a_shard_without_an_owner_waits_and_one_that_is_kept_says_for_whom() -> 
     )
 
 
-def test_a_shard_that_is_to_be_forgotten_says_so() -> None:
+def test_a_retiring_shard_is_explained() -> None:
     world = settled(World(2, 4, policy=quick_policy(Policy()), kind=NamespaceKind.OPEN))
     world.apply_command(retire("0"))
     assert explanation_of(world, "0").stays == "it will be deleted when its owner has stopped it"
@@ -267,10 +267,10 @@ def test_an_unmeasured_shard_is_explained() -> None:
     }
 
 
-# A whole story.
+# Random faults.
 
 
-def test_each_shard_of_a_fleet_that_lives_through_everything_says_why_it_is_where_it_is() -> None:
+def test_every_shard_has_an_explanation_after_random_faults() -> None:
     """Placed by name, balanced, drained, a host lost, one restarted: as in the demo."""
     by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
     world = settled(World(5, 60, policy=by_name, load=lambda key: 1.0 + int(key) % 7))

@@ -106,7 +106,7 @@ def test_a_drained_executor_gets_no_shards_until_it_is_undrained() -> None:
     assert assign(state, ("0", "e1")).count == 1
 
 
-def test_a_cordoned_executor_gets_no_shards_and_keeps_what_it_has() -> None:
+def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
     state = fleet(2, 2)
     assert applied(state, cordon("e1")).created
     assert not applied(state, cordon("e1")).created

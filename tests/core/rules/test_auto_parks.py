@@ -1,4 +1,4 @@
-"""Automatic parks are told apart from an operator's."""
+"""Automatic parks are distinguished from an operator's."""
 
 from dataclasses import replace
 

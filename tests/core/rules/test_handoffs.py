@@ -206,7 +206,7 @@ def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
 # Failures.
 
 
-def test_a_failed_start_sets_the_shard_free_and_remembers_where_it_failed() -> None:
+def test_a_failed_start_unassigns_the_shard_and_records_the_executor() -> None:
     state = fleet(2, 1)
     owner = shard(state).executor or ""
     assert applied(state, ack(owner, failed=[("0", epoch(state))])).count == 1
@@ -337,7 +337,7 @@ def test_handoff_ends_despite_drained_target() -> None:
 # An operator's move.
 
 
-def test_an_operator_moves_an_owned_shard_by_handoff_and_a_vacant_one_at_once() -> None:
+def test_an_operator_move_uses_a_handoff_only_for_an_owned_shard() -> None:
     state = fleet(2, 2, are_placed=False)
     applied(state, move("0", "e1"))
     assert (owners(state)["0"], shard(state).cause) == ("e1", Cause.OPERATOR)
@@ -356,7 +356,7 @@ def test_move_to_owner_or_target_changes_nothing() -> None:
     assert namespace_of(state).image() == image
 
 
-def test_move_refusals() -> None:
+def test_invalid_moves_are_refused() -> None:
     state = state_in_handoff()
     assert refused(state, move("9", "e1")).reason is Reason.SHARD_NOT_FOUND
     assert refused(state, move("0", "e9")).reason is Reason.EXECUTOR_NOT_FOUND

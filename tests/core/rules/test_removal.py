@@ -269,7 +269,7 @@ def test_continue_without_removal_is_refused() -> None:
     )
 
 
-# Any order of commands.
+# Random command sequences.
 
 
 def test_invariants_hold_with_small_batches(

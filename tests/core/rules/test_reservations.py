@@ -52,7 +52,7 @@ def reserved_keys(state: ClusterState) -> list[str]:
     return sorted(namespace_of(state).reserved("e1"))
 
 
-# Made.
+# Creating reservations.
 
 
 def test_announced_restart_reserves_shards() -> None:

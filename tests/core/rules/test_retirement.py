@@ -202,7 +202,7 @@ def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
     assert b.shard(done.value.value, "a").is_ending
 
 
-def test_older_nodes_are_sent_none_of_this():
+def test_retirement_commands_wait_for_upgraded_nodes():
     state = open_state("a")
     for command in (
         end(state, "a"),

@@ -121,7 +121,7 @@ def test_park_stops_and_unassigns_shard() -> None:
     assert assign(state, ("0", "e1")).count == 0
 
 
-def test_a_vacant_shard_is_parked_at_once() -> None:
+def test_an_unassigned_shard_is_parked_at_once() -> None:
     state = empty(1)
     applied(state, park("0"))
     assert (shard(state).state, shard(state).cause) == (ShardState.PARKED, Cause.OPERATOR)

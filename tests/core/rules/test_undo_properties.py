@@ -82,7 +82,9 @@ def test_immediate_undo_restores_state() -> None:
         for command in mixed_commands(seed, state):
             before = active_actions(namespace_of(state))
             shard = namespace_of(state).shards.get(getattr(command, "key", ""))
-            if shard is not None and shard.is_ending:  # An action cancels its end for good.
+            if (
+                shard is not None and shard.is_ending
+            ):  # An action cancels the retirement permanently.
                 owner, _, *rest = before["shard", shard.key]
                 before["shard", shard.key] = (owner, None, *rest)
             event = apply_action(state, command)

@@ -61,7 +61,7 @@ def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Dec
     )
 
 
-# What is kept.
+# Retention.
 
 
 def test_the_log_is_bounded() -> None:
@@ -144,7 +144,7 @@ def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
     assert len(tracker) == 0
 
 
-# The leader's own.
+# Decisions of a running leader.
 
 
 def test_stored_inputs_reproduce_the_plan() -> None:

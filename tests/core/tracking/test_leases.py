@@ -15,14 +15,14 @@ def tracker_with(*executors: str, ttl_s: float = 10.0, at: float = 0.0) -> Lease
     return tracker
 
 
-def test_a_lease_runs_out_at_receipt_plus_ttl_and_clock_error_and_not_before() -> None:
+def test_a_lease_expires_at_receipt_plus_ttl_and_clock_error() -> None:
     tracker = tracker_with("a")
     assert tracker.deadline("a", "i1") == 10.1
     assert tracker.expired(10.0999) == []
     assert tracker.expired(10.1) == [("a", "i1")]
 
 
-def test_expired_executors_are_named_until_they_are_forgotten() -> None:
+def test_expired_executors_are_listed_until_forgotten() -> None:
     tracker = tracker_with("a")
     assert tracker.expired(11.0) == tracker.expired(12.0) == [("a", "i1")]
     tracker.forget("a")
@@ -37,7 +37,7 @@ def test_expired_are_ordered_by_deadline_then_name() -> None:
     assert [executor for executor, _ in tracker.expired(100.0)] == ["d", "b", "c", "a"]
 
 
-def test_a_renewal_moves_the_deadline_on_and_never_back() -> None:
+def test_a_renewal_never_moves_the_deadline_back() -> None:
     tracker = tracker_with("a")
     assert tracker.renew("a", "i1", 10.0, 5.0)
     assert tracker.deadline("a", "i1") == 5.0 + 10.1
@@ -48,7 +48,7 @@ def test_a_renewal_moves_the_deadline_on_and_never_back() -> None:
     assert tracker.last_heard("a") == 6.0
 
 
-def test_unknown_executors_have_no_deadline_no_silence_and_nothing_to_close() -> None:
+def test_unknown_executors_have_no_lease_state() -> None:
     tracker = LeaseTracker()
     tracker.close("a", "i1")
     tracker.reopen("a", "i1")
@@ -85,7 +85,7 @@ def test_a_closing_incarnation_is_not_renewed_until_it_is_reopened() -> None:
     assert tracker.deadline("a", "i1") == 16.1
 
 
-def test_an_incarnation_is_renewed_again_only_when_no_proposal_against_it_is_left() -> None:
+def test_renewal_resumes_only_after_all_close_proposals_end() -> None:
     tracker = tracker_with("a")
     close_command = object()
     tracker.close("a", "i1", close_command)
@@ -125,7 +125,7 @@ def test_the_next_deadline_is_the_earliest_and_follows_renewals() -> None:
     assert tracker.next_deadline() is None
 
 
-def test_a_past_deadline_is_skipped_when_asked_for_what_comes_after_now() -> None:
+def test_the_next_deadline_skips_past_ones() -> None:
     tracker = tracker_with("a")
     tracker.renew("b", "i1", 10.0, 5.0)
     assert tracker.next_deadline(after=10.0) == 10.1
@@ -133,7 +133,7 @@ def test_a_past_deadline_is_skipped_when_asked_for_what_comes_after_now() -> Non
     assert tracker.next_deadline(after=15.1) is None
 
 
-def test_an_executor_that_returns_with_a_shorter_lease_is_seen_in_time() -> None:
+def test_a_shorter_lease_after_a_return_expires_on_time() -> None:
     tracker = tracker_with("a", ttl_s=100.0)
     tracker.forget("a")
     tracker.renew("a", "i1", 1.0, 0.0)
@@ -144,7 +144,7 @@ def test_an_executor_that_returns_with_a_shorter_lease_is_seen_in_time() -> None
     assert tracker.next_deadline() is None
 
 
-def test_a_name_that_returns_again_and_again_leaves_nothing_behind() -> None:
+def test_repeated_returns_of_one_name_leak_nothing() -> None:
     tracker = LeaseTracker()
     for at in range(1000):
         tracker.renew("a", "i1", 10.0, float(at))
@@ -154,7 +154,7 @@ def test_a_name_that_returns_again_and_again_leaves_nothing_behind() -> None:
     assert len(tracker) == 0
 
 
-def test_a_pause_of_the_leader_moves_every_deadline_and_no_executor_was_silent_in_it() -> None:
+def test_a_leader_stall_shifts_all_deadlines_and_does_not_count_as_silence() -> None:
     tracker = tracker_with("a", "b")
     tracker.close("b", "i1")
     tracker.add_pause(5.0)
@@ -165,7 +165,7 @@ def test_a_pause_of_the_leader_moves_every_deadline_and_no_executor_was_silent_i
 
 
 @pytest.mark.parametrize("gap_s", [0.0, -3.0])
-def test_no_pause_changes_nothing(gap_s: float) -> None:
+def test_a_stall_of_zero_changes_nothing(gap_s: float) -> None:
     tracker = tracker_with("a")
     tracker.add_pause(gap_s)
     assert tracker.deadline("a", "i1") == 10.1
@@ -177,7 +177,7 @@ def test_silence_is_counted_from_the_last_heartbeat_and_never_negative() -> None
     assert tracker.silent_for("a", 1.0) == 0.0
 
 
-def test_the_silent_are_those_not_heard_for_half_a_lease() -> None:
+def test_an_executor_is_silent_after_half_a_lease() -> None:
     tracker = tracker_with("b", "a")
     tracker.renew("c", "i1", 10.0, 1.0)
     assert tracker.silent(10.0, 5.0) == set()
@@ -185,19 +185,19 @@ def test_the_silent_are_those_not_heard_for_half_a_lease() -> None:
     assert tracker.silent(10.0, 6.5) == {"a", "b", "c"}
 
 
-def test_a_lease_from_before_it_was_made_longer_is_half_over_by_its_own_length() -> None:
+def test_silence_uses_the_old_ttl_after_a_lease_increase() -> None:
     tracker = tracker_with("a", "b")
     tracker.renew("b", "i1", 60.0, 1.0)
     assert tracker.silent(60.0, 5.5) == {"a"}
     assert tracker.silent(60.0, 31.5) == {"a", "b"}
 
 
-def test_a_lease_that_was_made_shorter_is_half_over_by_what_is_answered_now() -> None:
+def test_silence_uses_the_new_ttl_after_a_lease_decrease() -> None:
     tracker = tracker_with("a", ttl_s=60.0)
     assert tracker.silent(10.0, 5.5) == {"a"}
 
 
-def test_of_one_whose_newest_incarnation_is_forgotten_the_older_lease_counts() -> None:
+def test_the_older_lease_counts_once_the_newest_incarnation_is_forgotten() -> None:
     tracker = tracker_with("a", "b")
     tracker.renew("a", "i2", 10.0, 4.0)
     assert tracker.silent(10.0, 8.9) == {"b"}
@@ -206,11 +206,11 @@ def test_of_one_whose_newest_incarnation_is_forgotten_the_older_lease_counts() -
     assert tracker.silent(10.0, 7.1) == {"a", "b"}
 
 
-def test_no_executor_unknown_is_silent() -> None:
+def test_an_unknown_executor_is_not_silent() -> None:
     assert not LeaseTracker().is_silent("a", 10.0, 1e9)
 
 
-def test_the_end_of_a_lease_can_be_asked_for_any_heartbeat() -> None:
+def test_the_lease_end_can_be_computed_for_any_heartbeat() -> None:
     assert LeaseTracker(clock_error=0.5).lease_end(100.0, 10.0) == 115.0
 
 
@@ -227,16 +227,18 @@ def test_the_end_of_a_lease_can_be_asked_for_any_heartbeat() -> None:
         (500, 1000, True),
     ],
 )
-def test_mass_failure_needs_the_ratio_and_three(silent: int, total: int, is_mass: bool) -> None:  # noqa: FBT001 - a parametrised expectation
+def test_mass_failure_needs_the_ratio_and_three_executors(
+    silent: int, total: int, *, is_mass: bool
+) -> None:
     assert is_mass_failure(silent, total, 0.5) is is_mass
 
 
-def test_mass_failure_with_another_least_count() -> None:
+def test_the_mass_failure_minimum_is_configurable() -> None:
     assert is_mass_failure(1, 1, 0.5, at_least=1)
     assert not is_mass_failure(4, 4, 0.5, at_least=5)
 
 
-def test_renewals_of_a_thousand_executors_keep_the_queue_as_long_as_the_fleet() -> None:
+def test_the_deadline_queue_stays_as_small_as_the_fleet() -> None:
     tracker = LeaseTracker()
     for turn in range(20):
         for at in range(1000):
@@ -245,7 +247,7 @@ def test_renewals_of_a_thousand_executors_keep_the_queue_as_long_as_the_fleet() 
     assert len(tracker._queue) == 1000
 
 
-def test_all_that_are_silent_are_those_that_are_by_themselves() -> None:
+def test_the_silent_set_matches_individual_checks() -> None:
     for seed in range(200):
         rng = random.Random(seed)
         tracker, now = LeaseTracker(), 0.0

@@ -19,7 +19,7 @@ def tracker_of(
     return tracker
 
 
-def test_the_first_report_is_taken_as_it_is() -> None:
+def test_the_first_report_is_used_unsmoothed() -> None:
     assert tracker_of(5.0).smoothed("s") == pytest.approx(5.0)
 
 
@@ -35,12 +35,12 @@ def test_a_constant_load_is_its_own_mean() -> None:
     assert tracker_of(*[3.0] * 50).smoothed("s") == pytest.approx(3.0)
 
 
-def test_one_horizon_after_a_step_63_percent_of_it_has_arrived() -> None:
+def test_a_step_reaches_63_percent_after_one_horizon() -> None:
     tracker = tracker_of(*[0.0] * 2000, *[1.0] * 30)
     assert tracker.smoothed("s") == pytest.approx(1 - exp(-1), rel=1e-6)
 
 
-def test_a_report_weighs_by_the_time_it_covers() -> None:
+def test_a_report_is_weighted_by_the_time_it_covers() -> None:
     often, seldom = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
     for tracker, beat_s in ((often, 1.0), (seldom, 10.0)):
         tracker.record_loads("a", {"s": 1.0}, ["s"], 0.0)
@@ -50,7 +50,7 @@ def test_a_report_weighs_by_the_time_it_covers() -> None:
     assert often.measured_s("s") == pytest.approx(seldom.measured_s("s"))
 
 
-def test_one_missing_report_is_made_good_by_the_next_that_covers_its_time() -> None:
+def test_the_next_report_covers_a_missing_one() -> None:
     steady, gappy = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
     for tracker, times in ((steady, (0, 2, 4, 6, 8)), (gappy, (0, 2, 6, 8))):
         for at in times:
@@ -58,19 +58,19 @@ def test_one_missing_report_is_made_good_by_the_next_that_covers_its_time() -> N
     assert gappy.smoothed("s") == pytest.approx(steady.smoothed("s"))
 
 
-def test_held_without_a_load_is_ignored_and_not_zero() -> None:
+def test_a_listed_shard_without_a_load_is_ignored() -> None:
     assert tracker_of(5.0, None, None).smoothed("s") == pytest.approx(5.0)
     assert tracker_of(None).smoothed("s") is None
 
 
-def test_owned_and_not_listed_is_a_window_of_zero() -> None:
+def test_an_owned_shard_missing_from_the_report_counts_as_zero() -> None:
     tracker = tracker_of(6.0, horizon_s=2.0)
     tracker.record_loads("a", {}, {"s"}, 2.0)
     first, second = (1 - exp(-1)) * exp(-1), 1 - exp(-1)
     assert tracker.smoothed("s") == pytest.approx(6.0 * first / (first + second))
 
 
-def test_listed_and_not_owned_is_ignored() -> None:
+def test_a_reported_shard_that_is_not_owned_is_ignored() -> None:
     tracker = tracker_of(5.0)
     tracker.record_loads("b", {"s": 900.0, "foreign": 1.0}, [], 1.0)
     assert tracker.smoothed("s") == pytest.approx(5.0)
@@ -78,18 +78,18 @@ def test_listed_and_not_owned_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("load", [nan, inf, -inf, -0.001])
-def test_a_figure_that_is_no_load_is_ignored(load: float) -> None:
+def test_an_invalid_load_is_ignored(load: float) -> None:
     assert tracker_of(5.0, load).smoothed("s") == pytest.approx(5.0)
     assert tracker_of(load).smoothed("s") is None
 
 
-def test_an_absurd_load_is_cut_so_that_sums_stay_finite() -> None:
+def test_a_huge_load_is_capped_so_sums_stay_finite() -> None:
     assert tracker_of(1e300).smoothed("s") == pytest.approx(LOAD_MAX)
     assert tracker_of(LOAD_MAX).smoothed("s") == pytest.approx(LOAD_MAX)
 
 
 @pytest.mark.parametrize("now", [10.0, 10.0000001, 9.0, -1e9])
-def test_a_clock_that_stands_still_or_runs_back_records_nothing(now: float) -> None:
+def test_a_stopped_or_backward_clock_records_nothing(now: float) -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.record_loads("a", {"s": 5.0}, ["s"], 10.0)
     tracker.record_loads("a", {"s": 50.0}, ["s"], now)
@@ -109,14 +109,14 @@ def test_a_new_incarnation_starts_with_a_first_report_again() -> None:
     tracker.restart("never seen")
 
 
-def test_another_interval_counts_for_first_reports_from_then_on() -> None:
+def test_a_new_interval_applies_to_later_first_reports() -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.set_interval(5.0)
     tracker.record_loads("a", {"s": 1.0}, ["s"], 0.0)
     assert tracker.measured_s("s") == pytest.approx(5.0)
 
 
-def test_a_moved_shard_takes_its_history_along() -> None:
+def test_a_moved_shard_keeps_its_history() -> None:
     tracker = tracker_of(*[8.0] * 30)
     tracker.record_loads("b", {}, [], 58.0)
     tracker.record_loads("b", {"s": 2.0}, {"s"}, 60.0)
@@ -133,13 +133,13 @@ def test_a_shard_is_settled_once_it_was_observed_for_long_enough() -> None:
     assert not tracker.is_settled("s", 10.01)
 
 
-def test_a_shard_observed_for_ages_counts_as_observed_for_ever() -> None:
+def test_observed_time_saturates() -> None:
     tracker = tracker_of(*[1.0] * 3, horizon_s=0.01)
     assert tracker.measured_s("s") == inf
     assert tracker.is_settled("s", 1e12)
 
 
-def test_another_horizon_keeps_means_and_observed_time() -> None:
+def test_changing_the_horizon_keeps_means_and_observed_time() -> None:
     tracker = tracker_of(1.0, 2.0, 3.0)
     mean = tracker.smoothed("s")
     tracker.set_horizon(600.0)
@@ -166,7 +166,7 @@ def test_a_retired_shard_is_forgotten() -> None:
 @pytest.mark.parametrize(
     ("loads", "mean"), [([], 0.0), ([4.0], 4.0), ([1.0, 9.0], 5.0), ([9.0, 1.0, 2.0], 4.0)]
 )
-def test_the_mean_stands_for_unmeasured_shards(loads: list[float], mean: float) -> None:
+def test_unmeasured_shards_default_to_the_mean(loads: list[float], mean: float) -> None:
     tracker = LoadTracker(60.0, 2.0)
     named = {f"s{at}": load for at, load in enumerate(loads)}
     tracker.record_loads("a", named, named.keys(), 0.0)
@@ -184,7 +184,7 @@ def test_shards_are_stale_when_unmeasured_or_not_reported_in_time() -> None:
     assert tracker.count_fresh([], 9.0) == 0
 
 
-def test_a_missing_load_leaves_a_shard_as_stale_as_it_was() -> None:
+def test_a_missing_load_does_not_refresh_a_shard() -> None:
     tracker = tracker_of(5.0, None)
     assert tracker.count_fresh(["s"], 1.0) == 0
 
@@ -202,9 +202,7 @@ def test_entries_restore_means_and_observed_times() -> None:
     assert warm.count_fresh(["s", "t"], 501.0) == 0
 
 
-def test_what_is_restored_lies_behind_what_was_measured_since_as_if_no_executor_had_changed() -> (
-    None
-):
+def test_restored_loads_rank_as_older_than_new_measurements() -> None:
     loads = [3.0, 8.0, 1.0, 4.0, 4.0, 9.0]
     before, full = tracker_of(*loads[:3]), tracker_of(*loads)
     after = LoadTracker(60.0, 2.0)
@@ -215,14 +213,14 @@ def test_what_is_restored_lies_behind_what_was_measured_since_as_if_no_executor_
     assert after.measured_s("s") == pytest.approx(full.measured_s("s"))
 
 
-def test_what_is_restored_counts_less_the_longer_no_executor_measured() -> None:
+def test_restored_loads_lose_weight_with_age() -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.restore([("s", 8.0, 1.0)], 0.0, age_s=60.0)
     assert tracker.smoothed("s") == pytest.approx(8.0)
     assert tracker.entries(["s"])[0][2] == pytest.approx(exp(-1))
 
 
-def test_broken_entries_are_not_restored() -> None:
+def test_invalid_entries_are_not_restored() -> None:
     tracker = tracker_of(9.0)
     tracker.restore([("zero", 1.0, 0.0), ("much", 1.0, 1.5), ("bad", nan, 0.5)], 10.0)
     tracker.restore([("old", 1.0, 1.0)], 10.0, age_s=1e9)
@@ -244,7 +242,7 @@ REPORTS = st.one_of(st.none(), st.floats(0.0, 1e9), st.just("absent"))
 
 
 @given(st.lists(st.tuples(st.floats(0.001, 1e6), REPORTS), min_size=1, max_size=40))
-def test_a_mean_lies_within_what_was_reported_and_its_weight_within_one(
+def test_means_stay_within_reported_loads_and_weights_within_one(
     beats: list[tuple[float, float | str | None]],
 ) -> None:
     tracker = LoadTracker(3600.0, 2.0)
@@ -283,7 +281,7 @@ def test_peaks_do_not_add_up_and_means_do() -> None:
 
 
 def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
-    """A process of one core, asked for half of one and for three: peaks tell no difference."""
+    """One core with a demand of 0.5 and of 3 cores: the peaks are the same."""
     tracker = LoadTracker(600.0, 2.0)
     peaks = {}
     for name, demand in (("calm", 0.5), ("swamped", 3.0)):
@@ -291,7 +289,7 @@ def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
         for turn in range(1200):
             burst = 2.0 * demand if turn % 4 == 0 else 2.0 / 3.0 * demand
             waiting = max(0.0, waiting + burst - 1.0)
-            load = min(1.0, burst)  # what a process can show at most
+            load = min(1.0, burst)  # the most that a process can report
             lag_s = 0.3 if waiting > 1.0 else 0.0
             peaks[name] = max(peaks.get(name, 0.0), load)
             tracker.record_loads(name, {name: load}, [name], turn * 2.0)
@@ -302,12 +300,12 @@ def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
     assert calm is not None
     assert swamped is not None
     assert calm == pytest.approx(0.5, rel=0.05)
-    # The mean is clipped as well, so no figure of load says how much is missing: the signals do.
+    # The mean is clipped too, so only the saturation signals show the missing capacity.
     assert swamped == pytest.approx(1.0, rel=0.05)
     assert (tracker.is_saturated("calm"), tracker.is_saturated("swamped")) == (False, True)
 
 
-def test_one_bad_report_is_no_saturation_and_a_backlog_that_gets_less_is_none() -> None:
+def test_one_bad_report_or_a_shrinking_backlog_is_not_saturation() -> None:
     tracker = LoadTracker(60.0, 2.0)
     for lag_s in (0.5, 0.5, 0.0, 0.5):
         tracker.observe_process("a", ProcessSignals(event_loop_lag_s=lag_s))

@@ -186,7 +186,7 @@ def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int)
         if rng.random() < 0.4 and shard(state, key).executor != name:
             start(state, key, name)
             release(state, key)
-        if rng.random() < 0.7:  # or it has not heard of its new set yet
+        if rng.random() < 0.7:  # otherwise it has not received its new assignments yet
             ack[name] = [*namespace_of(state).owned(name)]
         held = {other_key: ReportedShard(1, rng.random()) for other_key in ack[name]}
         long.reports.steady.clear()

@@ -87,7 +87,7 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
 
 
 def world_with_broken_shard(symptom="fails_on", policy=None):
-    """Shard 0 breaks at its next start, in a fleet at rest."""
+    """Return a settled fleet in which shard 0 fails at its next start."""
     world = settled(World(3, 12, policy=policy)).run(30)
     for member in world.members.values():
         getattr(member, symptom).add("0")

@@ -17,7 +17,7 @@ from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import tune
 
 
-def test_a_bound_is_the_highest_value_of_its_bucket_and_the_last_one_takes_the_rest() -> None:
+def test_bucket_bounds_are_inclusive_and_the_last_bucket_is_unbounded() -> None:
     durations = Histogram((1.0, 2.0))
     for seconds in (0.0, 1.0, 1.5, 2.0, 100.0):
         durations.observe(seconds)
@@ -39,7 +39,7 @@ def test_every_duration_is_counted_once_and_buckets_never_fall(
         assert count == sum(value <= bound_s for value in seconds)
 
 
-def test_a_handoff_is_timed_from_its_commit_to_its_targets_ownership() -> None:
+def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
     state = fleet(executors=2, shards=1)
     source, target = (
         ("e1", "e2") if namespace_of(state).shards["0"].executor == "e1" else ("e2", "e1")
@@ -57,7 +57,7 @@ def test_a_handoff_is_timed_from_its_commit_to_its_targets_ownership() -> None:
     assert stats.oldest_handoff_s(13.0) == 0.0
 
 
-def test_a_handoff_that_was_refused_is_none_and_one_whose_target_is_lost_did_not_arrive() -> None:
+def test_refused_handoffs_and_lost_targets_are_not_timed() -> None:
     state = fleet(executors=2, shards=2)
     stats = LeaderStats()
     stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), 1.0)
@@ -75,11 +75,11 @@ def test_a_handoff_that_was_refused_is_none_and_one_whose_target_is_lost_did_not
     assert stats.handoffs.total_s == 0.0
 
 
-def test_seconds_without_an_owner_are_those_of_every_shard() -> None:
+def test_unowned_seconds_are_summed_over_shards() -> None:
     stats = LeaderStats()
     stats.record_vacant(0, 10.0)
     assert stats.vacant_since is None
-    stats.record_vacant(3, 12.0)  # nobody was without one until now
+    stats.record_vacant(3, 12.0)  # no shard was unowned until now
     stats.record_vacant(1, 14.0)
     stats.record_vacant(0, 15.5)
     stats.record_vacant(0, 99.0)
@@ -123,7 +123,7 @@ def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off(
         assert stats.plan is None
 
 
-def test_a_leader_times_every_handoff_of_a_drain_and_the_gap_a_loss_leaves() -> None:
+def test_a_leader_times_drain_handoffs_and_failover_gaps() -> None:
     world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(30.0)  # long enough for loads to be judged by
     controller = world.controller
@@ -143,6 +143,6 @@ def test_a_leader_times_every_handoff_of_a_drain_and_the_gap_a_loss_leaves() -> 
     settled(world)
     world.run(1.5)
     assert lost > 0
-    # A lease that ran out leaves its shards to others in the same commit: nobody waited.
+    # An expiry reassigns the shards in the same commit, so no shard was unowned.
     assert stats.vacant_shard_s - unowned_s <= lost * 1.0
     assert vacant_count(world.namespace) == 0

@@ -118,7 +118,7 @@ def test_tracked_strays_are_bounded() -> None:
     assert len(tracker) == STRAYS_MAX
 
 
-# What is told.
+# Events.
 
 
 def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState:

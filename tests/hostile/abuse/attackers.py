@@ -1,7 +1,7 @@
 """Runs all hostile clients concurrently in one process.
 
-`python -m tests.hostile.abuse.attackers FILE`, with the fields of config. Prints their outcomes
-as one JSON line. Each kind uses its own loopback address, as it would on a network.
+Run it as `python -m tests.hostile.abuse.attackers FILE`, where FILE holds an `AttackConfig`. Prints
+the outcomes as one JSON line. Each kind uses its own loopback address, as it would on a network.
 """
 
 import asyncio

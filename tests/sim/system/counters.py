@@ -65,7 +65,7 @@ class Counters:
         self._errors: dict[asyncio.AbstractEventLoop, list[str]] = defaultdict(list)
         self._broken: str | None = None
         self._to_report: list[tuple[_Run, str]] = []
-        """The losses of which the operator must be told, with their causes."""
+        """The losses that must be reported to the operator, with their causes."""
 
     def record_kill(self, process: Process) -> None:
         """Record that a fault killed a process."""

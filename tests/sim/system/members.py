@@ -34,7 +34,7 @@ class MemberChanges:
         return [host for host in self._nodes.values() if host.is_member]
 
     def toggle(self, name: str) -> None:
-        """Remove a member, or add a node that is none."""
+        """Remove the node if it is a member, and add it otherwise."""
         host = self._nodes[name]
         if self.started == self.finished and self.members != [host]:
             self.started += 1

@@ -14,7 +14,7 @@ from tests.sim.system.transport import SimTransport
 
 PAUSE_MAX_S: Final = 0.5
 TIMEOUT_S: Final = 4.0
-"""Long enough for many a paused node to resume and answer."""
+"""Long enough for most paused nodes to resume and respond."""
 NO_OWNER: Final = ("shard_unassigned", "shard_parked", "shard_not_found")
 
 
