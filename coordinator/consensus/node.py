@@ -212,6 +212,7 @@ class ConsensusNode:
         if self._is_stopped or self._links is None:
             return
         raft, started_s = self._raft, self._monotonic()
+        last_index = raft.engine.last_index
         if raft.fatal is None:
             raft.step()
         if raft.fatal is not None or raft.disk_fault is not None:
@@ -228,6 +229,8 @@ class ConsensusNode:
         self._reads.after_step()
         if raft.has_unsent_entries or raft.engine.log.is_behind or raft.engine.is_behind:
             self._schedule_step()  # work remains, and nothing else may trigger a step soon
+        elif raft.engine.last_index > last_index and raft.quorum.is_majority({raft.name}):
+            self._schedule_step()  # the only voter commits in its next step, without a response
 
     def _link_members(self, links: LinkPool) -> None:
         """Keep links to the members of the committed and the latest list."""
