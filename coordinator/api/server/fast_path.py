@@ -99,6 +99,7 @@ class FastRoute:
 
     def _parse_query(self, text: str) -> Mapping[str, str] | None:
         """Return the parameters, or None if they are invalid or need decoding."""
+        text = text.replace("%3A", ":")  # most clients escape the colon of a cursor
         if not _UNESCAPED_QUERY.fullmatch(text):
             return None
         query: dict[str, str] = {}

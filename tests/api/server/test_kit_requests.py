@@ -1,0 +1,21 @@
+"""The kit's most frequent requests take the fast path, as the kit itself encodes them."""
+
+import pytest
+
+from shard_coordinator import calls
+from shard_coordinator.connection import Connection
+from tests.api.raw_http import count_fast_path
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_long_polls(api, node, monkeypatch):
+    path = await api.namespace()
+    await api.join(path, "e1")
+    name = path.rpartition("/")[2]
+    options = {"after": (await api.get(f"{path}/routing")).body["cursor"], "wait_s": 0.05}
+    taken = count_fast_path(node, monkeypatch)
+    async with Connection(node.settings.api_url) as kit:
+        await kit.once(calls.routing(name, **options), timeout_s=30)
+        await kit.once(calls.assignments(name, "e1", "e1-a", **options), timeout_s=30)
+    assert taken == {True: 2}
