@@ -117,6 +117,7 @@ class LoadTracker:
         self._blocks: dict[str, LoadBlock] = {}
         self._recent: dict[str, RecentLoad] = {}
         self._recent_mean = (0, 0.0)  # cached for one value of `_report_count`
+        self._mean: float | None = None  # cached, because each placement reads it
         self._remeasured: set[str] = set()
         self._no_load_since: dict[str, dict[str, float]] = {}
         self._report_count = 0
@@ -292,6 +293,7 @@ class LoadTracker:
             return None
         self._reported_at[executor] = now
         self._report_count += 1
+        self._mean = None
         return window_s
 
     def restart(self, executor: str) -> None:
@@ -322,6 +324,7 @@ class LoadTracker:
     def forget(self, key: str) -> None:
         """Drop a retired shard."""
         self._means.remove(key)
+        self._mean = None
 
     def smoothed(self, key: str) -> float | None:
         """The shard's mean load; None while it was never measured."""
@@ -362,8 +365,10 @@ class LoadTracker:
 
     def mean(self) -> float:
         """The mean load of a measured shard, which stands in for an unmeasured one; 0 if none."""
-        loads = self._means.means_of(list(islice(self._means, MEAN_SAMPLE_MAX)))
-        return fsum(loads) / len(loads) if loads else 0.0
+        if self._mean is None:
+            loads = self._means.means_of(list(islice(self._means, MEAN_SAMPLE_MAX)))
+            self._mean = fsum(loads) / len(loads) if loads else 0.0
+        return self._mean
 
     @property
     def report_count(self) -> int:
@@ -382,7 +387,7 @@ class LoadTracker:
         They count as history before the reports already recorded, and their weight decays with
         age. A shard without reports counts as measured at `now`, so its load is usable at once.
         """
-        self._changed = None
+        self._changed = self._mean = None
         faded = exp(-age_s / self._horizon_s)
         for key, value, known in entries:
             if not (0.0 < known <= 1.0 and 0.0 <= value <= LOAD_MAX):
