@@ -1,6 +1,9 @@
 """Tracks the use of one shard, and whether it admits new requests."""
 
+import asyncio
+import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 _CONNECTION_S: Final = 1.0
@@ -13,13 +16,14 @@ class Activity:
     `is_closed`. A stop or a retirement then either sees the request, or the request sees it.
     """
 
-    __slots__ = ("_clock", "_closed_until", "_requests", "_used_at", "finished_at")
+    __slots__ = ("_clock", "_closed_until", "_on_unused", "_requests", "_used_at", "finished_at")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock: Final = clock
         self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
         self._closed_until: float | None = None
+        self._on_unused: tuple[Callable[[], object], ...] = ()
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
 
@@ -31,6 +35,23 @@ class Activity:
         """Record that a request has ended."""
         self._used_at = self._clock()
         del self._requests[request]
+        if self._on_unused and not self._requests:
+            for notify in self._on_unused:
+                with contextlib.suppress(RuntimeError):  # the event loop has closed
+                    notify()
+
+    async def wait_until_unused(self, timeout_s: float) -> None:
+        """Wait until no request is in progress, at most so long."""
+        is_unused = asyncio.Event()
+        notify = partial(asyncio.get_running_loop().call_soon_threadsafe, is_unused.set)
+        self._on_unused += (notify,)  # first, so that no request ends unseen
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    if self._requests:
+                        await is_unused.wait()
+        finally:
+            self._on_unused = tuple(other for other in self._on_unused if other is not notify)
 
     def touch(self) -> None:
         """Record a use without a duration."""

@@ -24,6 +24,7 @@ from shard_coordinator._support.retry import (
     spread_s,
 )
 from shard_coordinator._support.timeouts import timeout
+from shard_coordinator._support.waiters import Waiters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
@@ -97,6 +98,8 @@ class Router:
         self._is_ready: Final = asyncio.Event()
         self._applied: Final = asyncio.Event()
         """Set and cleared each time a response is applied."""
+        self._changes: Final = Waiters()
+        """Woken when the entry of their key changes."""
         self._task: asyncio.Task[None] | None = None
         self._failures = 0
         self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
@@ -326,6 +329,7 @@ class Router:
 
     def _apply(self, response: RoutingAnswer) -> bool:
         before = self._table.cursor
+        awaited = {key: self._table.owner(key) for key in self._changes.keys}
         try:
             is_applied = self._table.apply(response)
         except ValueError as error:
@@ -334,6 +338,9 @@ class Router:
             return False
         self._applied.set()
         self._applied.clear()  # current waiters still wake up
+        for key, owner in awaited.items():
+            if self._table.owner(key) != owner:
+                self._changes.wake(key)
         if self._table.cursor != before:
             self._needs_saving.set()
             if self._on_change is not None:

@@ -1,6 +1,6 @@
 """Request dispatch for a process that is both an executor and a router."""
 
-import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.waiters import wait_for_change
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.router import Router
@@ -18,7 +19,7 @@ from shard_coordinator.table import Owner
 T = TypeVar("T")
 
 CALL_TIMEOUT_S: Final = 10.0  # failover takes about one lease, 10 s by default
-# Backoff while a shard is moving. A move leaves it unserved for about 20 ms.
+# Backoff for what sends no notification, such as a regained lease or an owner that is back.
 _RETRY_S: Final = 0.01
 _RETRY_MAX_S: Final = 0.25
 
@@ -68,7 +69,8 @@ class Switchboard:
         while (shard := self._executor.owned(key)) is None:
             if self._clock() >= deadline or not self._is_arriving(key):
                 raise errors.Misdirected(f"shard {key!r} is not owned by {self._executor.name!r}")
-            await asyncio.sleep(min(delay_s, max(0.0, deadline - self._clock())))
+            wait_s = min(delay_s, max(0.0, deadline - self._clock()))
+            await wait_for_shard(self._executor, self._router, key, wait_s)
             delay_s = min(delay_s * 2, _RETRY_MAX_S)
         shard.touch()
         return shard
@@ -123,8 +125,18 @@ class Switchboard:
         while shard.activity.requests():
             if shard.lease_left_s <= 0.0:
                 return False
-            await asyncio.sleep(_RETRY_S)
+            await shard.activity.wait_until_unused(_RETRY_S)
         return True
+
+
+async def wait_for_shard(
+    executor: Executor | None, router: Router, key: str, timeout_s: float
+) -> None:
+    """Wait until the shard starts in this process, its route changes, or the time is up."""
+    sources = [router._changes]  # noqa: SLF001 - internal to the kit
+    if executor is not None:
+        sources.append(executor._components.runner.starts)  # noqa: SLF001
+    await wait_for_change(key, sources, timeout_s)
 
 
 class Attempts:
@@ -145,6 +157,7 @@ class Attempts:
         self._clock: Final = clock
         self._deadline: Final = clock() + timeout_s
         self._delay_s = _RETRY_S
+        self._expected_until = -math.inf  # a lookup named this executor, so it is not repeated
         self._rejected_by: Final[list[Owner]] = []
         self._rejection: errors.Misdirected | None = None
 
@@ -159,7 +172,7 @@ class Attempts:
         last = self._rejected_by[-1] if self._rejected_by else None
         if last is not None:
             self._check_deadline(last)
-            if last in self._rejected_by[:-1]:
+            if last in self._rejected_by[:-1] and not self._has_moved(last):
                 await self._back_off()
         while (shard := self._executor.owned(self._key)) is None:
             owner = await self._target(self._key, last, self._deadline - self._clock())
@@ -169,8 +182,14 @@ class Attempts:
             await self._back_off()
         return shard
 
+    def _has_moved(self, rejected_by: Owner) -> bool:
+        """Whether the change that a backoff waits for arrived during the last attempt."""
+        owner = self._router.owner(self._key)
+        return owner is not None and owner.epoch > rejected_by.epoch
+
     async def _back_off(self) -> None:
-        await asyncio.sleep(self._delay_s)
+        if self._executor.owned(self._key) is None:  # it may have started during a lookup
+            await wait_for_shard(self._executor, self._router, self._key, self._delay_s)
         self._delay_s = min(self._delay_s * 2, _RETRY_MAX_S)
 
     def _check_deadline(self, owner: Owner | None) -> None:
@@ -202,7 +221,11 @@ class Attempts:
         else:
             owner = await self._router.misdirected(key, rejected_by.epoch)
         if owner is None:
+            if self._clock() < self._expected_until:
+                return None
             owner = await self._router.lookup(key, timeout_s=max(remaining_s, _RETRY_S))
+            if owner.executor == self._executor.name:
+                self._expected_until = self._clock() + _RETRY_MAX_S
         if rejected_by is not None and owner.executor == rejected_by.executor and owner.moving_to:
             owner = replace(
                 owner,

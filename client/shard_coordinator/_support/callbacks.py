@@ -118,6 +118,7 @@ class CallbackThread:
         self._jobs: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._busy_since: float | None = None
+        self._changed: Final = asyncio.Event()  # pulses when `is_busy` clears or `is_hung` is set
 
     @property
     def is_busy(self) -> bool:
@@ -128,6 +129,17 @@ class CallbackThread:
         """Set `is_hung` if the current function has run for `limit_s`."""
         if self._busy_since is not None and self._loop.time() - self._busy_since >= limit_s:
             self.is_hung = True
+            self._notify()
+
+    async def wait_until_free(self) -> bool:
+        """Wait until `run` may be called. Return False if the current function hangs."""
+        while self.is_busy and not self.is_hung:
+            await self._changed.wait()
+        return not self.is_busy
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()  # current waiters still wake up
 
     def close(self) -> None:
         """End the thread after its current function."""
@@ -140,6 +152,7 @@ class CallbackThread:
             thread = self._thread = self._thread or await self._start()
         except asyncio.CancelledError:
             self._busy_since = None
+            self._notify()
             raise
         outcome: asyncio.Future[tuple[Any, BaseException | None]] = self._loop.create_future()
 
@@ -147,6 +160,7 @@ class CallbackThread:
             self._busy_since, self.is_hung, thread.name = None, False, _IDLE_THREAD_NAME
             if not outcome.done():
                 outcome.set_result((result, error))
+            self._notify()
 
         def job() -> None:
             result, failure = None, None

@@ -48,7 +48,7 @@ def open_folder(folder: Path) -> int:
 def socket_identity(folder: Path) -> tuple[int, int] | None:
     """Return what tells a running node's socket from its successor's, or None if it is missing."""
     try:
-        info = (folder / SOCKET).stat()
+        info = os.stat(f"{folder}/{SOCKET}")  # noqa: PTH116 - faster; runs for each request
     except OSError:
         return None
     return info.st_dev, info.st_ino

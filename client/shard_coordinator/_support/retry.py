@@ -1,5 +1,7 @@
 """Backoff delays, the retry budget and the rate limit for long polls."""
 
+import asyncio
+import contextlib
 import random
 from typing import Final
 
@@ -99,3 +101,12 @@ class PollLimiter:
         self._refilled_at = now
         self._tokens -= 1.0
         return max(0.0, -self._tokens / self._per_s)
+
+    async def wait(self, now: float, is_urgent: asyncio.Event) -> None:
+        """Wait until the next poll may begin. Setting the event lets one poll skip the wait."""
+        if delay_s := self.delay_s(now):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await is_urgent.wait()
+                self._tokens += 1.0  # a debt would delay the polls after a burst
+        is_urgent.clear()

@@ -146,7 +146,7 @@ class LocalShards:
                 exchange.wind_down(self.limits, began_at, now)
                 if now >= overdue_at:
                     exchange.cancel()
-            await asyncio.sleep(_POLL_S)
+            await shard.activity.wait_until_unused(_POLL_S)
 
 
 def _as_context_manager(state: Any, concurrency: int) -> OpenState:

@@ -20,7 +20,7 @@ from shard_coordinator._support.retry import (
     spread_s,
 )
 from shard_coordinator.connection import NOT_MODIFIED, Connection, decoded_answer
-from shard_coordinator.executor.events import Acknowledge, AssignmentSet, Outcome, SetArrived
+from shard_coordinator.executor.events import Acknowledge, AssignmentSet, Delta, Outcome, SetArrived
 from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.executor.runner import ShardRunner
 from shard_coordinator.protocol import (
@@ -84,7 +84,7 @@ class AssignmentPoller:
             if self._runner.reconciler.floor is None:  # assignments are ignored without a lease
                 await self._next_change()
                 continue
-            await asyncio.sleep(self._limiter.delay_s(self._clock()))
+            await self._limiter.wait(self._clock(), self._runner.assignment_awaited)
             await self._poll_until_outdated()
 
     async def _next_change(self) -> None:
@@ -150,14 +150,16 @@ class AssignmentPoller:
         except ValueError as error:
             raise errors.BadAnswer(str(error)) from error
         entries = {entry.key: (entry.epoch, entry.state) for entry in response.assignments}
+        delta = None
         if response.removed is not None:
             if base is None:
                 raise errors.BadAnswer("got an assignment delta for a request without a cursor")
+            delta = Delta(base.cursor, (*entries, *response.removed))
             entries = {**base.entries, **entries}
             for key in response.removed:
                 entries.pop(key, None)
         self._runner.observe_lease()
-        self._runner.feed(SetArrived(AssignmentSet(cursor, entries)))
+        self._runner.feed(SetArrived(AssignmentSet(cursor, entries), delta))
         if self._runner.reconciler.cursor == cursor:
             self._stale_responses = 0
             return

@@ -28,6 +28,14 @@ class AssignmentSet:
         return entry is not None and entry[1] == "run"
 
 
+@dataclass(frozen=True, slots=True)
+class Delta:
+    """The keys in which an assignment set may differ from the one at `since`."""
+
+    since: Cursor
+    keys: tuple[str, ...]
+
+
 # Events
 
 
@@ -61,6 +69,7 @@ class SetArrived:
     """An assignment set was received, or confirmed as current."""
 
     assigned: AssignmentSet
+    delta: Delta | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from shard_coordinator.executor.events import (
     AssignmentSet,
     CallbackEnded,
     Closed,
+    Delta,
     DesiredState,
     Event,
     Leaving,
@@ -67,6 +68,8 @@ class Reconciler:
         self._is_leaving = False
         self._stops_all = False
         self._shards: dict[str, LocalShard] = {}
+        # The keys of live or assigned shards, except those that simply keep running.
+        self._unsettled: Final[dict[str, None]] = {}
         self._released: Final = ReleasedEpochs()
 
     @property
@@ -130,12 +133,17 @@ class Reconciler:
             return None
         waiting = (
             shard.retry_at
-            for shard in self._shards.values()
+            for shard in filter(None, map(self._shards.get, self._unsettled))
             if (shard.phase is Phase.BACKING_OFF and self._may_begin(shard.key, shard.epoch))
             or (shard.phase is Phase.PREPARED and shard.key not in self._assigned.entries)
             or self._blocked_epoch(shard) is not None
         )
         return min(waiting, default=None)
+
+    def is_assigned(self, key: str) -> bool:
+        """Whether the current set tells this executor to run the shard."""
+        _, state = self._assignment(key) or (0, None)
+        return state == "run"
 
     def is_wanted(self, key: str) -> bool:
         """Whether a queued start or prepare callback should still run."""
@@ -178,8 +186,8 @@ class Reconciler:
                 return self._lease_lost(now)
             case Closed():
                 return self._lease_lost(now, is_closed=True)
-            case SetArrived(assigned):
-                return self._set_arrived(assigned, now)
+            case SetArrived(assigned, delta):
+                return self._set_arrived(assigned, delta, now)
             case CallbackEnded(key, was_begun=False):
                 return self._callback_skipped(key, now)
             case CallbackEnded(key, error):
@@ -221,17 +229,22 @@ class Reconciler:
         self._withheld = {}
         return self._converge_all(now)
 
-    def _set_arrived(self, assigned: AssignmentSet, now: float) -> list[Action]:
+    def _set_arrived(
+        self, assigned: AssignmentSet, delta: Delta | None, now: float
+    ) -> list[Action]:
         bound = self._floor if self._assigned is None else self._assigned.cursor
         if bound is None or bound.cluster_id != assigned.cursor.cluster_id:
             return []
         if assigned.cursor.revision < bound.revision:
             return []
-        self._assigned = assigned
+        previous, self._assigned = self.cursor, assigned
         revision = assigned.cursor.revision
         self._withheld = {key: at for key, at in self._withheld.items() if at > revision}
         self._released.clear_last_held()
-        return self._converge_all(now, is_new_set=True)
+        if delta is None or delta.since != previous:
+            return self._converge_all(now, is_new_set=True)
+        keys = self._unsettled | dict.fromkeys(delta.keys)
+        return [action for key in keys for action in self._converge(key, now, is_new_set=True)]
 
     def _callback_skipped(self, key: str, now: float) -> list[Action]:
         shard = self._shards.get(key)
@@ -289,7 +302,7 @@ class Reconciler:
     # Per-shard transitions
 
     def _converge_all(self, now: float, *, is_new_set: bool = False) -> list[Action]:
-        keys = dict.fromkeys(self._shards)
+        keys = dict.fromkeys(self._shards) | self._unsettled
         if self._assigned is not None:
             keys |= dict.fromkeys(self._assigned.entries)
         return [
@@ -297,6 +310,15 @@ class Reconciler:
         ]
 
     def _converge(self, key: str, now: float, *, is_new_set: bool = False) -> list[Action]:
+        actions = self._transition(key, now, is_new_set=is_new_set)
+        shard = self._shards.get(key)
+        if self._assignment(key) is None if shard is None else shard.phase is Phase.RUNNING:
+            self._unsettled.pop(key, None)
+        else:
+            self._unsettled[key] = None
+        return actions
+
+    def _transition(self, key: str, now: float, *, is_new_set: bool) -> list[Action]:
         shard = self._shards.get(key)
         if shard is None:
             return self._begin(key, is_new_set=is_new_set)
@@ -405,8 +427,8 @@ class Reconciler:
 
     def _converge_failed(self, shard: LocalShard, now: float, *, is_new_set: bool) -> list[Action]:
         assignment = self._assignment(shard.key)
-        is_same = (
-            assignment is not None and assignment[0] == shard.epoch and assignment[1] != "release"
+        is_same = assignment == (shard.epoch, "run") or (
+            shard.phase is Phase.FAILED and assignment == (shard.epoch, "prepare")
         )
         # A FAILED shard stays failed when the lease is regained, and is reported again.
         is_finished = self._lease is LeaseState.LOST and shard.phase is Phase.BACKING_OFF

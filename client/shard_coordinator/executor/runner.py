@@ -12,6 +12,7 @@ from typing import Final, assert_never
 
 from shard_coordinator._support.callbacks import cancel_tasks, try_callback
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.waiters import Waiters
 from shard_coordinator.executor.events import (
     Acknowledge,
     Action,
@@ -82,6 +83,8 @@ class ShardRunner:
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
+        self.starts: Final = Waiters(self._expect)  # woken when their shard has started
+        self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s: float | None = None
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
@@ -103,6 +106,10 @@ class ShardRunner:
         self.lease.close()
         for shard in self._shards.values():
             shard.meter.after_fork()
+
+    def _expect(self, key: str) -> None:
+        if not self.reconciler.is_assigned(key):
+            self.assignment_awaited.set()
 
     @property
     def state(self) -> LeaseState:
@@ -401,6 +408,7 @@ class ShardRunner:
                 activity.finished_at = self._clock() + _SERVE_ONCE_S
             shard.was_prepared = True
             shard.is_started = callback is self._callbacks.on_start
+            self.starts.wake(shard.key)
         self.feed(CallbackEnded(shard.key, error, was_begun))
 
     async def _stop(self, shard: HandleState) -> None:

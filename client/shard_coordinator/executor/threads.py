@@ -3,7 +3,6 @@
 Objects such as `sqlite3` connections work only in the thread that created them.
 """
 
-import asyncio
 import contextlib
 import contextvars
 import logging
@@ -18,7 +17,6 @@ T = TypeVar("T")
 _log: Final = logging.getLogger("client.bodies")
 
 _ENDED: Final = object()
-_POLL_S: Final = 0.01
 
 _thread_by_shard: Final[dict[Shard, CallbackThread]] = {}
 
@@ -51,18 +49,16 @@ def in_one_thread(
 
 
 async def _run_in(thread: CallbackThread, step: Callable[[], T], shard: Shard) -> T:
-    while thread.is_busy:
-        if thread.is_hung:
-            # Most stops work in any thread. One that does not raises, and is reported.
-            _log.warning(
-                "stop_changes_thread namespace=%s shard=%r hint=%s",
-                shard.namespace,
-                shard.key,
-                "another shard's callback hangs in the thread that started it",
-            )
-            return await run_callback(step)
-        await asyncio.sleep(_POLL_S)
-    return await thread.run(step)
+    if await thread.wait_until_free():
+        return await thread.run(step)
+    # Most stops work in any thread. One that does not raises, and is reported.
+    _log.warning(
+        "stop_changes_thread namespace=%s shard=%r hint=%s",
+        shard.namespace,
+        shard.key,
+        "another shard's callback hangs in the thread that started it",
+    )
+    return await run_callback(step)
 
 
 class _Pool:

@@ -1,5 +1,8 @@
 """The reconciler's invariants hold for any order of events."""
 
+from collections import Counter
+from dataclasses import replace
+
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -10,6 +13,7 @@ from shard_coordinator.executor.events import (
     AssignmentSet,
     CallbackEnded,
     Closed,
+    Delta,
     Leaving,
     Lost,
     Outcome,
@@ -35,6 +39,7 @@ class ReconcilerModel(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.machine = Reconciler(has_prepare=True)
+        self.twin = Reconciler(has_prepare=True)  # gets each new set with its delta
         self.now = 0.0
         self.revision = 1
         self.epoch = 10
@@ -54,8 +59,12 @@ class ReconcilerModel(RuleBasedStateMachine):
 
     # Model
 
-    def feed(self, event):
-        for action in self.machine.step(event, self.now):
+    def feed(self, event, delta=None):
+        actions = self.machine.step(event, self.now)
+        same = self.twin.step(replace(event, delta=delta) if delta else event, self.now)
+        assert Counter(same) == Counter(actions)
+        assert self.twin.wake_at() == self.machine.wake_at()
+        for action in actions:
             match action:
                 case Prepare(key, epoch):
                     assert key not in self.state
@@ -159,8 +168,10 @@ class ReconcilerModel(RuleBasedStateMachine):
                 known = self.epoch
             created[key] = (known or self.epoch, duty)
         assigned = AssignmentSet(Cursor(f"c{self.clusters}", self.revision), created)
+        base = self.sent[-1] if self.sent else assigned
+        changed = tuple(key for key in KEYS if base.entries.get(key) != created.get(key))
         self.sent.append(assigned)
-        self.feed(SetArrived(assigned))
+        self.feed(SetArrived(assigned), Delta(base.cursor, changed))
 
     @precondition(lambda self: self.sent)
     @rule(data=st.data())

@@ -1,0 +1,100 @@
+"""No timer lies on the path of a first request or a handoff: they take no virtual time."""
+
+import asyncio
+import contextlib
+from collections import Counter
+
+import pytest
+
+from shard_coordinator import Executor, Router, Switchboard
+from shard_coordinator.testing import LocalCluster
+
+NO_TIME = pytest.approx(0.0, abs=1e-6)
+
+
+class Fleet:
+    """Processes that are executors and routers, and that count their requests to the node."""
+
+    def __init__(self, cluster):
+        self.cluster, self.inner = cluster, cluster.transport()
+        self.switchboards, self.requests = {}, Counter()
+        self.load_s = self.save_s = 0.0
+
+    async def request(self, method, url, **options):
+        self.requests[url.partition("?")[0].rpartition("/")[2]] += 1
+        return await self.inner.request(method, url, **options)
+
+    async def close(self):
+        await self.inner.close()
+
+    async def join(self, name, stack):
+        async def run(shard):
+            await asyncio.sleep(self.load_s)
+            yield
+            await self.switchboards[name].finish_requests(shard)
+            await asyncio.sleep(self.save_s)
+
+        options = {"namespace": "test", "transport": self}
+        executor = Executor(self.cluster.endpoints, name=name, address=name, **options)
+        executor.shard(run)
+        router = await stack.enter_async_context(Router(self.cluster.endpoints, **options))
+        self.switchboards[name] = Switchboard(await stack.enter_async_context(executor), router)
+
+    async def ask(self, name, key, work_s=0.0):
+        """Return how long the request waited, and the epoch that served it."""
+        began_at = self.cluster.now()
+
+        async def here(shard):
+            waited_s = self.cluster.now() - began_at
+            await asyncio.sleep(work_s)
+            return waited_s, shard.epoch
+
+        async def there(owner):
+            async with self.switchboards[owner.address].serving(key, timeout_s=0.25) as shard:
+                return await here(shard)
+
+        return await self.switchboards[name].call(key, here, there)
+
+
+@pytest.fixture
+async def fleet():
+    async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
+        fleet = Fleet(cluster)
+        for name in "abc":
+            await fleet.join(name, stack)
+        await cluster.advance(1)
+        fleet.requests.clear()
+        yield fleet
+
+
+@pytest.mark.parametrize("load_s", [0.0, 0.033])
+async def test_a_first_request_waits_only_for_the_start(fleet, load_s):
+    fleet.load_s = load_s
+    for number in range(40):  # more than the rate limit of polls allows at once
+        waited_s, _ = await fleet.ask("a", f"k{number}")
+        assert waited_s - load_s == NO_TIME
+    assert fleet.requests["owner"] == 40
+
+
+async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rate(fleet):
+    for number in range(60):
+        await fleet.ask("a", f"asked{number}")
+    fleet.requests.clear()
+    began_at = fleet.cluster.now()
+    for number in range(200):
+        await fleet.cluster.declare(f"declared{number}")
+    took_s = fleet.cluster.now() - began_at
+    assert 3 * 50 * took_s / 2 < fleet.requests["assignments"] <= 3 * (8 + 50 * took_s)
+
+
+@pytest.mark.parametrize("caller", ["a", "b", "c"], ids=["old owner", "new owner", "neither"])
+async def test_a_handoff_pauses_only_for_the_last_request_the_save_and_the_load(fleet, caller):
+    cluster = fleet.cluster
+    await cluster.place({"x": "a"})
+    fleet.save_s, fleet.load_s = 0.047, 0.033
+    last = asyncio.create_task(fleet.ask("a", "x", work_s=0.013))
+    await cluster.operator().move_shard("test", "x", "b", reason="test")
+    await cluster.advance(0.001)
+    waited_s, epoch = await fleet.ask(caller, "x")
+    assert epoch > (await last)[1]
+    assert waited_s - (0.012 + 0.047 + 0.033) == NO_TIME
