@@ -65,6 +65,12 @@ PAUSE_MIN_S = 0.01
 """The shortest time between the starts of busy steps. Longer steps need no pause, because other
 tasks run while they commit."""
 
+SLOW_STEP_S = 0.01
+SLOW_PAUSE_RATIO = 4.0
+SLOW_PAUSE_MAX_S = 0.25
+"""After a slow step that found no work, changes wait this many times as long, up to the limit.
+Such a step reads every executor, so a large fleet's joins would otherwise keep the leader busy."""
+
 LATE_HEARTBEAT_S = 0.4
 """If a heartbeat waited this long, the next step waits as long, up to `LATE_PAUSE_MAX_S`. Bulk work
 would otherwise delay renewals until executors time out and lose their leases."""
@@ -274,10 +280,11 @@ class LeaderLoop:
                 self._state_changed.clear()
                 now = self._clock.monotonic()
                 step = controller.step(self._store.state, now, self._clock.wall_ms())
-                self._store.stats.steps.observe(self._clock.monotonic() - now)
+                step_s = self._clock.monotonic() - now
+                self._store.stats.steps.observe(step_s)
                 busy = count_busy_steps(step.commands, busy)
                 if not step.commands:
-                    await self._sleep(step.wake_at - now)
+                    await self._sleep(step.wake_at - now, step_s)
                     continue
                 await self._commit(controller, step.commands)
                 if is_pause_due(step.commands, busy):
@@ -291,9 +298,12 @@ class LeaderLoop:
         if wait_s >= LATE_HEARTBEAT_S:
             await asyncio.sleep(min(wait_s, LATE_PAUSE_MAX_S))
 
-    async def _sleep(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float, step_s: float) -> None:
+        """Wait for a change, at most `seconds`, after a step that took `step_s`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
+                if delay_s := idle_pause_s(step_s):
+                    await asyncio.sleep(delay_s)
                 await self._state_changed.wait()
 
     async def _tick(self) -> None:
@@ -364,6 +374,11 @@ def pause_s(commands: Sequence[Command], took_s: float) -> float:
     if is_background(commands):
         return min(TICK_S, max(PAUSE_MIN_S, took_s))
     return max(0.0, PAUSE_MIN_S - took_s)
+
+
+def idle_pause_s(step_s: float) -> float:
+    """How long changes wait after a step that found no work. Deadlines do not wait."""
+    return min(SLOW_PAUSE_RATIO * step_s, SLOW_PAUSE_MAX_S) if step_s >= SLOW_STEP_S else 0.0
 
 
 async def _reclaim(previous: Controller) -> None:

@@ -5,6 +5,7 @@ from coordinator.leader.loop import (
     BUSY_STEPS_MAX,
     PAUSE_MIN_S,
     count_busy_steps,
+    idle_pause_s,
     is_background,
     is_pause_due,
     pause_s,
@@ -42,3 +43,7 @@ def test_checkpoint_steps_reset_the_busy_count():
 def test_a_long_step_is_followed_by_a_pause_only_if_it_is_background_work():
     assert [pause_s((OTHER,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
     assert pause_s((LOADS,), 0.03) == 0.03
+
+
+def test_only_a_slow_idle_step_delays_the_next_and_the_delay_is_bounded():
+    assert [idle_pause_s(step_s) for step_s in (0.005, 0.02, 3.0)] == [0.0, 0.08, 0.25]

@@ -234,6 +234,13 @@ def test_the_hash_baseline_is_measured_once_a_minute() -> None:
     assert soft.samples.baseline_at > at
 
 
+def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
+    world = skewed_world().run(20)
+    assert soft_state_of(world).samples.baseline is not None
+    monkeypatch.setattr("coordinator.core.controller.balancing.baseline.EXECUTORS_MAX", 1)
+    assert soft_state_of(world.run(70)).samples.baseline is None
+
+
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
     world = settled(World(2, 12, policy=quick_policy(), load=lambda _: None))
     world.add("e3")

@@ -22,13 +22,19 @@ SHARDS_PER_S: Final = 1_700
 """The average hashing rate, which sets the time between measurements: ten minutes for a million
 shards. At 3 us per key, this uses 0.5 % of a core."""
 
+EXECUTORS_MAX: Final = 2_000
+"""A larger fleet gets no measurement. The ring of 10,000 executors has a million points, and each
+new leader would build it while the whole fleet reconnects."""
+
 _BATCH_SHARDS: Final = 500
 
 
 def start_baseline(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     """Start a measurement if one is due and any load is known."""
     interval_s = max(INTERVAL_MIN_S, len(namespace.shards) / SHARDS_PER_S)
-    if len(soft.loads) and now - soft.samples.baseline_at >= interval_s:
+    if len(namespace.executors) > EXECUTORS_MAX:
+        soft.samples.baseline = None
+    elif len(soft.loads) and now - soft.samples.baseline_at >= interval_s:
         soft.samples.running_baseline = _measure(namespace, soft, now)
         soft.samples.baseline_at = now
 
