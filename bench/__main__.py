@@ -9,12 +9,11 @@ from typing import Final
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks that need no data, and update docs/benchmarks.md"),
     "balance": ("bench.balance.command", "balance quality on load snapshots"),
-    "capacity": ("bench.capacity.command", "the largest fleet that keeps its leases"),
+    "capacity": ("bench.capacity.command", "CPU use at rest, and the largest fleet"),
     "ceilings": ("bench.ceilings", "balance quality under a memory ceiling"),
     "failover": ("bench.failover", "the write outage when the leader is lost"),
     "fanout": ("bench.fanout.command", "the time until all routers see a change"),
     "fleet": ("bench.fleet.command", "recovery with default settings, in virtual time"),
-    "idle": ("bench.idle.command", "the nodes' CPU use at rest"),
     "mergify": ("bench.mergify", "balance quality with single-core processes"),
     "moves": ("bench.moves", "how long a moving shard is unavailable"),
     "peers": ("bench.peers.command", "heartbeats, notifications and moves beside etcd and Redis"),

@@ -1,1 +1,1 @@
-"""Benchmark of the largest fleet whose leases one cluster holds."""
+"""Benchmark of what a fleet costs the nodes, and of how large it can be."""

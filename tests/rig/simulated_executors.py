@@ -42,6 +42,8 @@ from tests.rig.raw_http import Client
 
 TIMEOUT_S: Final = 2.5
 """The kit's timeout for a heartbeat, if the lease is at least 10 s."""
+NEVER: Final = sys.float_info.max
+"""Later than any time. JSON has no infinity."""
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -71,6 +73,8 @@ class Counts(msgspec.Struct):
     lost: int = 0
     """Executors whose lease has ever run out."""
     shards: int = 0
+    renewed_at: float = NEVER
+    """Every lease that is still valid was renewed at or after this monotonic time."""
 
 
 class SimulatedExecutor:
@@ -82,6 +86,7 @@ class SimulatedExecutor:
         """The epoch of each assigned shard."""
         self.deadline = math.inf
         """When the lease ends; infinite until the executor has joined."""
+        self.renewed_at = NEVER
         self.is_refused = False
         self.has_lapsed = False
         self._group = group
@@ -129,6 +134,7 @@ class SimulatedExecutor:
             return None
         renewal = self._renewal = decoded(content, HeartbeatAnswer)
         self.deadline, self.is_refused = sent_at + 0.99 * renewal.lease_ttl_s, False
+        self.renewed_at = sent_at
         self._joined.set()
         return renewal
 
@@ -222,6 +228,7 @@ def count(executors: Sequence[SimulatedExecutor]) -> Counts:
         refused=sum(one.is_refused for one in executors),
         lost=sum(one.has_lapsed or now > one.deadline for one in executors),
         shards=sum(len(one.epochs) for one in executors),
+        renewed_at=min((one.renewed_at for one in executors if now < one.deadline), default=NEVER),
     )
 
 

@@ -30,6 +30,16 @@ MEMORY_S: Final = 120.0
 CONNECTIONS_PER_EXECUTOR: Final = 1.5
 """The leader's share: one for heartbeats, and half of the polls while a third node is down."""
 
+# These name the settings in configs/large-fleet.toml.
+_MORE_CONNECTIONS: Final = (
+    "for 10,000 executors set `limits.connections = 30000`, `limits.watch_waiters = 20000` and an"
+    " open file limit of 32768"
+)
+_FEWER_REQUESTS: Final = (
+    "accept a slower failover (for 10,000 executors set `heartbeat_interval_s = 15`,"
+    " `lease_ttl_s = 45`, `handoff.release_timeout_s = 120` and `balancer.interval_s = 30`)"
+)
+
 
 class _Sample(NamedTuple):
     at: float
@@ -88,10 +98,9 @@ class Admission:
         if executors <= SMALL_FLEET:
             return None
         if executors * CONNECTIONS_PER_EXECUTOR > self.connections_max:
-            why = f"its {self.connections_max} connections; raise `limits.connections` and the"
-            why += " open file limit"
+            why = f"its {self.connections_max} connections; {_MORE_CONNECTIONS}"
         elif rate > max((allowed for _, allowed in self._rates), default=0.0):
-            why = "its CPU time; give it a faster core, raise `heartbeat_interval_s`"
+            why = f"its CPU time; give it a faster core, {_FEWER_REQUESTS}"
         else:
             return None
         if _is_returning(namespace, heartbeat):

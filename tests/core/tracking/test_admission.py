@@ -1,6 +1,10 @@
 """The leader admits executors up to the rate that its measured cost per heartbeat allows."""
 
+import re
+import tomllib
 from contextlib import ExitStack
+from functools import reduce
+from pathlib import Path
 
 import pytest
 
@@ -99,4 +103,18 @@ def test_connections_limit_a_fast_leader():
     leader.admission.connections_max = 18
     assert leader.count_admitted() == 2
     leader.admission.connections_max = 15
-    assert "raise `limits.connections`" in leader.refusal().detail
+    assert "short of its 15 connections" in leader.refusal().detail
+
+
+def test_a_refusal_names_the_published_settings():
+    path = Path(__file__).parents[3] / "configs" / "large-fleet.toml"
+    published = tomllib.loads(path.read_text())
+    published |= published["namespaces"]["fleet"]["policy"]
+    leader = Leader().run(10, 1.0)
+    details = leader.refusal().detail
+    leader.admission.connections_max = 15
+    details += leader.refusal().detail
+    named = re.findall(r"`([a-z_.]+) = (\d+)`", details)
+    assert len(named) == 6
+    for name, value in named:
+        assert reduce(dict.get, name.split("."), published) == int(value)

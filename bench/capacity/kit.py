@@ -1,4 +1,4 @@
-"""Runs executors built on the client kit in one process: `python -m bench.idle.kit FILE`.
+"""Runs executors built on the client kit in one process: `python -m bench.capacity.kit FILE`.
 
 Answers each line on stdin with its `Counts` as a JSON line.
 """
@@ -16,12 +16,11 @@ import msgspec
 import uvloop
 
 from shard_coordinator import Executor, Shard
+from tests.rig.simulated_executors import Counts
 
 UTILIZATION: Final = 0.5
 NOISE: Final = 0.5
 """Each shard's load varies by up to this fraction between samples."""
-JOIN_S: Final = 8.0
-"""Joins are spread over this time, and with them the heartbeats."""
 JOIN_TIMEOUT_S: Final = 120.0
 
 
@@ -32,13 +31,8 @@ class Part(msgspec.Struct, frozen=True):
     namespace: str
     names: list[str]
     shards_each: int
-
-
-class Counts(msgspec.Struct):
-    """What the executors have seen."""
-
-    running: int = 0
-    stops: int = 0
+    join_s: float
+    """Joins are spread over this time, and with them the heartbeats."""
 
 
 def _executor(part: Part, name: str, counts: Counts) -> Executor:
@@ -47,12 +41,12 @@ def _executor(part: Part, name: str, counts: Counts) -> Executor:
 
     async def start(shard: Shard) -> None:
         keys.add(shard.key)
-        counts.running += 1
+        counts.shards += 1
 
     async def stop(shard: Shard) -> None:
         keys.discard(shard.key)
-        counts.running -= 1
-        counts.stops += 1
+        counts.shards -= 1
+        counts.lost += 1  # at rest, no shard stops for any other reason
 
     async def loads() -> dict[str, float]:
         return {key: mean * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
@@ -78,8 +72,9 @@ async def run(part: Part) -> None:
     async with AsyncExitStack() as stack:
 
         async def join(number: int, name: str) -> None:
-            await asyncio.sleep(JOIN_S * number / len(part.names))
+            await asyncio.sleep(part.join_s * number / len(part.names))
             await stack.enter_async_context(_executor(part, name, counts))
+            counts.joined += 1
 
         await asyncio.gather(*map(join, range(len(part.names)), part.names))
         while await asyncio.to_thread(sys.stdin.readline):

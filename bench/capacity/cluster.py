@@ -1,0 +1,130 @@
+"""Three nodes with one namespace, and the driver processes that run its executors."""
+
+import asyncio
+import contextlib
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from tests.rig.cpu import cpu_s
+from tests.rig.drivers import Driver
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.simulated_executors import Counts, Group
+
+NAMESPACE: Final = "fleet"
+PATH: Final = f"/v1/namespaces/{NAMESPACE}"
+TIMEOUT_S: Final = 180.0
+POLL_S: Final = 0.5
+HOLD_S: Final = 600.0
+"""Delays the first assignment until `place`. Simulated executors cannot hand off shards."""
+
+
+@dataclass(slots=True)
+class Cluster:
+    """A running cluster. Each driver answers a query with its `Counts`."""
+
+    folder: Path
+    processes: Processes
+    nodes: Nodes
+    shards: int
+    drivers: list[Driver] = field(default_factory=list)
+
+    async def set_policy(self, policy: Mapping[str, object]) -> None:
+        """Change these fields of the namespace's policy."""
+        await self.nodes.request_ok("PATCH", PATH, {"policy": policy})
+
+    async def start_driver(self, module: str, settings: msgspec.Struct) -> None:
+        """Start a process with more executors."""
+        name = f"driver-{len(self.drivers)}"
+        self.drivers.append(await Driver.start(self.folder, self.processes, name, module, settings))
+
+    async def simulate(self, executors: int, join_s: float, *, via_followers: bool = False) -> None:
+        """Start simulated executors, which join within `join_s`."""
+        nodes, number = self.nodes, len(self.drivers)
+        leader_url = nodes.api[await nodes.leader()]
+        group = Group(
+            nodes.urls,
+            NAMESPACE,
+            executors,
+            source=f"127.{number + 1}.0.1",
+            join_s=join_s,
+            prefix=f"executor-{number}",
+            heartbeat_urls=[url for url in nodes.urls if via_followers and url != leader_url],
+        )
+        await self.start_driver("tests.rig.simulated_executors", group)
+
+    async def count(self) -> Counts:
+        """Return the state of all drivers' executors."""
+        groups = await asyncio.gather(*(driver.query(Counts) for driver in self.drivers))
+        return Counts(
+            joined=sum(group.joined for group in groups),
+            refused=sum(group.refused for group in groups),
+            lost=sum(group.lost for group in groups),
+            shards=sum(group.shards for group in groups),
+            renewed_at=min(group.renewed_at for group in groups),
+        )
+
+    async def until(
+        self, condition: Callable[[Counts], bool], timeout_s: float = TIMEOUT_S
+    ) -> None:
+        """Wait until the counts meet the condition. Raises TimeoutError."""
+        deadline = time.monotonic() + timeout_s
+        while not condition(counts := await self.count()):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"gave up after {timeout_s:g} s at {counts}")
+            await asyncio.sleep(POLL_S)
+
+    async def until_recovered(self) -> None:
+        """Wait until the new namespace's claim window has closed."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while True:
+                if not msgspec.json.decode(await self.nodes.request_ok("GET", PATH))["recovering"]:
+                    return
+                await asyncio.sleep(POLL_S)
+
+    async def place(self, elsewhere: Callable[[], int] = lambda: 0) -> None:
+        """Assign all shards. `elsewhere` counts those of executors outside the drivers."""
+        await self.set_policy({"initial_hold_s": 0.0})
+        await self.until(lambda counts: counts.shards + elsewhere() >= self.shards)
+
+    async def cpu_percent(self, seconds: float) -> tuple[float, float]:
+        """Measure the leader and the busier follower, in percent of a core."""
+        nodes, leader = self.nodes, await self.nodes.leader()
+        before_s = {name: cpu_s([nodes.pid(name)]) for name in nodes.running}
+        began_at = time.monotonic()
+        await asyncio.sleep(seconds)
+        scale = 100.0 / (time.monotonic() - began_at)
+        percent = {name: scale * (cpu_s([nodes.pid(name)]) - s) for name, s in before_s.items()}
+        if await nodes.leader() != leader:
+            raise RuntimeError("the leader changed during a measurement at rest")
+        return percent.pop(leader), max(percent.values())
+
+
+@contextlib.asynccontextmanager
+async def running_cluster(
+    parent: Path,
+    shards: int,
+    policy: Mapping[str, object],
+    *,
+    limits: Mapping[str, int] | None = None,
+    module: str = "coordinator",
+) -> AsyncIterator[Cluster]:
+    """Run three nodes of `module`, with a namespace whose shards wait for `Cluster.place`."""
+    folder = Path(tempfile.mkdtemp(dir=parent))
+    settings = "".join(f"{name} = {value}\n" for name, value in (limits or {}).items())
+    async with Processes(folder) as processes:
+        nodes = Nodes(folder, processes, extra=f"[limits]\n{settings}", program=("-m", module))
+        try:
+            await nodes.start_all()
+            policy = {**policy, "initial_hold_s": HOLD_S}
+            namespace = {"kind": "fixed", "shard_count": shards, "policy": policy}
+            await nodes.request_ok("PUT", PATH, namespace)
+            yield Cluster(folder, processes, nodes, shards)
+        finally:
+            await nodes.close()

@@ -1,1 +1,0 @@
-"""Benchmark of steady-state CPU use: heartbeats with loads, open polls and no changes."""
