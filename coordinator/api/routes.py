@@ -164,8 +164,16 @@ _DATA_PLANE: Final = (
         permission=Permission.REPORT,
         summary="Deregister after stopping every shard.",
         leader=LeaderForwarding.REQUIRED,
-        parameters=(INCARNATION,),
-        statuses=(204,),
+        parameters=(
+            INCARNATION,
+            Parameter(
+                "exited",
+                "Another process has proof that this one has exited. Repeat after a 202.",
+                "boolean",
+            ),
+        ),
+        response=CursorResponse,
+        statuses=(204, 202),
         reasons=(
             "namespace_not_found",
             "executor_not_found",

@@ -26,10 +26,10 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
-from coordinator.core.controller.membership import close_command, join_command
+from coordinator.core.controller.membership import close_command, join_command, record_exit
 from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.shard import Fate, Shard
-from coordinator.core.model.types import CloseCause, ExecutorStatus
+from coordinator.core.model.types import CloseCause, ExecutorStatus, Incarnation
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
@@ -350,6 +350,15 @@ class LeaderService:
             # A successor joined in the meantime. Retry, so that it inherits the shards.
             return await self.leave(namespace, executor, incarnation)
         return outcome
+
+    async def report_exit(self, namespace: str, exited: Incarnation) -> bool:
+        """End the lease of a process that has exited. Return whether it is still registered."""
+        await self._store.consensus.confirm_leadership()
+        view, clock = self.view(namespace), self._clock
+        if view is None or not record_exit(*view, exited, clock.monotonic(), clock.wall_ms()):
+            return False
+        self._loop.wake()
+        return True
 
     async def evict(self, namespace: str, executor: str, entry: Entry, *, force: bool) -> Outcome:
         """Commit an eviction, which may be wrapped with an idempotency key.

@@ -26,7 +26,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
-_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `_private_folder` checks its folder there
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `private_folder` checks its folder there
 _PURPOSE: Final = b"shard-coordinator worker link to "
 
 
@@ -37,7 +37,7 @@ class WorkerNumber:
     """
 
     def __init__(self, service: str) -> None:
-        self._prefix: Final = _private_folder() / quote(service, safe="")
+        self._prefix: Final = private_folder() / quote(service, safe="")
         self._file: int | None = None
         self.value = -1
         register_after_fork(self, WorkerNumber.close)
@@ -64,7 +64,7 @@ class WorkerNumber:
             os.close(file)
 
 
-def _private_folder() -> Path:
+def private_folder() -> Path:
     """Return this user's folder for lock files. A read-only container still has /dev/shm."""
     try:
         parent = tempfile.gettempdir()
@@ -148,7 +148,7 @@ class Credentials:
         # `ssl` loads keys only from files, so the key is written encrypted.
         password, pem = os.urandom(32).hex().encode(), serialization.Encoding.PEM
         encryption = serialization.BestAvailableEncryption(password)
-        with tempfile.NamedTemporaryFile(dir=_private_folder()) as file:
+        with tempfile.NamedTemporaryFile(dir=private_folder()) as file:
             file.write(self._key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption))
             file.write(self._certificate.public_bytes(pem))
             file.flush()

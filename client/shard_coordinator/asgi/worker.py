@@ -23,7 +23,7 @@ from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.asgi.always import keep_running
 from shard_coordinator.asgi.exchange import Relays
 from shard_coordinator.asgi.forwarding import ForwardedRequest
-from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
+from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip, private_folder
 from shard_coordinator.asgi.link import Channel, Kind
 from shard_coordinator.asgi.listeners import Listener, find_listeners
 from shard_coordinator.asgi.local import LocalShards
@@ -295,13 +295,15 @@ class Worker:
                 await asyncio.sleep(_RETRY_S)
 
     async def _join(self, address: str) -> None:
+        options: dict[str, Any] = {"lock_dir": private_folder(), **self._settings.executor_options}
         executor = Executor(
             self._settings.endpoints,
             namespace=self._settings.namespace,
             name=self.name,
             address=address,
             recorder=self.shards.recorder,
-            **self._settings.executor_options,
+            watch_siblings=options["lock_dir"] is not None,
+            **options,
         )
         executor.shard(self.shards.run)
         try:

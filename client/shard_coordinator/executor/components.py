@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from shard_coordinator.connection import Connection
 from shard_coordinator.executor.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.heartbeats import HeartbeatSender
-from shard_coordinator.executor.name_lock import NameLock
+from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.executor.retirement import RetirementReporter
 from shard_coordinator.executor.runner import ShardCallbacks, ShardRunner
 from shard_coordinator.executor.sampling import LoadSampler, LoadsCallback
+from shard_coordinator.executor.siblings import SiblingWatcher
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 
@@ -29,6 +30,7 @@ class Components:
     retirements: RetirementReporter
     loads: LoadSampler
     lock: NameLock | None
+    siblings: SiblingWatcher | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,4 +114,15 @@ def build_components(
     retirements = RetirementReporter(
         profile, connection, runner, incarnation=incarnation, clock=clock
     )
-    return Components(connection, runner, heartbeats, poller, acks, retirements, loads, lock)
+    siblings = None
+    if isinstance(lock, MachineLock):
+        siblings = SiblingWatcher(
+            profile.namespace,
+            lock,
+            connection,
+            clock=clock,
+            interval_s=lambda: heartbeats.interval_s,
+        )
+    return Components(
+        connection, runner, heartbeats, poller, acks, retirements, loads, lock, siblings
+    )

@@ -18,7 +18,7 @@ from shard_coordinator._support.keys import Key, optional_key_text
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.generators import GeneratorCallbacks, ShardGenerator
-from shard_coordinator.executor.name_lock import NameLock
+from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.process_monitor import BacklogCallback
 from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.executor.runner import ShardCallback
@@ -85,6 +85,8 @@ class Executor:
         lock_dir: A local folder such as `/run/NAME`. After a crash, a file lock in it proves that
             the previous process is dead, so its shards return without waiting for the lease. Safe
             only if the file system enforces locks and child processes die with their parent.
+        watch_siblings: With `lock_dir`, on Linux: also report the crashes of the executors whose
+            names differ in their final number, so that their shards move if no restart follows.
         mint: Generates incarnation IDs.
         **access: `token`, `token_file` and `tls`; see `Access`.
 
@@ -123,6 +125,7 @@ class Executor:
         leave_timeout_s: float = LEAVE_TIMEOUT_S,
         back_within_s: float | None = None,
         lock_dir: str | os.PathLike[str] | None = None,
+        watch_siblings: bool = False,
         transport: Transport | None = None,
         rng: random.Random | None = None,
         clock: Callable[[], float] = lease_now_s,
@@ -151,6 +154,9 @@ class Executor:
             max_shards,
             max_memory,
         )
+        if watch_siblings and lock_dir is None:
+            raise ValueError("watch_siblings needs the `lock_dir` that the executors share")
+        lock_type = MachineLock if watch_siblings else NameLock
         rng = rng or random.Random()
         self._components: Final = build_components(
             self._profile,
@@ -160,7 +166,7 @@ class Executor:
             clock=clock,
             rng=rng,
             mint=mint,
-            lock=None if lock_dir is None else NameLock(lock_dir, namespace, name),
+            lock=None if lock_dir is None else lock_type(lock_dir, namespace, name),
             concurrency_max=max_concurrent_callbacks,
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
@@ -241,6 +247,8 @@ class Executor:
             ),
         ):
             self._spawn(work)
+        if self._components.siblings is not None:
+            self._spawn(self._components.siblings.run())
         try:
             await self._join()
         except BaseException:

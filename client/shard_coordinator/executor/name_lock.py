@@ -7,21 +7,23 @@ the incarnation recorded in the file is dead. This relies on three rules:
   nothing, and a crash before the write leaves the previous record valid.
 - Child processes do not keep the lock, so it proves nothing about work that they still do.
 - An executor that exits with shards still running keeps the lock until its process ends.
+
+`MachineLock` is for a folder that nobody has vouched for, and lets siblings use the proof too.
 """
 
+import contextlib
 import errno
 import logging
 import os
 import re
 import stat
+import string
 import zlib
 from pathlib import Path
 from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.values import (
-    expand_home,
-)
+from shard_coordinator._support.values import expand_home
 
 try:
     import fcntl
@@ -37,6 +39,8 @@ _RECORD: Final = re.compile(rb"([A-Za-z0-9-]{1,64}) *([0-9a-f]{8})\n")
 _WIDTH: Final = 64 + 8 + 1
 # Names cannot contain "+", so each executor has its own file.
 _FILE_NAME: Final = "{namespace}+{name}.lock"
+_REPLACED_MAX: Final = 16  # after so many lost files, a crash waits for the lease
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class NameLock:
@@ -51,7 +55,7 @@ class NameLock:
         self._written = ""
         self._has_warned = False
         self.predecessor = ""  # the incarnation proven dead, if any
-        register_after_fork(self, NameLock.close)
+        register_after_fork(self, type(self).close)
 
     @property
     def is_held(self) -> bool:
@@ -69,7 +73,8 @@ class NameLock:
             raise OSError(
                 errno.ENOTSUP, "lock_dir needs flock, which this system lacks", str(self._path)
             )
-        file = self._open()
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        file = _open(self._path, os.O_RDWR | os.O_CREAT)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -82,9 +87,7 @@ class NameLock:
             os.close(file)
             raise
         self._file, self._identity = file, _identity(file)
-        record = _RECORD.fullmatch(os.pread(file, _WIDTH + 1, 0))
-        if record is not None and int(record[2], 16) == zlib.crc32(record[1]):
-            self.predecessor = record[1].decode()
+        self.predecessor = self._read(file)
         return True
 
     def try_take(self) -> None:
@@ -108,7 +111,7 @@ class NameLock:
             if self._file is None or _identity(self._file) != self._identity:
                 raise OSError(errno.EBADF, "other code closed the lock file")  # noqa: TRY301
             name = incarnation.encode()
-            os.pwrite(self._file, b"%-64s%08x\n" % (name, zlib.crc32(name)), 0)
+            os.pwrite(self._file, b"%-64s%08x\n" % (name, self._checksum(name, self._file)), 0)
         except OSError as error:
             _log.warning("name_lock_not_written path=%s error=%s", self._path, error)
         self.predecessor, self._written = "", incarnation
@@ -120,24 +123,95 @@ class NameLock:
         if file is not None and _identity(file) == self._identity:
             os.close(file)
 
-    def _open(self) -> int:
-        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-        file = os.open(self._path, flags, 0o600)
+    def _read(self, file: int) -> str:
+        record = _RECORD.fullmatch(os.pread(file, _WIDTH + 1, 0))
+        if record is None or int(record[2], 16) != self._checksum(record[1], file):
+            return ""
+        return record[1].decode()
+
+    def _checksum(self, incarnation: bytes, file: int) -> int:  # noqa: ARG002 - for `MachineLock`
+        return zlib.crc32(incarnation)
+
+
+class MachineLock(NameLock):
+    """A lock whose record is valid only in the same file, under the same running kernel.
+
+    A copy of the file is unlocked although the process lives. So is the file itself when another
+    kernel sees it through a mount that does not share locks.
+    """
+
+    def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
+        super().__init__(folder, namespace, name)
+        self._replaced: Final[list[tuple[int, tuple[int, int] | None]]] = []
+        stem = re.escape(name.rstrip(string.digits))
+        self._siblings: Final = re.compile(rf"{re.escape(namespace)}\+({stem}[0-9]+)\.lock")
+        try:
+            self._boot_id = _BOOT_ID.read_bytes()
+        except OSError:
+            self._boot_id = os.urandom(16)  # no other process accepts these records
+
+    def write(self, incarnation: str) -> None:
+        """Record the incarnation, in a new file if the previous one was deleted or replaced."""
+        is_lost = _identity(self._path) != self._identity
+        if self._file is not None and is_lost and len(self._replaced) < _REPLACED_MAX:
+            # It stays locked: it may be moved back, or a copy may get its inode number.
+            self._replaced.append((self._file, self._identity))
+            self._file, self._written = None, ""
+        super().write(incarnation)
+
+    def close(self) -> None:
+        """Release the lock, and those of earlier files."""
+        super().close()
+        while self._replaced:
+            self._file, self._identity = self._replaced.pop()
+            super().close()
+
+    def erase(self) -> None:
+        """Remove the record of an incarnation that has deregistered."""
+        if self._file is not None and _identity(self._file) == self._identity:
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._file, 0)
+
+    def exited_siblings(self) -> dict[str, str]:
+        """Return dead incarnations by name, for the names that differ in their final number."""
+        exited: dict[str, str] = {}
+        with contextlib.suppress(OSError):
+            for path in sorted(os.listdir(self._path.parent)):  # noqa: PTH208 - much faster
+                if path != self._path.name and (match := self._siblings.fullmatch(path)):
+                    exited[match[1]] = self._probe(self._path.with_name(path))
+        return {name: incarnation for name, incarnation in exited.items() if incarnation}
+
+    def _probe(self, path: Path) -> str:
+        """Read a record under a shared lock, which no holder can have at the same time."""
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            file = _open(path, os.O_RDONLY)
+            stack.callback(os.close, file)
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # another thread may have forked
+            return self._read(file)
+        return ""
+
+    def _checksum(self, incarnation: bytes, file: int) -> int:
         info = os.fstat(file)
-        if not stat.S_ISREG(info.st_mode) or info.st_uid != os.geteuid():
-            os.close(file)
-            # Another user could write a record that declares a live executor dead.
-            raise PermissionError(
-                errno.EPERM, "the lock must be a regular file owned by this user", str(self._path)
-            )
-        return file
+        return zlib.crc32(b"%s %s %d %d" % (incarnation, self._boot_id, info.st_dev, info.st_ino))
 
 
-def _identity(file: int) -> tuple[int, int] | None:
-    """Return the descriptor's device and inode, or None if it is closed."""
+def _open(path: Path, flags: int) -> int:
+    file = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    info = os.fstat(file)
+    if not stat.S_ISREG(info.st_mode) or info.st_uid != os.geteuid():
+        os.close(file)
+        # Another user could write a record that declares a live executor dead.
+        raise PermissionError(
+            errno.EPERM, "the lock must be a regular file owned by this user", str(path)
+        )
+    return file
+
+
+def _identity(file: int | Path) -> tuple[int, int] | None:
+    """Return the file's device and inode, or None if it is closed or missing."""
     try:
-        info = os.fstat(file)
+        info = os.stat(file)  # noqa: PTH116 - also takes a descriptor
     except OSError:
         return None
     return (info.st_dev, info.st_ino)

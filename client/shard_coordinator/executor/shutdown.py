@@ -10,6 +10,7 @@ from shard_coordinator import calls, errors
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.events import Leaving
+from shard_coordinator.executor.name_lock import MachineLock
 from shard_coordinator.executor.profile import ExecutorProfile
 from shard_coordinator.lease import LeaseState
 
@@ -149,6 +150,9 @@ class GracefulShutdown:
             await self._components.connection.send(call, timeout_s=_DEREGISTER_TIMEOUT_S)
         except errors.ShardCoordinatorError as error:
             _log.warning("deregister_failed executor=%s error=%s", self._profile.name, error)
+        else:
+            if isinstance(self._components.lock, MachineLock):
+                self._components.lock.erase()  # the siblings have nothing to report
 
     async def _next_change(self, timeout_s: float) -> bool:
         """Wait for the runner's next event, such as a renewal. Return False on timeout."""

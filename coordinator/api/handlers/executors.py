@@ -14,6 +14,7 @@ from coordinator.api.dispatch.context import AppContext, BaseContext, RequestCon
 from coordinator.api.dispatch.shared import Defer, Reply, Result, SharedHandler, Wait
 from coordinator.api.handlers.routing import catch_up
 from coordinator.api.http.problems import ApiError, invalid, refused
+from coordinator.api.http.query import boolean
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentRecord,
@@ -27,7 +28,13 @@ from coordinator.core.commands import Acknowledge, EndShards, FailedStop, Record
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
-from coordinator.core.model.types import Claim, CloseCause, ExecutorProfile, ExecutorStatus
+from coordinator.core.model.types import (
+    Claim,
+    CloseCause,
+    ExecutorProfile,
+    ExecutorStatus,
+    Incarnation,
+)
 from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -400,11 +407,15 @@ async def _end_shards(
 
 
 async def deregister(ctx: RequestContext[None]) -> web.Response:
-    """Remove an executor that has stopped all its shards. Idempotent."""
+    """Remove an executor that has stopped all its shards, or whose process has exited."""
     executor, incarnation = ctx.executor, _incarnation(ctx)
     namespace = ctx.namespace
     _check_host_scope(ctx.caller, namespace, executor, incarnation)
-    if namespace.closed.get((executor, incarnation)) is not CloseCause.LEFT:
+    if boolean(ctx.query, "exited"):
+        exited = Incarnation(executor, incarnation)
+        if await ctx.app.leader.report_exit(namespace.info.name, exited):
+            return ctx.respond(CursorResponse(cursor=ctx.cursor_of(namespace)), 202)
+    elif namespace.closed.get((executor, incarnation)) is not CloseCause.LEFT:
         outcome = await ctx.app.leader.leave(namespace.info.name, executor, incarnation)
         if isinstance(outcome, Refused):
             raise refused(outcome)

@@ -25,7 +25,8 @@ from coordinator.core.controller.placement import (
     first_chunk,
     step_size,
 )
-from coordinator.core.model.types import CloseCause, Executor, Placement
+from coordinator.core.model.shard import StrikeKind
+from coordinator.core.model.types import CloseCause, Executor, Incarnation, Placement
 from coordinator.core.rules import removal
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import highest_claim, replaces_stale_record
@@ -61,6 +62,29 @@ def join_command(
         claimed=claimed,
         **verdict.fields(),
     )
+
+
+def record_exit(
+    namespace: NamespaceState, soft: SoftState, exited: Incarnation, now: float, at_ms: int
+) -> bool:
+    """End the lease of a process that has provably exited. Return whether it is still registered.
+
+    The lease stays if a shard may be causing the crashes, which would otherwise kill executors
+    faster than they restart. Storms and mass failures record no strikes that could rule that out.
+    """
+    record = namespace.executors.get(exited.executor)
+    if record is None or exited.incarnation not in (record.incarnation, record.predecessor):
+        return False
+    since_ms = at_ms - 1000 * namespace.info.policy.lease_ttl_s
+    has_recent_crash = any(
+        strike.kind is StrikeKind.CRASH and strike.at_ms > since_ms
+        for key in namespace.strikes.owned(record.id)
+        for strike in namespace.shards[key].strikes
+    )
+    if not (has_recent_crash or now < soft.crashes.storm_until or namespace.info.mass_failure):
+        soft.leases.end(record.id, exited.incarnation, now)
+        soft.idle = (-1, now)
+    return True
 
 
 UNBATCHED_MAX = 2_000

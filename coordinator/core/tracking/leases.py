@@ -37,8 +37,10 @@ class LeaseTracker:
         self._leases: dict[tuple[str, str], _Lease] = {}
         self._incarnations: dict[str, list[str]] = {}
         self._heard_at: dict[str, float] = {}
+        self._exited: set[str] = set()
+        """Executors whose only process is known to have exited. They count as silent."""
         self._shortest_s = inf
-        """A lower bound on `_length_s` of every executor."""
+        """A lower bound on `_length_s` of every other executor."""
         # A lease's valid queue entry is the one whose deadline is in _queued. An entry may be
         # earlier than its lease (renewals do not touch the queue), never later.
         self._queue: list[tuple[float, str, str]] = []
@@ -62,6 +64,7 @@ class LeaseTracker:
         self._leases.clear()
         self._incarnations.clear()
         self._heard_at.clear()
+        self._exited.clear()
         self._queue.clear()
         self._queued.clear()
         self._shortest_s = inf
@@ -77,6 +80,7 @@ class LeaseTracker:
         lease = self._leases.get(name)
         if lease is not None and lease.closers:
             return False
+        self._exited.discard(executor)
         heard_at = self._heard_at[executor] = max(
             self._heard_at.get(executor, received_at), received_at
         )
@@ -97,6 +101,15 @@ class LeaseTracker:
             self.forget(executor, incarnation)
             self.renew(executor, incarnation, ttl_s, renewed_by)
 
+    def end(self, executor: str, incarnation: str, now: float) -> None:
+        """End the lease of an incarnation whose process has provably exited."""
+        lease = self._leases.get((executor, incarnation))
+        if lease is not None and now < lease.deadline:
+            lease.deadline = now
+            self._enqueue(now, (executor, incarnation))
+            if self._incarnations[executor] == [incarnation]:
+                self._exited.add(executor)
+
     def lease_end(self, received_at: float, ttl_s: float) -> float:
         """When a lease granted at `received_at` has expired even on the slowest clock."""
         return received_at + ttl_s * self._stretch
@@ -115,6 +128,7 @@ class LeaseTracker:
         if not known:
             self._incarnations.pop(executor, None)
             self._heard_at.pop(executor, None)
+            self._exited.discard(executor)
         else:
             # The remaining incarnation may have a shorter lease.
             self._shortest_s = min(self._shortest_s, self._length_s(executor))
@@ -165,14 +179,14 @@ class LeaseTracker:
         return None if heard_at is None else max(0.0, now - heard_at)
 
     def is_silent(self, executor: str, ttl_s: float, now: float) -> bool:
-        """Whether the executor has sent no heartbeat for more than half of its lease.
+        """Whether the executor has exited, or sent no heartbeat for more than half of its lease.
 
         `ttl_s` is the current lease length. An older, shorter lease counts by its own length,
         because it may expire before half of `ttl_s` has passed.
         """
         heard_at = self._heard_at.get(executor)
-        if heard_at is None:
-            return False
+        if heard_at is None or executor in self._exited:
+            return heard_at is not None
         silent_s = now - heard_at
         if silent_s <= self._fresh_age_s(ttl_s):
             return False
@@ -182,7 +196,7 @@ class LeaseTracker:
         """The executors for which `is_silent` is true."""
         enough_s = self._fresh_age_s(ttl_s)
         quiet = [name for name, heard_at in self._heard_at.items() if now - heard_at > enough_s]
-        return {name for name in quiet if self.is_silent(name, ttl_s, now)}
+        return {name for name in quiet if self.is_silent(name, ttl_s, now)} | self._exited
 
     def _fresh_age_s(self, ttl_s: float) -> float:
         """A heartbeat age below which no executor is silent, used as a quick filter.

@@ -51,6 +51,8 @@ class SimConfig:
     """The time without faults after the start, in which shards get their first owners."""
     faults_s: float
     """Includes `quiet_s` and several leases, because a fault has effects in the next lease."""
+    watches_siblings: bool = False
+    """With `has_locks`, whether executors report each other's crashes."""
     has_reads: bool = True
     """Whether a client makes linearizable lookups."""
 
@@ -135,6 +137,7 @@ def draw_config(seed: int) -> SimConfig:
         aim=rng.choice([None, None, "restart", "restart", "handoff", "reservation"]),
         quiet_s=(quiet_s := rng.choice([0.0, lease_s, lease_s])),
         faults_s=quiet_s + 7.0 + 2.5 * lease_s,
+        watches_siblings=rng.random() < 0.7,
     )
 
 

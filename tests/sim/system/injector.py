@@ -387,6 +387,15 @@ class Injector:
         if len(program.alive) < 2:
             program.boot()
 
+    def _replace_lock(self, event: Event) -> None:
+        """Move an executor's lock file away, and mostly leave an unlocked copy in its place."""
+        folder = self.targets.executors[event.names[0]].context.lock_dir
+        assert folder is not None
+        for path in [*folder.glob(f"*+{event.names[0]}.lock")]:
+            moved = path.rename(folder / f"moved-{event.number}")
+            if event.share < 0.7:
+                path.write_bytes(moved.read_bytes())
+
     def _set_callback_faults(self, event: Event, faults: CallbackFaults) -> None:
         program = self.targets.executors[event.names[0]]
         program.callback_faults = faults

@@ -45,6 +45,7 @@ class SharedContext:
     concurrent_callbacks: int
     lock_dir: Path | None
     """The directory for executor name locks, or None to disable them."""
+    watches_siblings: bool
     processes: list[Process] = field(default_factory=list)
     """Every process started so far."""
 
@@ -182,6 +183,7 @@ class ExecutorProgram(Program):
             address=f"{self.machine.name}:80",
             version=self.version,
             lock_dir=self.context.lock_dir,
+            watch_siblings=self.context.watches_siblings,
             leave_timeout_s=self.context.leave_timeout_s,
             join_timeout_s=60.0,
             transport=self.transport(process),

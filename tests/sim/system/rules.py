@@ -6,6 +6,7 @@ Disabling a rule temporarily replaces one function, so production code needs no 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final
 
 from coordinator.consensus import ConsensusNode
@@ -22,6 +23,7 @@ from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import service
 from shard_coordinator import lease
 from shard_coordinator.executor.events import AssignmentSet
+from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.reconciler import Reconciler
 
 
@@ -123,12 +125,32 @@ def _closed_at_once(original: Any) -> Any:
     return window_ends_at
 
 
+def _read_without_lock(_: Any) -> Any:
+    def probe(self: MachineLock, path: Path) -> str:
+        with path.open("rb") as file:
+            return self._read(file.fileno())
+
+    return probe
+
+
 RULES: Final[Mapping[str, Rule]] = {
     "supersession-wait": Rule(
         "a newer process under a name waits until the older one can act no more",
         executors,
         "_supersede",
         _superseded_at_once,
+    ),
+    "sibling-lock": Rule(
+        "a sibling reports an exit only if it could take the lock",
+        MachineLock,
+        "_probe",
+        _read_without_lock,
+    ),
+    "lock-identity": Rule(
+        "a record proves nothing in a copy of its lock file",
+        MachineLock,
+        "_checksum",
+        lambda _: NameLock._checksum,
     ),
     "lease-stretch": Rule(
         "the leader waits for the lease by the slowest clock there may be",

@@ -76,6 +76,8 @@ PROGRAMS: Final = {
     "block": 3,
     "crash_router": 1,
 }
+LOCKS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
+"""Every seed in which executors watch each other's locks has these."""
 
 
 class Aim(NamedTuple):
@@ -122,6 +124,8 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
     )
     if config.aim is not None:
         kinds[rng.choice(AIMS[config.aim].causes)] = USUAL_WEIGHT
+    if config.has_locks and config.watches_siblings:
+        kinds |= LOCKS
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
         if not kinds.keys().isdisjoint(LOSE_STATE):
@@ -142,7 +146,7 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
         # The remote end is equally likely to be a node or an executor.
         far = rng.choice([other, executor])
         near_names = (node, far) if rng.random() < 0.5 else (far, node)
-        about_executor = kind in PROGRAMS or kind in ACTIONS or kind in EXECUTOR_NETWORK_FAULTS
+        about_executor = kind in PROGRAMS | LOCKS | ACTIONS | EXECUTOR_NETWORK_FAULTS
         span_s = rng.choice(LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
         if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
             span_s = max(LEASES) * config.lease_s

@@ -115,6 +115,7 @@ class Scenario:
             save_s=config.save_leases * config.lease_s,
             concurrent_callbacks=config.concurrent_callbacks,
             lock_dir=Path(self._folder.name) if config.has_locks else None,
+            watches_siblings=config.has_locks and config.watches_siblings,
         )
         self.executors = self._make_executors()
         self.routers = {

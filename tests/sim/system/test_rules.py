@@ -33,6 +33,7 @@ CALM = replace(
     stray_ratio=0.0,
     has_disks=False,
     has_locks=False,
+    watches_siblings=False,
     has_warmup=False,
     release_timeout_leases=0.3,
     mass_failure_ratio=1.0,
@@ -72,7 +73,13 @@ SKEWED_PAUSE = RuleCase(
     rates={"e1": 0.99, **dict.fromkeys(NODES, 1.01)},
 )
 HUNG_STOPS = RuleCase([line(9.9, "hang", "e1 e2", 1.0, 1.0), line(10.0, "drain", "e1 e2")])
+SIBLINGS = {"has_locks": True, "watches_siblings": True}
 CASES = {
+    "sibling-lock": RuleCase([line(8.0, "pause_executor", "e1 e2", 1.5)], config=SIBLINGS),
+    "lock-identity": RuleCase(
+        [line(8.0, "pause_executor", "e1 e2", 1.5), line(8.01, "replace_lock", "e1 e2")],
+        config=SIBLINGS,
+    ),
     "supersession-wait": RuleCase([line(8.0, "twin_executor", "e1 e2")]),
     "lease-stretch": SKEWED_PAUSE,
     "lease-margin": SKEWED_PAUSE,

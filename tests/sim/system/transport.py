@@ -72,11 +72,15 @@ class SimTransport:
     """A kit `Transport` that keeps one idle connection to each node."""
 
     def __init__(
-        self, process: Process, *, faults: RequestFaults, answered: Callable[[str, Response], None]
+        self,
+        process: Process,
+        *,
+        faults: RequestFaults,
+        on_response: Callable[[str, Response], None],
     ) -> None:
         self._process = process
         self._faults = faults
-        self._on_response = answered
+        self._on_response = on_response
         self._idle: dict[str, ClientConnection] = {}
         self._strays: set[asyncio.Task[None]] = set()
 

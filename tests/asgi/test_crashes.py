@@ -1,0 +1,130 @@
+"""Workers are killed under a lease that outlasts the test, so only the lock explains a failover."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+
+import pytest
+
+from shard_coordinator import Operator
+from tests.asgi import test_servers
+from tests.ports import free_port, free_ports
+from tests.rig.nodes import Nodes
+from tests.rig.web_servers import wait_for_port
+from tests.waiting import until
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID"),
+]
+
+http, operator = test_servers.http, test_servers.operator
+
+APP = """
+import os, pathlib, time
+from fastapi import FastAPI, Response
+from shard_coordinator.asgi import ShardMiddleware, Sticky
+
+def state(shard):
+    pathlib.Path(f"{shard.key}-in-{os.getpid()}").touch()
+    yield
+
+app = FastAPI()
+key = Sticky(header="x-session") if "STICKY" in os.environ else "/k/{key}"
+app.add_middleware(
+    ShardMiddleware, namespace="crashes", key=key, state=state, always=["job"], timeout_s=120
+)
+
+@app.get("/k/{key}")
+async def owner(key: str, response: Response):
+    if key == "fork":
+        has_started, started = os.pipe()
+        if os.fork() == 0:
+            os.write(started, b"!")
+            time.sleep(240)
+            os._exit(0)
+        os.read(has_started, 1)
+    response.headers["x-session"] = "id"
+    return os.getpid()
+"""
+
+
+async def prepare(servers, operator):
+    """The lease starts short, because a new namespace assigns nothing for that long."""
+    (servers.folder / "app.py").write_text(APP)
+    policy = {"lease_ttl_s": 2, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
+    await operator.create_namespace("crashes", kind="open", policy=policy)
+
+    async def has_recovered():
+        return not (await operator.namespace("crashes")).recovering
+
+    await until(has_recovered, 60)
+    await operator.change_policy("crashes", {"lease_ttl_s": 300})
+
+
+async def get(http, url, **headers):
+    """Return the ID of the serving process, and the session. Repeats what the crash cut off."""
+    while True:
+        async with http.get(url, headers=headers) as response:
+            if response.status != 502:
+                assert response.status == 200
+                return await response.json(), response.headers["x-session"]
+
+
+async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_one(
+    servers, http, monkeypatch
+):
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+    nodes = Nodes(servers.folder, servers.processes)
+    servers.endpoints = ",".join(nodes.urls)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(nodes.close)
+        operator = await stack.enter_async_context(Operator(nodes.urls, timeout_s=60))
+        await nodes.start_all()
+        await prepare(servers, operator)
+        await servers.start_uvicorn("a", free_port(), "app:app")
+        owner, _ = await get(http, f"{servers.urls['a']}/k/fork")
+        await until((servers.folder / f"job-in-{owner}").exists)
+        await servers.start_uvicorn("b", free_port(), "app:app")
+        sibling = servers.processes.running["b"].pid
+
+        os.kill(owner, signal.SIGSTOP)
+        waiting = asyncio.create_task(get(http, f"{servers.urls['b']}/k/fork"))
+        assert not (await asyncio.wait({waiting}, timeout=2))[0]
+
+        os.kill(owner, signal.SIGKILL)
+        await nodes.kill(await nodes.leader())
+        assert (await waiting)[0] == sibling
+        await until((servers.folder / f"job-in-{sibling}").exists)
+        assert len(await operator.executors("crashes")) == 1
+
+
+async def test_a_replacement_inherits_while_a_child_of_the_killed_worker_lives(
+    servers, operator, http
+):
+    await prepare(servers, operator)
+    port = free_port()
+    argv = ["gunicorn", "--preload", "-k", "uvicorn.workers.UvicornWorker", "--timeout=120"]
+    argv.append("--no-control-socket")
+    await servers.start("web", port, *argv, f"--bind=127.0.0.1:{port}", "app:app")
+    await wait_for_port(port)
+    owner, _ = await get(http, f"{servers.urls['web']}/k/fork")
+    before = await operator.shard("crashes", "fork")
+    os.kill(owner, signal.SIGKILL)
+    await servers.wait_for_log("web", "Application startup complete", 2)
+    assert (await get(http, f"{servers.urls['web']}/k/fork"))[0] != owner
+    assert (await operator.shard("crashes", "fork")).executor == before.executor
+
+
+async def test_the_sessions_of_a_killed_worker_end(servers, operator, http):
+    await prepare(servers, operator)
+    await servers.start_uvicorn("a", free_port(), "app:app", STICKY="1")
+    owner, session = await get(http, f"{servers.urls['a']}/k/x")
+    await servers.start_uvicorn("b", free_port(), "app:app", STICKY="1")
+    url, headers = f"{servers.urls['b']}/k/x", {"x-session": session}
+    assert await get(http, url, **headers) == (owner, session)
+    os.kill(owner, signal.SIGKILL)
+    assert (await get(http, url, **headers))[0] == servers.processes.running["b"].pid

@@ -1,0 +1,208 @@
+"""An executor reports a sibling as exited only if the kernel has released that sibling's lock."""
+
+import fcntl
+import os
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from shard_coordinator import Executor
+from shard_coordinator.executor import name_lock
+from shard_coordinator.executor.name_lock import MachineLock, NameLock
+from shard_coordinator.transport import Response
+from tests.client.fake_coordinator import FakeCoordinator, error_response
+from tests.waiting import until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
+
+HOLDER = """
+import multiprocessing, os, sys
+from shard_coordinator.executor.name_lock import MachineLock
+
+def child(has_started):
+    has_started.set()
+    os.read(stdin, 1)
+
+stdin = os.dup(0)
+lock = MachineLock(sys.argv[1], "jobs", "e2")
+lock.write("i2")
+context = multiprocessing.get_context("fork")
+has_started = context.Event()
+context.Process(target=child, args=(has_started,)).start()
+has_started.wait()
+exiting = context.Process(target=lock.close)
+exiting.start()
+exiting.join()
+print(flush=True)
+os.read(stdin, 1)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "locks"
+
+
+@pytest.fixture
+def lock(folder):
+    """Returns a function that creates a lock, and records an incarnation if one is given."""
+    locks = []
+
+    def create(name, incarnation="", namespace="jobs", kind=MachineLock):
+        locks.append(kind(folder, namespace, name))
+        if incarnation:
+            locks[-1].write(incarnation)
+        return locks[-1]
+
+    yield create
+    for one in locks:
+        one.close()
+
+
+def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(folder, lock):
+    command, pipe = [sys.executable, "-c", HOLDER, str(folder)], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe) as process:
+        try:
+            assert process.stdout.readline() == b"\n"
+            assert lock("e1").exited_siblings() == {}
+            process.send_signal(signal.SIGSTOP)
+            os.waitpid(process.pid, os.WUNTRACED)
+            assert lock("e1").exited_siblings() == {}
+        finally:
+            process.kill()
+            process.wait()
+        assert lock("e1").exited_siblings() == {"e2": "i2"}
+
+
+def test_siblings_differ_only_in_their_final_number(lock):
+    for name in ("a.b-0", "a.b-12", "axb-1", "a.b-1-1", "other-1"):
+        lock(name, "dead").close()
+    lock("a.b-3", "dead", namespace="other").close()
+    assert lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
+
+
+def test_a_check_leaves_the_proof_to_the_replacement(lock):
+    lock("e2", "i2").close()
+    assert lock("e1").exited_siblings() == lock("e3").exited_siblings() == {"e2": "i2"}
+    replacement = lock("e2")
+    assert replacement.take()
+    assert replacement.predecessor == "i2"
+
+
+def test_a_replacement_that_meets_a_check_gets_the_lock_afterwards(folder, lock):
+    lock("e2", "i2").close()
+    with (folder / "jobs+e2.lock").open() as check:
+        fcntl.flock(check, fcntl.LOCK_SH)
+        replacement = lock("e2", "i3")
+        assert not replacement.is_held
+    replacement.write("i3")
+    replacement.close()
+    assert lock("e1").exited_siblings() == {"e2": "i3"}
+
+
+@pytest.mark.parametrize("is_copied", [False, True], ids=["deleted", "replaced by a copy"])
+def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(folder, lock, is_copied):
+    holder, moved = lock("e2", "i2"), folder.with_name("moved")
+    folder.rename(moved)
+    if is_copied:
+        shutil.copytree(moved, folder)
+    assert lock("e1").exited_siblings() == {}
+    twin = lock("e2")
+    assert twin.take()
+    assert twin.predecessor == ""
+    twin.close()
+
+    holder.write("i2")
+    assert lock("e1").exited_siblings() == {}
+    assert MachineLock(moved, "jobs", "e1").exited_siblings() == {}
+    holder.close()
+    assert lock("e1").exited_siblings() == {"e2": "i2"}
+
+
+@pytest.mark.parametrize("boot_id", ["another", None])
+def test_a_record_from_another_or_an_unknown_kernel_proves_nothing(
+    lock, tmp_path, monkeypatch, boot_id
+):
+    lock("e2", "i2").close()
+    monkeypatch.setattr(name_lock, "_BOOT_ID", tmp_path / "boot_id")
+    if boot_id is None:
+        lock("e3", "i3").close()
+    else:
+        (tmp_path / "boot_id").write_text(boot_id)
+    assert lock("e1").exited_siblings() == {}
+
+
+def test_a_backup_proves_nothing_even_in_the_original_inode(folder, lock):
+    holder, path, moved = lock("e2", "i2"), folder / "jobs+e2.lock", folder / "moved"
+    backup = path.read_bytes()
+    path.rename(moved)
+    holder.write("i2")
+    moved.write_bytes(backup)
+    moved.rename(path)
+    assert lock("e1").exited_siblings() == {}
+    holder.close()
+    assert lock("e1").exited_siblings() == {"e2": "i2"}
+
+
+def test_other_files_prove_nothing(folder, lock):
+    lock("e2", "i2", kind=NameLock).close()
+    lock("x", "i3").close()
+    (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
+    os.mkfifo(folder / "jobs+e4.lock")
+    (folder / "jobs+e5.lock").mkdir()
+    assert lock("e1").exited_siblings() == {}
+
+
+class Reports(FakeCoordinator):
+    """Responds to the reports of exits from a list, and then with 204."""
+
+    def __init__(self, *responses):
+        super().__init__()
+        self.responses, self.reports = list(responses), []
+
+    async def request(self, method, url, **options):
+        if not url.endswith("&exited=true"):
+            return await super().request(method, url, **options)
+        self.reports.append(url.rpartition("/")[2].removesuffix("&exited=true"))
+        return self.responses.pop(0) if self.responses else Response(204)
+
+    async def pass_time(self):
+        wanted = len(self.heartbeats) + 20
+        await until(lambda: len(self.heartbeats) > wanted)
+
+    def watcher(self, folder):
+        return self.executor(lock_dir=folder, watch_siblings=True)
+
+
+@pytest.mark.parametrize(
+    ("responses", "count"),
+    [
+        ([Response(202), error_response(503, "no_leader"), Response(202)], 4),
+        ([error_response(422, "invalid")], 1),
+        ([error_response(403, "forbidden")], 1),
+    ],
+    ids=["election", "older node", "limited token"],
+)
+async def test_an_exit_is_reported_until_it_is_done_or_refused(folder, lock, responses, count):
+    fake, sibling = Reports(*responses), lock("e2", "i2")
+    async with fake.watcher(folder):
+        await fake.pass_time()
+        assert fake.reports == []
+        sibling.close()
+        await until(lambda: len(fake.reports) >= count)
+        await fake.pass_time()
+    assert fake.reports == ["e2?incarnation=i2"] * count
+
+
+async def test_an_executor_that_deregistered_leaves_nothing_to_report(folder, lock):
+    async with Reports().watcher(folder):
+        assert (folder / "jobs+e1.lock").read_bytes()
+    assert lock("e2").exited_siblings() == {}
+
+
+def test_watching_needs_a_folder():
+    with pytest.raises(ValueError, match="lock_dir"):
+        Executor("http://127.0.0.1:1", namespace="jobs", name="e1", watch_siblings=True)

@@ -1,0 +1,138 @@
+"""A reported exit ends a lease early, and everything else follows as after an expiry."""
+
+import pytest
+
+from coordinator.core import commands as c
+from coordinator.core.controller.membership import record_exit
+from coordinator.core.model.policy import BalancerMode, Policy
+from coordinator.core.model.shard import ShardState
+from coordinator.core.model.types import Incarnation
+from tests.core.controller_world import WALL_MS, World, quick_policy, settled
+
+LEASE_S = Policy().lease_ttl_s
+
+
+def fleet(executors, shards=12):
+    return settled(World(executors, shards, policy=quick_policy(mode=BalancerMode.OFF))).run(3)
+
+
+def report(world, name, incarnation=None):
+    exited = Incarnation(name, incarnation or world.members[name].incarnation)
+    world.wake_at = world.now
+    return record_exit(
+        world.namespace, world.soft, exited, world.now, WALL_MS + int(world.now * 1000)
+    )
+
+
+def kill(world, *names):
+    for name in names:
+        world.members[name].die(world.now)
+    for name in names:
+        assert report(world, name)
+    world.run(0.3)
+
+
+def test_one_of_two_fails_over_at_once_and_counts_as_a_crash():
+    world = fleet(2)
+    keys = set(world.namespace.owned("e1"))
+    kill(world, "e1")
+    assert set(world.owners.values()) == {"e2"}
+    assert set(world.namespace.strikes) == keys
+    assert not report(world, "e1")
+
+
+def test_executors_that_exit_together_get_no_shards_from_each_other():
+    world = fleet(6)
+    began = world.now
+    kill(world, "e1", "e2")
+    assert world.new_owners(began + 0.05) <= {"e3", "e4", "e5", "e6"}
+    assert not {"e1", "e2", None} & set(world.owners.values())
+
+
+def test_a_report_about_another_incarnation_changes_nothing():
+    world = fleet(2)
+    before = world.owners
+    assert not report(world, "e1", "earlier")
+    assert world.run(1).owners == before
+
+
+def test_a_replacement_that_had_no_proof_inherits_after_the_report():
+    world = fleet(2)
+    before, dead = world.owners, world.members["e1"].incarnation
+    world.members["e1"].restart()
+    assert world.run(1).namespace.executors["e1"].predecessor == dead
+    assert report(world, "e1", dead)
+    assert not world.soft.leases.silent(LEASE_S, world.now)
+    assert world.run(0.3).namespace.executors["e1"].predecessor is None
+    assert world.owners == before
+
+
+def test_a_repeated_report_survives_an_election():
+    world = fleet(2)
+    world.members["e1"].die(world.now)
+    assert report(world, "e1")
+    world.elect()
+    assert "e1" in world.run(1).owners.values()
+    assert report(world, "e1")
+    assert report(world, "e1")
+    assert set(world.run(0.3).owners.values()) == {"e2"}
+
+
+def test_the_reservation_of_an_executor_that_is_killed_while_leaving_stays():
+    world = fleet(2)
+    keys = set(world.namespace.owned("e1"))
+    world.members["e1"].announce_leaving(back_within_s=20)
+    world.run(0.1)
+    kill(world, "e1")
+    assert set(world.run(15).namespace.reserved("e1")) == keys
+    assert set(world.run(6).owners.values()) == {"e2"}
+
+
+def test_shards_of_a_recent_crash_move_at_most_once_per_lease():
+    world = fleet(6)
+    key = min(world.namespace.owned("e1"))
+    kill(world, "e1")
+    second = world.owners[key]
+    world.run(LEASE_S / 2)
+    kill(world, second)
+    assert world.run(LEASE_S / 2 - 1).owners[key] == second
+    world.run(0.6)
+    assert report(world, second)
+    assert world.run(0.3).owners[key] not in {second, None}
+
+
+def test_reports_wait_during_a_crash_storm():
+    world = fleet(4)
+    kill(world, "e1", "e2")
+    world.run(LEASE_S + 1)
+    kill(world, "e3")
+    assert "e3" in world.owners.values()
+
+
+def test_the_mass_failure_hold_applies_to_exits():
+    world = fleet(4)
+    before = world.owners
+    kill(world, "e1", "e2", "e3")
+    assert world.sent(c.RaiseMassFailure)
+    assert report(world, "e1")
+    assert world.run(LEASE_S).owners == before
+
+
+@pytest.mark.parametrize("restart_s", [1.2, 5.0])
+@pytest.mark.parametrize("executors", [2, 4, 8])
+def test_a_poison_shard_is_parked_and_stops_at_most_two_executors_at_a_time(executors, restart_s):
+    world = fleet(executors, 24)
+    for member in world.members.values():
+        member.restarts_after_s, member.proves_death = restart_s, True
+    began, fewest = world.now, executors
+    while world.namespace.shards["7"].state is not ShardState.PARKED:
+        assert world.now - began < 300
+        for member in world.members.values():
+            if member.is_alive and "7" in member.running:
+                member.die(world.now)
+            elif not member.is_alive and world.now - member.died_at >= 1.5:
+                report(world, member.name)
+        fewest = min(fewest, sum(member.is_alive for member in world.members.values()))
+        world.tick()
+    assert fewest >= executors - 2
+    assert world.namespace.strikes.parked == 1
