@@ -23,17 +23,11 @@ from typing import Final
 import msgspec
 import uvloop
 
-from shard_coordinator._support.retry import (
-    CAP_S,
-    DEFAULT_LEASE_S,
-    full_jitter_s,
-    poll_limits_s,
-    poll_wait_s,
-    spread_s,
-)
+from shard_coordinator import calls
+from shard_coordinator._support.retry import DEFAULT_LEASE_S, poll_limits_s, poll_wait_s
 from shard_coordinator.connection import error_of
 from shard_coordinator.errors import ShardCoordinatorError
-from shard_coordinator.executor.assignments import POLL_WAIT_S, PREFER
+from shard_coordinator.executor.assignments import PREFER, longest_poll_s, poll_retry_delay_s
 from shard_coordinator.executor.heartbeats import retry_delay_s
 from shard_coordinator.executor.report_schedule import NEARLY_FULL_RATIO, Report, ReportSchedule
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
@@ -185,14 +179,18 @@ class SimulatedExecutor:
 
     async def _poll(self) -> None:
         await self._joined.wait()
-        cursor, failures = "", 0
+        cursor: str | None = None
+        failures = 0
         while True:
-            longest_s, slack_s = poll_limits_s(self._renewal.lease_ttl_s, POLL_WAIT_S)
-            wait_s = poll_wait_s(longest_s, self._rng)
-            after = f"&after={cursor}&wait={wait_s * 1e3:.0f}ms" if cursor else ""
+            longest_s = longest_poll_s(self._renewal.release_timeout_s or 0.0)
+            longest_s, slack_s = poll_limits_s(self._renewal.lease_ttl_s, longest_s)
+            wait_s = 0.0 if cursor is None else poll_wait_s(longest_s, self._rng)
+            call = calls.assignments(
+                self._group.namespace, self.name, self.name, after=cursor, wait_s=wait_s
+            )
             status, content = await self._polls.request(
                 "GET",
-                f"{self._path}/assignments?incarnation={self.name}{after}",
+                call.target,
                 timeout_s=wait_s + slack_s,
                 headers=f"Prefer: {PREFER}\r\n",
             )
@@ -202,14 +200,8 @@ class SimulatedExecutor:
                 self._apply(response)
                 cursor = response.cursor
             elif failures:
-                await asyncio.sleep(self._poll_retry_s(Response(status, body=content), failures))
-
-    def _poll_retry_s(self, response: Response, failures: int) -> float:
-        error = error_of(response)
-        requested_s = spread_s(error.retry_after_s or 0.0, self._rng, cap_s=CAP_S)
-        if requested_s and error.reason == "recovering":
-            return requested_s
-        return max(requested_s, full_jitter_s(failures, self._rng))
+                error = error_of(Response(status, body=content))
+                await asyncio.sleep(poll_retry_delay_s(error, failures, self._rng))
 
     def _apply(self, response: AssignmentsAnswer) -> None:
         if response.removed is None:

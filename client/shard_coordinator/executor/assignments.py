@@ -36,9 +36,11 @@ _log: Final = logging.getLogger("client.assignments")
 
 _REPEAT_S: Final = 5.0  # between attempts to get events for failed stops
 
-# The longest poll. It limits how long a release request goes unnoticed when the polled node
-# is partitioned or paused. One poll every five seconds is cheap compared with the heartbeats.
+# A poll's duration limits how long a release request goes unnoticed when the polled node is
+# partitioned or paused. So it is a small part of the release timeout, within these bounds.
 POLL_WAIT_S: Final = 5.0
+_POLL_WAIT_MAX_S: Final = 20.0  # below the idle timeout of common proxies
+_POLLS_PER_RELEASE_TIMEOUT: Final = 6
 # The Prefer header of a poll. A node may ignore it and send the full set.
 PREFER: Final = "delta"
 _ACK_TIMEOUT_S: Final = 5.0
@@ -50,6 +52,21 @@ _STALE_RESPONSES_MAX: Final = 3
 # Acknowledgements per request. This keeps the body under the API's 1 MiB limit with the longest
 # keys and errors.
 ACKS_MAX: Final = 200
+
+
+def longest_poll_s(release_timeout_s: float) -> float:
+    """Return the limit that a namespace's release timeout sets on a poll's duration."""
+    return min(max(release_timeout_s / _POLLS_PER_RELEASE_TIMEOUT, POLL_WAIT_S), _POLL_WAIT_MAX_S)
+
+
+def poll_retry_delay_s(
+    error: errors.ShardCoordinatorError, failures: int, rng: random.Random
+) -> float:
+    """Return the delay before a failed poll is repeated."""
+    if error.retry_after_s and isinstance(error, errors.Recovering):
+        # A recovering cluster chooses the delay by the size of its fleet.
+        return spread_s(error.retry_after_s, rng, cap_s=_POLL_WAIT_MAX_S)
+    return max(spread_s(error.retry_after_s or 0.0, rng, cap_s=CAP_S), full_jitter_s(failures, rng))
 
 
 class AssignmentPoller:
@@ -126,7 +143,8 @@ class AssignmentPoller:
                 replace(call, prefer=PREFER), timeout_s=timeout_s
             )
             if lease_s := response.lease_s:
-                self._wait_s, self._slack_s = poll_limits_s(lease_s, POLL_WAIT_S)
+                longest_s = longest_poll_s(self._runner.stops.release_timeout_s)
+                self._wait_s, self._slack_s = poll_limits_s(lease_s, longest_s)
             if response.leader_contact_s > _CONTACT_MAX_S:
                 self._connection.move_on()
             if response.status == NOT_MODIFIED:
@@ -183,12 +201,7 @@ class AssignmentPoller:
             self._on_closed()
         elif isinstance(error, errors.NotFound):
             self._connection.move_on()  # this node has not applied the join yet
-        delay_s = spread_s(error.retry_after_s or 0.0, self._rng, cap_s=CAP_S)
-        if not delay_s or not isinstance(error, errors.Recovering):
-            # Only a recovering cluster's Retry-After is used as it is. For other errors, wait at
-            # least the backoff delay.
-            delay_s = max(delay_s, full_jitter_s(self._failures, self._rng))
-        await asyncio.sleep(delay_s)
+        await asyncio.sleep(poll_retry_delay_s(error, self._failures, self._rng))
 
     def _log_level(self, error: errors.ShardCoordinatorError) -> int:
         if self._failures > 1:

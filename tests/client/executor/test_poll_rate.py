@@ -1,0 +1,45 @@
+"""How often an executor polls for assignments, which decides what a large fleet costs."""
+
+import asyncio
+
+import pytest
+
+from shard_coordinator import calls
+from shard_coordinator.testing import LocalCluster
+from tests.client.fake_coordinator import FakeCoordinator, error_response
+
+
+async def nothing(_shard):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("lease_s", "release_s", "longest_s"),
+    [(10, 120, 5), (45, 30, 5), (45, 60, 10), (45, 120, 20), (600, 600, 20)],
+)
+async def test_polls_are_longer_only_if_both_the_lease_and_the_release_timeout_are(
+    monkeypatch, lease_s, release_s, longest_s
+):
+    waits, assignments = [], calls.assignments
+
+    def record_wait(*args, after, wait_s):
+        waits.append(wait_s)
+        return assignments(*args, after=after, wait_s=wait_s)
+
+    policy = {"lease_ttl_s": lease_s, "handoff": {"release_timeout_s": release_s}}
+    async with (
+        LocalCluster(shard_count=1, policy=policy) as cluster,
+        cluster.executor("a", on_start=nothing, on_stop=nothing),
+    ):
+        await asyncio.sleep(lease_s + 10)
+        monkeypatch.setattr(calls, "assignments", record_wait)
+        await asyncio.sleep(100)
+        assert 0.75 * longest_s <= min(waits) <= max(waits) <= longest_s
+
+
+async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callback_log):
+    fake = FakeCoordinator(virtual_time)
+    fake.poll_error = error_response(503, "recovering", retry_after_s=20.0)
+    async with fake.executor(callback_log):
+        await asyncio.sleep(59)
+        assert len(fake.polls) in {2, 3}
