@@ -7,6 +7,7 @@ confirmation must start after the request arrived. A deposed leader thus cannot 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
+from itertools import islice
 from typing import Any, NamedTuple, assert_never
 
 from coordinator.consensus import Confirmation, ConsensusError, NotLeader, Overloaded, TooLarge
@@ -44,6 +45,10 @@ log = logging.getLogger("coordinator.leader")
 
 VALIDATION_ATTEMPTS = 5
 """A heartbeat is validated again after each `RequiredAction` that it needs."""
+
+ADDRESSES_COMPARED = 256
+"""A join looks for a shared address among this many of the newest executors. Workers behind one
+port start together, and comparing all would take most of a join's time in a large fleet."""
 
 
 class HeartbeatResult(NamedTuple):
@@ -529,7 +534,8 @@ async def _run_shielded(work: Coroutine[Any, Any, Outcome]) -> Outcome:
 def _warn_of_shared_address(state: NamespaceState, heartbeat: Heartbeat) -> None:
     """Workers behind one port receive each other's requests, which they must reject."""
     address = heartbeat.profile.address
-    for name, other in state.executors.items() if address else ():
+    newest = islice(reversed(state.executors.items()), ADDRESSES_COMPARED)
+    for name, other in newest if address else ():
         if other.profile.address == address and name != heartbeat.executor:
             log.warning(
                 "executor_address_shared namespace=%s executor=%s other=%s address=%s hint=%s",

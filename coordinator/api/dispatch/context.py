@@ -183,10 +183,13 @@ class BaseContext:
             raise self._unavailable(name)
         return namespace
 
-    def ready_namespace(self) -> NamespaceState:
+    def ready_namespace(
+        self, retry_s: Callable[[float], float] = lambda lease_s: min(1.0, lease_s / 4)
+    ) -> NamespaceState:
         """Return the namespace in the path, or raise `recovering` while its claim window is open.
 
         Its table is incomplete until then, and would make executors stop shards needlessly.
+        `retry_s` turns the window's length into the error's retry delay.
         """
         name = self.path["namespace"]
         namespace = self.namespace_of(name)
@@ -195,7 +198,7 @@ class BaseContext:
             raise ApiError(
                 "recovering",
                 f"namespace {name!r} is waiting for executors to report the shards they hold",
-                retry_after_s=min(1.0, window.lease_s / 4),
+                retry_after_s=retry_s(window.lease_s),
             )
         return namespace
 

@@ -56,6 +56,9 @@ one heartbeat per delay, so with a longer one, executors that share it would los
 FAST_SHARDS_MAX: Final = 2_500
 """The most assignments sent on the fast path, about 200 KB. A response that turns out too large for
 that path is built twice."""
+REJECTED_POLLS_PER_S: Final = 250
+"""The intended rate of all polls while assignments are withheld. Each takes the ordinary path and
+ends at the leader, so a large fleet that retried every second would delay its own heartbeats."""
 LABEL_NAME_BYTES_MAX = 128
 LABEL_VALUE_BYTES_MAX = 1024
 CAPACITY_MIN = 1e-9
@@ -245,7 +248,7 @@ def _check_keys(field: str, keys: Collection[str]) -> None:
 def assignments(ctx: BaseContext) -> Result:
     """Return an incarnation's assignments. Given a cursor, wait until they change."""
     executor, incarnation = ctx.executor, _incarnation(ctx)
-    namespace = ctx.ready_namespace()
+    namespace = ctx.ready_namespace(partial(_poll_retry_s, ctx.app))
     _check_host_scope(ctx.caller, namespace, executor, incarnation)
     cursor = ctx.cursor
     seen: int | None = None
@@ -258,7 +261,7 @@ def assignments(ctx: BaseContext) -> Result:
         raise ApiError(
             "recovering",
             "assignments resume one lease after a restart of all nodes; keep running your shards",
-            retry_after_s=min(1.0, namespace.info.lease_bound_s / 4),
+            retry_after_s=_poll_retry_s(ctx.app, namespace.info.lease_bound_s),
         )
     changes = None
     if seen is not None:
@@ -275,6 +278,16 @@ def assignments(ctx: BaseContext) -> Result:
     return Reply(
         _assignments_response(ctx.app.cursor_of(namespace), namespace, records, keys), namespace
     )
+
+
+def _poll_retry_s(app: AppContext, lease_s: float) -> float:
+    """Return the retry delay for a poll that is rejected for about `lease_s`."""
+    waiting = sum(
+        len(namespace.executors)
+        for name, namespace in app.store.state.namespaces.items()
+        if namespace.info.window is not None or app.leader.withholds_assignments(name)
+    )
+    return max(min(1.0, lease_s / 4), min(waiting / REJECTED_POLLS_PER_S, lease_s / 2))
 
 
 def _prefers_delta(headers: Mapping[str, str]) -> bool:

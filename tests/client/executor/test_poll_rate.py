@@ -43,3 +43,20 @@ async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callba
     async with fake.executor(callback_log):
         await asyncio.sleep(59)
         assert len(fake.polls) in {2, 3}
+
+
+@pytest.mark.parametrize(("per_s", "pause_s"), [(250, 1.0), (0.2, 5.0), (0.001, 20.0)])
+async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypatch, per_s, pause_s):
+    monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", per_s)
+    times, assignments = [], calls.assignments
+
+    def record_time(*args, **options):
+        times.append(asyncio.get_running_loop().time())
+        return assignments(*args, **options)
+
+    async with LocalCluster() as cluster:
+        await cluster.operator().create_namespace("new", kind="open", policy={"lease_ttl_s": 40})
+        monkeypatch.setattr(calls, "assignments", record_time)
+        async with cluster.executor("a", namespace="new", on_start=nothing, on_stop=nothing):
+            await asyncio.sleep(35)
+    assert pause_s <= times[1] - times[0] <= 1.5 * pause_s + 0.1
