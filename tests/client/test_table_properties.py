@@ -33,7 +33,7 @@ class Server:
         """Replace the cluster with an empty one, whose revisions start again."""
         self._clusters += 1
         self._take(initial_state())
-        self.behind, self.handlers = self._copy(), []
+        self.behind, self.responses = self._copy(), []
         self._history = walk(self._seed * 1000 + self._clusters, self.state, STEPS)
 
     def restart(self) -> None:
@@ -58,7 +58,7 @@ class Server:
         namespace = namespace_of(self.behind if is_behind else self.state)
         after = int(revision) if cluster_id == own else None
         table = await RoutingCache().get(namespace, own, RoutingCacheKey(after, False, False))
-        self.handlers.append(table.body)
+        self.responses.append(table.body)
         return table.body
 
     def sees(self) -> object:
@@ -113,16 +113,16 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
                     assert seen_by(table) == server.sees()
                     table.prune()
                     assert seen_by(table) == server.sees()
-                case "late" if server.handlers:
+                case "late" if server.responses:
                     before = table.cursor
-                    taken(table, rng.choice(server.handlers))
+                    taken(table, rng.choice(server.responses))
                     assert before is None or not _has_gone_back(before, table)
                 case "lag":
                     server.lag()
                 case "behind":
                     before = table.cursor
                     await server.respond(None if before is None else str(before), is_behind=True)
-                    taken(table, server.handlers[-1])
+                    taken(table, server.responses[-1])
                     assert before is None or not _has_gone_back(before, table)
                 case "restart":
                     server.restart()
