@@ -56,10 +56,10 @@ def loaded_by(statement: str) -> set[str]:
         f"{statement}\n"
         "print(json.dumps(sorted(set(sys.modules) - before)))"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
     )
-    return set(json.loads(done.stdout.splitlines()[-1]))
+    return set(json.loads(result.stdout.splitlines()[-1]))
 
 
 WHOLE_CORE = (
@@ -162,13 +162,13 @@ def test_the_product_contains_no_assert_statements() -> None:
 
 def test_core_iterates_no_set_display_or_set_call() -> None:
     """Replicas would diverge; sets are for membership, or are sorted first."""
-    wrong = [
+    offending = [
         where(path, node.iter)
         for path in modules_of("coordinator.core")
         for node in ast.walk(tree(path))
         if isinstance(node, ast.For | ast.comprehension) and _is_set(node.iter)
     ]
-    assert wrong == []
+    assert offending == []
 
 
 def _is_set(node: ast.expr) -> bool:

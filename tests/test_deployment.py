@@ -182,11 +182,11 @@ def arguments_in(text: str) -> Iterator[str]:
 
 
 def test_the_units_command_line_is_valid() -> None:
-    known = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "coordinator", "--help"],
         capture_output=True, text=True, check=True, cwd=ROOT,
     ).stdout  # fmt: skip
-    assert set(arguments_in(unit()["Service"]["ExecStart"])) <= set(arguments_in(known))
+    assert set(arguments_in(unit()["Service"]["ExecStart"])) <= set(arguments_in(result))
 
 
 SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""

@@ -16,14 +16,14 @@ from coordinator.store.codec import FORMATS, Formats
 from tests.api.nodes import api_client
 from tests.client.cli_run import run
 from tests.store.encoding import encode_entry
-from tests.test_upgrade import EVERY, Fleet, have_same_state
+from tests.test_upgrade import ALL_COMMANDS, Fleet, have_same_state
 from tests.waiting import until
 from tests.windows import close_window
 
 pytestmark = pytest.mark.long
 
 JOBS = "/v1/namespaces/jobs"
-FORMAT_2 = Formats(dict.fromkeys(EVERY, 1), field_format=2)
+FORMAT_2 = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
 HOUR_MS = 3_600_000
 
 

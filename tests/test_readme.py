@@ -43,24 +43,26 @@ async def test_the_tour_does_what_it_says(cluster):
     for at, url in enumerate(cluster.urls):
         # Each node in turn serves the whole tour, leader or not.
         text = tour().replace("/namespaces/tour", f"/namespaces/tour-{at}")
-        ran = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *("/bin/bash", "-euo", "pipefail", "-c", text),
             env={**os.environ, "API": url},
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
         async with asyncio.timeout(50):
-            output, errors = await ran.communicate()
-        assert ran.returncode == 0, errors.decode()
-        answers = [json.loads(line) for line in output.splitlines() if line]
-        problems = [answer for answer in answers if "reason" in answer and "status" in answer]
+            output, errors = await process.communicate()
+        assert process.returncode == 0, errors.decode()
+        responses = [json.loads(line) for line in output.splitlines() if line]
+        problems = [
+            response for response in responses if "reason" in response and "status" in response
+        ]
         assert problems == []
-        assert [a["executor"] for a in answers if "address" in a] == ["e1", "e2"]
-        (delta,) = [a for a in answers if a.get("kind") == "delta"]
+        assert [a["executor"] for a in responses if "address" in a] == ["e1", "e2"]
+        (delta,) = [a for a in responses if a.get("kind") == "delta"]
         assert delta["moving"] == {"orders": "e2"}
-        states = [a["assignments"][0]["state"] for a in answers if a.get("assignments")]
+        states = [a["assignments"][0]["state"] for a in responses if a.get("assignments")]
         assert states == ["run", "release", "release"]
-        (drain,) = answers[-1]["drains"]
+        (drain,) = responses[-1]["drains"]
         assert (drain["state"], drain["shards_moved"]) == ("drained", 1)
 
 
@@ -141,18 +143,18 @@ async def test_the_executor_runs_and_has_its_shards_back_after_a_crash(cluster, 
         assert await processes.terminate("a") == 0
     epochs = {shard: epoch for shard, _, epoch in first}
     assert len(epochs) == 6
-    assert all(what == "started on a" for _, what, _ in both)
+    assert all(event == "started on a" for _, event, _ in both)
     assert all(epoch > epochs[shard] for shard, _, epoch in both[6:])
     last = await log_of(tmp_path, lambda lines: len(lines) == 18)
-    assert {what for _, what, _ in last[12:]} == {"stopped on a"}
+    assert {event for _, event, _ in last[12:]} == {"stopped on a"}
 
 
 def test_every_make_target_that_the_readme_names_exists():
     makefile = (ROOT / "Makefile").read_text()
     targets = set(re.findall(r"^([a-z-]+):", makefile, re.MULTILINE))
-    named = set(re.findall(r"(?:^|`)make ([a-z-]+)", README, re.MULTILINE))
-    assert named
-    assert named <= targets
+    referenced = set(re.findall(r"(?:^|`)make ([a-z-]+)", README, re.MULTILINE))
+    assert referenced
+    assert referenced <= targets
 
 
 def test_the_readme_names_the_python_that_the_package_asks_for():

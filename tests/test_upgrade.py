@@ -20,9 +20,9 @@ from tests.api.nodes import api_client, ready, settings_of
 from tests.clock import StallFreeClock
 from tests.waiting import until
 
-EVERY = (*get_args(ClusterCommand), *get_args(NamespaceCommand))
-OLD = Formats({kind: FORMAT for kind in EVERY if kind is not ResumeBalancer})
-NEW = Formats(dict.fromkeys(EVERY, FORMAT) | {ResumeBalancer: FORMAT + 1})
+ALL_COMMANDS = (*get_args(ClusterCommand), *get_args(NamespaceCommand))
+OLD = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not ResumeBalancer})
+NEW = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {ResumeBalancer: FORMAT + 1})
 RESUME = NEW.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
 
 

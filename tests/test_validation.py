@@ -95,9 +95,9 @@ def check(monkeypatch, capsys):
     def check():
         monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(CONFIG), "--check"])
         monkeypatch.setattr(program, "set_up_logs", lambda *_: None)
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as raised:
             program.main()
-        return ended.value.code, capsys.readouterr().err
+        return raised.value.code, capsys.readouterr().err
 
     return check
 
@@ -181,9 +181,9 @@ async def test_a_node_does_not_start_with_an_unusable_file(corrupt, message):
 @pytest.mark.parametrize("name", ["n1.key", "api.key", "tokens.toml"])
 def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
     (NODE / name).unlink()
-    done = run_program("--config", str(CONFIG))
-    assert done.returncode == 2
-    assert name in done.stderr
+    result = run_program("--config", str(CONFIG))
+    assert result.returncode == 2
+    assert name in result.stderr
 
 
 @cases(FAULTY)

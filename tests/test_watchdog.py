@@ -46,8 +46,8 @@ def feeds(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
 
 def test_the_watchdog_is_pinged_several_times_per_timeout() -> None:
     notifier = FakeNotifier()
-    fed = feeds(make_watchdog(notifier, stepped_age_s=0.01), notifier, WATCHDOG_S)
-    assert PINGS_PER_TIMEOUT <= fed <= PINGS_PER_TIMEOUT + 1
+    pings = feeds(make_watchdog(notifier, stepped_age_s=0.01), notifier, WATCHDOG_S)
+    assert PINGS_PER_TIMEOUT <= pings <= PINGS_PER_TIMEOUT + 1
 
 
 def test_stalled_consensus_stops_the_pings() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 # Long enough for a busy machine. A test of a deadline passes its own limit.
 PATIENCE_S = 20.0
-LOOK_EVERY_S = 0.01
+POLL_INTERVAL_S = 0.01
 
 
 async def until(condition: Callable[[], Any], within_s: float = PATIENCE_S) -> Any:
@@ -22,4 +22,4 @@ async def until(condition: Callable[[], Any], within_s: float = PATIENCE_S) -> A
             return result
         if time.monotonic() >= ends_at:
             raise TimeoutError(f"not within {within_s:g} s")
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from coordinator.core.commands import Applied, CloseWindow
 from coordinator.node import Node
 
-TRIES_S = 10.0
+TIMEOUT_S = 10.0
 
 
 async def close_window(nodes: Iterable[Node], name: str) -> None:
     """Close the window now. The leader would do so one lease after creating the namespace."""
-    deadline = time.monotonic() + TRIES_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not await _closed(nodes, name):
         assert time.monotonic() < deadline, f"no leader closed the window of {name}"
         await asyncio.sleep(0.02)

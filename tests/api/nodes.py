@@ -72,10 +72,10 @@ class ApiResponse:
     @property
     def body(self) -> Any:
         is_packed = self.headers.get("Content-Encoding") == "gzip"
-        plain = gzip.decompress(self.raw) if is_packed else self.raw
+        uncompressed = gzip.decompress(self.raw) if is_packed else self.raw
         if self.headers.get("Content-Type") == "application/msgpack":
-            return msgspec.msgpack.decode(plain)
-        return json.loads(plain)
+            return msgspec.msgpack.decode(uncompressed)
+        return json.loads(uncompressed)
 
     @property
     def reason(self) -> str | None:
@@ -90,7 +90,7 @@ class ApiClient:
     base: str
     session: aiohttp.ClientSession
     _counter: int = field(default=0)
-    _made: list[str] = field(default_factory=list)
+    _created: list[str] = field(default_factory=list)
 
     async def request(
         self,
@@ -139,13 +139,13 @@ class ApiClient:
         if not is_recovering:
             await close_window(_RUNNING, name)
         await self._delete_oldest()
-        self._made.append(f"/v1/namespaces/{name}")
-        return self._made[-1]
+        self._created.append(f"/v1/namespaces/{name}")
+        return self._created[-1]
 
     async def _delete_oldest(self) -> None:
         """Delete the oldest namespace, so that the shared node does not fill up."""
-        if len(self._made) >= NAMESPACES_KEPT:
-            path = self._made.pop(0)
+        if len(self._created) >= NAMESPACES_KEPT:
+            path = self._created.pop(0)
             name = path.rpartition("/")[2]
             response = await self.request("DELETE", f"{path}?confirm={name}&force=true")
             assert response.status in {204, 404}, response.raw

@@ -13,7 +13,7 @@ from coordinator.api import FAST_PATH
 from coordinator.node import Node
 from tests.api.nodes import ApiResponse
 
-VARIES = {"date", "x-request-id", "x-leader-contact-seconds"}
+VARYING_HEADERS = {"date", "x-request-id", "x-leader-contact-seconds"}
 
 
 def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
@@ -22,9 +22,9 @@ def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool
     take = fast_path.take
 
     def counting(*args: Any) -> Any:
-        took = take(*args)
-        counts[took is not None] += 1
-        return took
+        is_taken = take(*args)
+        counts[is_taken is not None] += 1
+        return is_taken
 
     monkeypatch.setattr(fast_path, "take", counting)
     return counts
@@ -38,7 +38,9 @@ def escaped(path: str) -> str:
 
 
 def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
-    headers = {name: text for name, text in response.headers.items() if name.lower() not in VARIES}
+    headers = {
+        name: text for name, text in response.headers.items() if name.lower() not in VARYING_HEADERS
+    }
     return response.status, response.raw, headers
 
 

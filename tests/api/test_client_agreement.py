@@ -149,7 +149,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     ],
     "dry_run": [calls.dry_run(calls.retire_shard(NS, "a"))],
 }
-EVERY = [(name, call) for name, calls in SAMPLES.items() for call in calls]
+ALL_CALLS = [(name, call) for name, calls in SAMPLES.items() for call in calls]
 
 
 def test_every_request_of_the_client_is_sampled():
@@ -178,7 +178,7 @@ def route_for(call: Call[Any]) -> Route:
     return route
 
 
-@pytest.mark.parametrize(("name", "call"), EVERY)
+@pytest.mark.parametrize(("name", "call"), ALL_CALLS)
 def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
     route = route_for(call)
     parameters = {parameter.name: parameter for parameter in route.parameters}
@@ -195,7 +195,7 @@ def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
         assert route.body_is_optional
 
 
-@pytest.mark.parametrize(("name", "call"), EVERY)
+@pytest.mark.parametrize(("name", "call"), ALL_CALLS)
 def test_client_call_options_match_the_route(name: str, call: Call[Any]):
     route = route_for(call)
     assert call.is_mutation <= route.is_action, name
@@ -226,7 +226,7 @@ def missing_fields(ours: Any, theirs: Any, at: str) -> list[str]:
     return missing_paths
 
 
-@pytest.mark.parametrize(("name", "call"), EVERY)
+@pytest.mark.parametrize(("name", "call"), ALL_CALLS)
 def test_the_node_sends_every_field_the_client_reads(name: str, call: Call[Any]):
     route = route_for(call)
     if call.answer is type(None):

@@ -254,10 +254,10 @@ async def test_promtool_accepts_a_scrape(api: ApiClient):
     await api.join(ns, "e1")
     await api.owner(ns, "0")
     body = (await api.get("/metrics")).raw
-    done = await asyncio.to_thread(
+    result = await asyncio.to_thread(
         subprocess.run, [PROMTOOL, "check", "metrics"], input=body, capture_output=True, check=False
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
 
 
 async def test_batched_and_threaded_scrape_has_the_same_series(
@@ -319,13 +319,13 @@ async def test_followers_omit_leader_only_metrics():
         for node in nodes:
             async with api_client(node) as caller:
                 samples = await scrape(caller)
-            leads = node is leader
-            assert value_of(samples, "raft_is_leader") == leads
+            is_leader = node is leader
+            assert value_of(samples, "raft_is_leader") == is_leader
             assert value_of(samples, "raft_members") == 3
             assert value_of(samples, "raft_peers_connected") == 2
             assert value_of(samples, "claims_open", namespace="shared") == 1
             silent = value_of(samples, "executors_silent", namespace="shared")
-            assert silent == (0 if leads else None)
+            assert silent == (0 if is_leader else None)
             contact_s = value_of(samples, "raft_leader_contact_seconds")
             assert contact_s is not None
             assert 0.0 <= contact_s < 20.0

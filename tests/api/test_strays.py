@@ -76,10 +76,10 @@ async def test_stray_shard_without_a_second_holder_is_reported(api: ApiClient):
     )
     try:
 
-        async def is_told() -> bool:
+        async def is_reported() -> bool:
             return await gauge(api, ns, "shards_held_astray") == 1.0
 
-        await until(is_told)
+        await until(is_reported)
         assert await gauge(api, ns, "shards_double_owned") == 0.0
     finally:
         heartbeat_task.cancel()

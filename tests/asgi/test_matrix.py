@@ -107,9 +107,9 @@ class Service:
             parameters = [("grow", pid) for pid in grow]
             async with (
                 asyncio.timeout(1),
-                self.http.get(self.url("/pid"), params=parameters) as got,
+                self.http.get(self.url("/pid"), params=parameters) as response,
             ):
-                return await got.json()
+                return await response.json()
 
     async def find_workers(self):
         """Wait until two workers have joined and respond."""
@@ -251,7 +251,7 @@ async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
     assert {key: count for key, count, _ in service.journal("save")} == service.acknowledged
     rows = read_journal(service.servers.folder)
     for key in KEYS:
-        actions = [action for action, of, _, _ in rows if of == key and action != "poll"]
+        actions = [action for action, row_key, _, _ in rows if row_key == key and action != "poll"]
         assert actions == ["load", "save"] * (len(actions) // 2), key
     assert await service.operator.executors(NAMESPACE) == []
     for log in map(service.servers.log, service.servers.urls):

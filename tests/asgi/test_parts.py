@@ -129,7 +129,7 @@ def test_a_proof_is_valid_for_one_pair_of_workers():
     assert b.accepts(proof, a.address("::1", 1))
     assert not c.accepts(proof, a.address("::1", 1))
     assert not b.accepts(proof, c.address("::1", 3))
-    assert not any(b.accepts(bad, a.address("::1", 1)) for bad in ("", "é", proof[1:]))
+    assert not any(b.accepts(invalid, a.address("::1", 1)) for invalid in ("", "é", proof[1:]))
 
 
 def test_the_private_address_is_on_loopback_only_if_all_nodes_are(monkeypatch):

@@ -95,8 +95,8 @@ class Traffic:
 
     async def served(self):
         """Wait until every key has been served again."""
-        wanted = {key: len(self.responses[key]) + 3 for key in KEYS}
-        await until(lambda: all(len(self.responses[key]) >= wanted[key] for key in KEYS), 60)
+        expected = {key: len(self.responses[key]) + 3 for key in KEYS}
+        await until(lambda: all(len(self.responses[key]) >= expected[key] for key in KEYS), 60)
         assert self.failures == []
 
     def owners(self):

@@ -74,15 +74,15 @@ def test_cpu_load_outweighs_session_count():
 
 
 async def start(fleet, worker, key=HEADER, **options):
-    app, known, numbers = build_app(worker, fleet.events, fleet.gate), set(), itertools.count()
+    app, sessions, numbers = build_app(worker, fleet.events, fleet.gate), set(), itertools.count()
 
     @app.get("/session")
     async def session(request: Request, response: Response, *, rotate: bool = False):
         sid = request.headers.get("x-session") or request.cookies.get("sid")
-        is_known = sid in known
+        is_known = sid in sessions
         if sid is None or rotate:
-            known.discard(sid)
-            known.add(new := f"{worker}{next(numbers)}")
+            sessions.discard(sid)
+            sessions.add(new := f"{worker}{next(numbers)}")
             response.headers["x-session"] = new
             response.set_cookie("sid", new)
         return {"worker": worker, "id": sid, "is_known": is_known}

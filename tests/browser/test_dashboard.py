@@ -264,24 +264,24 @@ async def test_failover_to_another_node_and_total_outage(
     window: OpenPage, tmp_path: Path, screenshot: Screenshot
 ):
     async with cluster(tmp_path) as fleet, executors(fleet, count=4, shards=40):
-        gone = await fleet.follower()
-        page = await window(fleet.nodes.api[gone])
+        stopped = await fleet.follower()
+        page = await window(fleet.nodes.api[stopped])
         await wait_until_live(page)
         await wait_for_script(page, "document.querySelectorAll('#nodes tr').length === 3")
-        await fleet.nodes.kill(gone)
+        await fleet.nodes.kill(stopped)
         await wait_for_script(
             page,
             "node => document.querySelector(`#nodes tr[data-node=${node}] .badge`)?.textContent"
             " === 'unreachable'",
-            gone,
+            stopped,
         )
         await wait_for_script(
             page,
             "node => /^Live, connected to n/.test(document.querySelector('#status').textContent)"
             " && !document.querySelector('#status').textContent.endsWith(node)",
-            gone,
+            stopped,
         )
-        await page.page.wait_for_selector(f"#banner:has-text('Unreachable: {gone}')")
+        await page.page.wait_for_selector(f"#banner:has-text('Unreachable: {stopped}')")
         # The page still updates after the failover.
         await fleet.operator.drain_shard(NAMESPACE, "route-003", reason="after the failover")
         await page.page.wait_for_selector("#events:has-text('after the failover')")

@@ -144,7 +144,7 @@ async def test_a_callback_on_the_kits_own_loop_cannot_wait_for_itself(cluster, n
 
 async def run(program, *arguments):
     """Run a program in a subprocess and return its output."""
-    ended = await asyncio.to_thread(
+    result = await asyncio.to_thread(
         subprocess.run,
         [sys.executable, "-W", "ignore", "-c", textwrap.dedent(program), *arguments],
         capture_output=True,
@@ -152,8 +152,8 @@ async def run(program, *arguments):
         timeout=40,
         check=False,
     )
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout.split("\n")
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split("\n")
 
 
 async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(cluster):

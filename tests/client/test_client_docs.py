@@ -233,9 +233,9 @@ async def shell(cluster):
         ):
             command, *args = shlex.split(line, comments=True)
             assert command == "shardctl"
-            done = await asyncio.to_thread(cli_run.run, *args)
-            assert done.status == 0, done.err
-            printed += done.out
+            result = await asyncio.to_thread(cli_run.run, *args)
+            assert result.status == 0, result.err
+            printed += result.out
         return printed
 
     yield run

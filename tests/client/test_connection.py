@@ -135,9 +135,9 @@ async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
     ],
 )
 async def test_a_rejection_raises_immediately_with_its_details(status, reason, kind):
-    wrong = [{"path": "a.b", "message": "no"}]
+    errors = [{"path": "a.b", "message": "no"}]
     async with (
-        serving(problem(status, reason, errors=wrong)) as node,
+        serving(problem(status, reason, errors=errors)) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(kind) as raised:
@@ -200,9 +200,9 @@ async def test_an_outage_spends_the_budget_and_then_fails_fast():
 
 async def test_a_refused_connection_raises_unreachable():
     async with connect(dead_url())[0] as connection:
-        with pytest.raises(errors.Unreachable) as nobody:
+        with pytest.raises(errors.Unreachable) as raised:
             await connection.once(READ, timeout_s=2)
-    assert nobody.value.status is None
+    assert raised.value.status is None
 
 
 async def hang(_):

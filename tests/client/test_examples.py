@@ -173,8 +173,10 @@ async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
         assert not list(tmp_path.glob("*/*.job"))
 
         async def loads():
-            found = {shard.key: shard.load async for shard in operator.shards("tenants")}
-            return found if len(found) == 4 and (found["acme"] or 0) > 0 else None
+            loads_by_key = {shard.key: shard.load async for shard in operator.shards("tenants")}
+            return (
+                loads_by_key if len(loads_by_key) == 4 and (loads_by_key["acme"] or 0) > 0 else None
+            )
 
         measured = await until(loads)
         assert max(measured, key=lambda key: measured[key] or 0.0) == "acme"
@@ -206,9 +208,9 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
                 view = await operator.shard("shell", "orders")
                 return view if view.executor == "sh-2" and view.epoch > owner.epoch else None
 
-            there = await until(moved)
-            await until(lambda: _true(f"work.sh start orders {there.epoch}" in lines()))
-            stop, start = f"stop orders {owner.epoch}", f"start orders {there.epoch}"
+            new_owner = await until(moved)
+            await until(lambda: _true(f"work.sh start orders {new_owner.epoch}" in lines()))
+            stop, start = f"stop orders {owner.epoch}", f"start orders {new_owner.epoch}"
             assert lines().index(f"work.sh {stop}") < lines().index(f"work.sh {start}")
     assert sum(" start " in line for line in lines()) == sum(" stop " in line for line in lines())
     assert await operator.executors("shell") == []

@@ -26,10 +26,10 @@ def test_every_error_is_exported_and_drawn_in_the_tree():
 
 def imported(statement):
     code = f"import sys; {statement}; print(*sorted({{m.partition('.')[0] for m in sys.modules}}))"
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True
     )
-    return set(ended.stdout.split())
+    return set(result.stdout.split())
 
 
 def test_importing_the_kit_loads_neither_server_nor_command_line():

@@ -33,9 +33,9 @@ async def test_a_namespace_is_created_read_updated_and_deleted(operator, namespa
 async def test_errors_have_their_own_types(operator, namespace):
     with pytest.raises(Conflict):
         await operator.create_namespace(namespace, kind="fixed", shard_count=17)
-    with pytest.raises(Invalid) as wrong:
+    with pytest.raises(Invalid) as raised:
         await operator.change_policy(namespace, {"lease_ttl_s": -1})
-    assert wrong.value.errors
+    assert raised.value.errors
     with pytest.raises(PreconditionFailed):
         await operator.change_policy(namespace, {"lease_ttl_s": 5}, if_match='"99"')
 
@@ -79,10 +79,8 @@ async def test_the_balancer_is_paused_and_resumed(operator, namespace):
 async def test_balance_previews(operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     assert (await operator.balance_plan(namespace, level="tight")).stopped == "no_executors"
-    imagined = await operator.what_if(
-        namespace, executors=3, policy={"balancer": {"stop_gap": 0.05}}
-    )
-    assert (imagined.executors, imagined.plan.stop_gap) == (3, 0.05)
+    result = await operator.what_if(namespace, executors=3, policy={"balancer": {"stop_gap": 0.05}})
+    assert (result.executors, result.plan.stop_gap) == (3, 0.05)
     table = (await operator.capacity(namespace, executors="2-4")).table
     assert [row.executors for row in table] == [2, 3, 4]
     assert (await operator.balance_history(namespace)).decisions == []
@@ -93,10 +91,10 @@ async def test_balance_previews(operator, namespace):
 
 async def test_events_are_read_filtered_and_watched(operator, namespace):
     await operator.declare_shards(namespace, ["bad", "good"])
-    begun = await operator.events(namespace)
-    assert (await operator.events(namespace, after=begun.cursor)).events == []
+    first_page = await operator.events(namespace)
+    assert (await operator.events(namespace, after=first_page.cursor)).events == []
     await operator.drain_shard(namespace, "bad", reason="poison")
-    page = await operator.events(namespace, after=begun.cursor, wait_s=5.0)
+    page = await operator.events(namespace, after=first_page.cursor, wait_s=5.0)
     assert [(e.kind, e.shard, e.reason) for e in page.events] == [("shard_parked", "bad", "poison")]
 
     async def orders():
@@ -122,8 +120,14 @@ async def test_watch_starts_with_retained_events_and_retries():
         waits.append(seconds)
 
     page = {"events": [{"id": 7, "kind": "executor_lost"}], "cursor": "c:9", "missed": True}
-    nothing = lambda _: web.Response(status=304)  # noqa: E731 - a line of a script
-    script = (problem(503, "no_leader"), ok(page), nothing, problem(503, "no_leader"), ok(page))
+    not_modified = lambda _: web.Response(status=304)  # noqa: E731 - a line of a script
+    script = (
+        problem(503, "no_leader"),
+        ok(page),
+        not_modified,
+        problem(503, "no_leader"),
+        ok(page),
+    )
     async with serving(*script) as node, Operator([node.url], sleep=sleep) as operator:
         pages = operator.watch_events("jobs", kinds=("executor_lost",))
         first, second = await anext(pages), await anext(pages)
@@ -239,9 +243,9 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
 
 
 async def test_waiting_for_a_drain_survives_an_outage():
-    done = {"id": "d-1", "state": "drained"}
-    going = {"id": "d-1", "state": "draining", "shards_left": 2}
-    responses = (ok(going), problem(500, "internal"), problem(503, "no_leader"), ok(done))
+    drained = {"id": "d-1", "state": "drained"}
+    draining = {"id": "d-1", "state": "draining", "shards_left": 2}
+    responses = (ok(draining), problem(500, "internal"), problem(503, "no_leader"), ok(drained))
     async with serving(*responses) as node, Operator([node.url]) as operator:
         view = await operator.wait_drained("jobs", "d-1", timeout_s=20)
     assert view.state == "drained"

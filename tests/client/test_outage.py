@@ -83,7 +83,7 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         await cluster.declare(*(f"tenant-{number}" for number in range(executors)))
         by_second, refused = Counter(), Counter()
 
-        def observe(_what, response):
+        def observe(_request, response):
             by_second[int(cluster.now())] += 1
             if response is not None and response.status >= 500:
                 refused[json.loads(response.body)["reason"]] += 1
@@ -94,6 +94,6 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         by_second.clear()
         await cluster.elect(1.5)
         await cluster.advance(STEADY_S)
-        cluster.wire.observe = lambda _what, _answer: None
+        cluster.wire.observe = lambda _request, _response: None
         assert set(refused) == {"no_leader"}
         assert max(by_second.values()) <= HERD_MAX * steady_per_s, (by_second, steady_per_s)

@@ -109,13 +109,13 @@ async def test_a_shard_can_finish_during_its_start():
         await cluster.until(lambda: stopped and not cluster.owners())
 
 
-@pytest.mark.parametrize("why", ["fixed", "pinned", "old node"])
-async def test_a_shard_that_cannot_finish_keeps_serving(why, caplog):
-    async with rooms({}, shard_count=1 if why == "fixed" else None) as (cluster, _, a, _):
-        if why == "old node":
+@pytest.mark.parametrize("reason", ["fixed", "pinned", "old node"])
+async def test_a_shard_that_cannot_finish_keeps_serving(reason, caplog):
+    async with rooms({}, shard_count=1 if reason == "fixed" else None) as (cluster, _, a, _):
+        if reason == "old node":
             cluster._node.consensus.format_for_all = 1
         epoch = await a.call("0")
-        if why == "pinned":
+        if reason == "pinned":
             await cluster.place(cluster.owners(), is_pinned=True)
         await a.call("0", finish=True)
         assert await a.call("0") == epoch

@@ -75,9 +75,9 @@ async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, 
         callback_log.executor(cluster.endpoints, namespace, "e1", zone="eu"),
     ):
         await routes.lookup("a")
-        known = await until(lambda: routes.owner("a"))
-        assert known.zone == "eu"
-        assert await routes.lookup("a") == known
+        owner = await until(lambda: routes.owner("a"))
+        assert owner.zone == "eu"
+        assert await routes.lookup("a") == owner
 
 
 @pytest.mark.parametrize("fleet", [None, {"e1": "e1:80"}])
@@ -136,8 +136,8 @@ async def test_during_an_outage_the_last_table_is_served_and_marked(
 
 
 async def test_the_table_is_empty_and_stale_before_the_first_response():
-    nobody = [f"http://127.0.0.1:{free_port()}"]
-    async with Router(nobody, namespace="jobs") as routes:
+    dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
+    async with Router(dead_endpoints, namespace="jobs") as routes:
         assert routes.is_stale
         assert routes.age_s == float("inf")
         with pytest.raises(TimedOut):
@@ -208,11 +208,11 @@ async def test_the_router_leaves_a_node_without_a_leader():
 
 
 async def test_a_304_from_a_leaderless_node_switches_nodes():
-    def no_news(_):
+    def not_modified(_):
         return web.Response(status=304, headers={"X-Leader-Contact-Seconds": "9.5"})
 
     async with (
-        serving(table(5, 5), no_news) as behind,
+        serving(table(5, 5), not_modified) as behind,
         serving(table(6, 6), idle) as node,
         Router([behind.url, node.url], namespace="jobs") as routes,
     ):

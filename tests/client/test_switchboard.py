@@ -112,9 +112,9 @@ async def test_no_call_is_lost_while_shards_move(peers):
                 await asyncio.sleep(0.01)
 
         tasks = [asyncio.create_task(keep_asking(process)) for process in (a, b, c)]
-        for to in ("b", "a", "b"):
+        for target in ("b", "a", "b"):
             await asyncio.sleep(0.2)
-            await cluster.move("orders", to)
+            await cluster.move("orders", target)
         await asyncio.gather(*tasks)
         assert len(responses) == 300
         epochs = [epoch for _, epoch in responses]

@@ -115,10 +115,10 @@ ROWS = st.one_of(
 @given(st.lists(st.tuples(KEYS, ROWS), max_size=30), st.data())
 def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
     """Read a server's history at random cursors, including repeats."""
-    truth, history = {}, [{}]
+    owners, history = {}, [{}]
     for epoch, (key, row) in enumerate(changes, 1):
-        truth = truth | {key: (*row, epoch)}
-        history.append(truth)
+        owners = owners | {key: (*row, epoch)}
+        history.append(owners)
 
     def read(after, revision):
         rows = history[revision]
@@ -164,13 +164,13 @@ def test_owners_can_be_listed_while_another_thread_updates_them():
             )
         is_over.set()
 
-    coming = threading.Thread(target=answers)
+    writer = threading.Thread(target=answers)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:
-        coming.start()
+        writer.start()
         while not is_over.is_set():
             assert len(routing_table.owners()) >= 200
     finally:
         sys.setswitchinterval(before)
-        coming.join()
+        writer.join()

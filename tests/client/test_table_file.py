@@ -43,7 +43,7 @@ def test_a_table_round_trips(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("body", "why"),
+    ("body", "reason"),
     [
         (b"", "truncated"),
         (b"[]", "Expected `object`"),
@@ -56,11 +56,11 @@ def test_a_table_round_trips(tmp_path):
         (b"[" * 100_000, "path="),
     ],
 )  # fmt: skip
-def test_an_invalid_file_is_ignored_and_logged(tmp_path, caplog, body, why):
+def test_an_invalid_file_is_ignored_and_logged(tmp_path, caplog, body, reason):
     (tmp_path / "t").write_bytes(body)
     with caplog.at_level(logging.WARNING):
         assert read_table(tmp_path / "t", "jobs") is None
-    assert why in caplog.text
+    assert reason in caplog.text
 
 
 def test_a_missing_file_is_ignored_silently(tmp_path, caplog):
@@ -132,12 +132,12 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     ):
         await until(lambda: len(routes) == 2)
         expected = routes.owners()
-    nobody = [f"http://127.0.0.1:{free_port()}"]
-    async with Router(nobody, namespace=namespace, table_file=path) as again:
-        await again.ready(timeout_s=5)
-        assert again.is_stale
-        assert again.owners() == expected
-        assert again.owner("a").address == "e1:80"
+    dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
+    async with Router(dead_endpoints, namespace=namespace, table_file=path) as restarted:
+        await restarted.ready(timeout_s=5)
+        assert restarted.is_stale
+        assert restarted.owners() == expected
+        assert restarted.owner("a").address == "e1:80"
     # When the nodes return, the table continues from its cursor and is confirmed.
     async with Router(cluster.endpoints, namespace=namespace, table_file=path) as back:
         await until(lambda: not back.is_stale)
@@ -153,14 +153,14 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
     async with (
         LocalCluster() as cluster,
         cluster.router(table_file=path),
-        cluster.router(table_file=tmp_path / "no" / "such") as unkept,
+        cluster.router(table_file=tmp_path / "no" / "such") as unwritable,
         cluster.executor("e1", on_start=noop, on_stop=noop, leave_timeout_s=0.5),
     ):
         await cluster.declare("a")
-        await cluster.until(lambda: unkept.owner("a"))
+        await cluster.until(lambda: unwritable.owner("a"))
         await cluster.until(written, within_s=SAVE_EVERY_S + 1.0)
         await cluster.until(lambda: "table_file_not_written" in caplog.text)
-        assert unkept.owner("a")
+        assert unwritable.owner("a")
 
 
 async def noop(_shard):

@@ -27,18 +27,18 @@ class Server:
         self._seed = seed
         self._clusters = 0
         self.lost: list[bytes] = []
-        self.forget()
+        self.replace_cluster()
 
-    def forget(self) -> None:
+    def replace_cluster(self) -> None:
         """Replace the cluster with an empty one, whose revisions start again."""
         self._clusters += 1
-        self._take(initial_state())
+        self._set_state(initial_state())
         self.behind, self.responses = self._copy(), []
         self._history = walk(self._seed * 1000 + self._clusters, self.state, STEPS)
 
     def restart(self) -> None:
         """Restore from a snapshot, which discards the change history."""
-        self._take(self._copy())
+        self._set_state(self._copy())
         self._history = walk(self._seed, self.state, STEPS)
 
     def change(self) -> None:
@@ -61,7 +61,7 @@ class Server:
         self.responses.append(table.body)
         return table.body
 
-    def sees(self) -> object:
+    def expected_view(self) -> object:
         """The full table according to the state."""
         now = namespace_of(self.state)
         changes = changes_after(now, None)
@@ -74,12 +74,12 @@ class Server:
     def _copy(self) -> ClusterState:
         return decode_snapshot([*encode_snapshot(self.state.image())])
 
-    def _take(self, state: ClusterState) -> None:
+    def _set_state(self, state: ClusterState) -> None:
         self.state = state
         namespace_of(state).ring._names_max = RING_NAMES
 
 
-def seen_by(table: RoutingTable) -> object:
+def view_of(table: RoutingTable) -> object:
     snapshot = table.snapshot()
     assert snapshot is not None
     owners = {
@@ -89,7 +89,7 @@ def seen_by(table: RoutingTable) -> object:
     return owners, snapshot.parked
 
 
-def taken(table: RoutingTable, body: bytes) -> bool:
+def apply_response(table: RoutingTable, body: bytes) -> bool:
     return table.apply(msgspec.json.decode(body, type=RoutingAnswer))
 
 
@@ -109,28 +109,28 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
                     cursor = None if table.cursor is None else str(table.cursor)
                     body = await server.respond(cursor)
                     kinds[msgspec.json.decode(body, type=RoutingAnswer).kind] += 1
-                    assert taken(table, body)
-                    assert seen_by(table) == server.sees()
+                    assert apply_response(table, body)
+                    assert view_of(table) == server.expected_view()
                     table.prune()
-                    assert seen_by(table) == server.sees()
+                    assert view_of(table) == server.expected_view()
                 case "late" if server.responses:
                     before = table.cursor
-                    taken(table, rng.choice(server.responses))
+                    apply_response(table, rng.choice(server.responses))
                     assert before is None or not _has_gone_back(before, table)
                 case "lag":
                     server.lag()
                 case "behind":
                     before = table.cursor
                     await server.respond(None if before is None else str(before), is_behind=True)
-                    taken(table, server.responses[-1])
+                    apply_response(table, server.responses[-1])
                     assert before is None or not _has_gone_back(before, table)
                 case "restart":
                     server.restart()
                 case "forget":
-                    server.forget()
+                    server.replace_cluster()
         cursor = None if table.cursor is None else str(table.cursor)
-        assert taken(table, await server.respond(cursor))
-        assert seen_by(table) == server.sees()
+        assert apply_response(table, await server.respond(cursor))
+        assert view_of(table) == server.expected_view()
     assert kinds["delta"] > SEEDS
     assert kinds["snapshot"] > 2 * SEEDS  # gaps, restarts and clusters, not only the first of each
 

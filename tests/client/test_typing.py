@@ -37,8 +37,8 @@ def run_mypy(*files):
 
 
 def test_user_code_is_strictly_typed():
-    done = run_mypy(HERE / "user_code.py", HERE / "testing" / "user_tests.py")
-    assert done.returncode == 0, done.stdout
+    result = run_mypy(HERE / "user_code.py", HERE / "testing" / "user_tests.py")
+    assert result.returncode == 0, result.stdout
 
 
 def test_type_errors_are_reported(tmp_path):

@@ -162,7 +162,7 @@ def test_the_script_never_replaces_a_ca(moved):
     if moved:
         Path("cluster/certs", moved).unlink()
     before = files()
-    done = script("n1" if moved else "ca")
-    assert done.returncode == 1
-    assert (f"{moved} is missing" if moved else "is the CA") in done.stderr
+    result = script("n1" if moved else "ca")
+    assert result.returncode == 1
+    assert (f"{moved} is missing" if moved else "is the CA") in result.stderr
     assert files() == before

@@ -24,13 +24,13 @@ def started_without(package: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("package", sorted(command._NEEDED))
 def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
-    ended = started_without(package)
-    assert (ended.returncode, ended.stdout) == (2, "")
-    assert ended.stderr == (
+    result = started_without(package)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr == (
         f"shard-coordinator: cannot start: {package} is not installed. "
         f"It {install_advice('server')}\n"
     )
-    assert package in ended.stderr.partition("pip install")[2].replace("-", "_")
+    assert package in result.stderr.partition("pip install")[2].replace("-", "_")
 
 
 def test_the_optional_modules_match_the_extra() -> None:

@@ -51,7 +51,7 @@ def test_an_unresponsive_port_fails(unresponsive_port: Settings) -> None:
 async def test_a_wildcard_address_is_checked_on_loopback() -> None:
     (settings,) = settings_of()
     port = settings.api_address[1]
-    wild = parse_settings(
+    wildcard = parse_settings(
         f"""
         [node]
         name = "n1"
@@ -65,4 +65,4 @@ async def test_a_wildcard_address_is_checked_on_loopback() -> None:
         {},
     )
     async with running(settings):
-        assert await asyncio.to_thread(is_alive, wild)
+        assert await asyncio.to_thread(is_alive, wildcard)

@@ -119,8 +119,8 @@ except PermissionError:
     print("refused")
 """
     argv = [sys.executable, "-c", program, folder / "api.sock"]
-    done = await asyncio.to_thread(subprocess.run, argv, capture_output=True)
-    assert done.stdout == b"refused\n", done.stderr
+    result = await asyncio.to_thread(subprocess.run, argv, capture_output=True)
+    assert result.stdout == b"refused\n", result.stderr
     assert not has_tcp_socket(node_pid(folder))
 
 
@@ -140,8 +140,8 @@ for _ in range(19):
 asyncio.run(main())
 """
     argv = [sys.executable, "-c", program]
-    done = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
-    assert done.stdout.split() == [await cluster_id()] * 20, done.stderr
+    result = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
+    assert result.stdout.split() == [await cluster_id()] * 20, result.stderr
     assert (folder / "node.log").read_text() == ""
     pid = node_pid(folder)
     shutil.rmtree(folder)

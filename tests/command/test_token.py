@@ -32,9 +32,9 @@ def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], r
     token, line = create_token(capsys, "--role", role.value, "--label", "one")
     assert token.startswith(PREFIX)
     assert token not in line
-    known = parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS)
-    assert known is not None
-    assert (known.caller.label, known.caller.role) == ("one", role)
+    caller = parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS)
+    assert caller is not None
+    assert (caller.caller.label, caller.caller.role) == ("one", role)
 
 
 def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
@@ -42,13 +42,13 @@ def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
     args += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
     token, line = create_token(capsys, *args)
     token_store = parse_tokens(f"[tokens]\n{line}")
-    known = token_store.find_token(token, NOW_MS + 129_599_000)
-    assert known is not None
+    caller = token_store.find_token(token, NOW_MS + 129_599_000)
+    assert caller is not None
     assert token_store.find_token(token, NOW_MS + 129_600_000) is None
-    assert known.requests_per_s == 50
-    assert known.caller.namespaces.patterns == ("n", "m-*")
-    assert known.caller.executors.patterns == ("e-*",)
-    assert known.caller.hosts.patterns == ("h",)
+    assert caller.requests_per_s == 50
+    assert caller.caller.namespaces.patterns == ("n", "m-*")
+    assert caller.caller.executors.patterns == ("e-*",)
+    assert caller.caller.hosts.patterns == ("h",)
 
 
 def test_the_token_file_is_private_and_never_overwritten(
@@ -86,9 +86,9 @@ def test_the_token_file_is_private_and_never_overwritten(
 def test_an_invalid_entry_is_not_generated(
     capsys: pytest.CaptureFixture[str], args: list[str], expected: str
 ):
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         main(["new", *args], NOW)
-    assert ended.value.code == 2
+    assert raised.value.code == 2
     output = capsys.readouterr()
     assert expected in output.err
     assert PREFIX not in output.out
@@ -103,13 +103,13 @@ def test_the_readme_token_commands_work(tmp_path: Path):
         "HOME": str(tmp_path),
         "PYTHONPATH": str(ROOT),
     }
-    ran = subprocess.run(
+    result = subprocess.run(
         ["/bin/bash", "-euo", "pipefail", "-c", init + block],
         cwd=tmp_path, env=environment, capture_output=True, text=True, check=False, timeout=50,
     )  # fmt: skip
-    assert ran.returncode == 0, ran.stderr
+    assert result.returncode == 0, result.stderr
     secret = (tmp_path / "fleet.token").read_text().strip()
-    assert secret not in ran.stdout
+    assert secret not in result.stdout
     for node in ("n1", "n2", "n3"):
         tokens = read_tokens(str(tmp_path / "cluster" / node / "tokens.toml"))
         fleet = tokens.find_token(secret, NOW_MS).caller
@@ -131,9 +131,9 @@ def test_check_validates_the_tokens_file_without_echoing_secrets(
     def checked(text: str) -> int | str | None:
         tokens.write_text(text)
         tokens.chmod(0o600)
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as raised:
             program.main()
-        return ended.value.code
+        return raised.value.code
 
     assert checked(f"[tokens]\n{line}\n") == 0
     assert checked(f'[tokens]\n{line}\n"spare" = "{token}"\n') == 2

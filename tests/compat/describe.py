@@ -102,7 +102,9 @@ def _members(cls):
 def click_interface(command):
     """Describe a click command and its subcommands."""
     described = {}
-    arguments = [one for one in command.params if one.param_type_name == "argument"]
+    arguments = [
+        parameter for parameter in command.params if parameter.param_type_name == "argument"
+    ]
     for param in command.params:
         names = [f"argument {arguments.index(param)}"] if param in arguments else param.opts
         for name in (*names, *param.secondary_opts):

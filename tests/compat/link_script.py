@@ -55,8 +55,8 @@ class _Socket:
 
 async def exchange_frames(name):
     scope, requests, responses = EXCHANGES[name]
-    there, back, unread, opened = (asyncio.Queue() for _ in range(4))
-    sockets = _Socket(back, there), _Socket(there, back)
+    to_owner, to_caller, unread, opened = (asyncio.Queue() for _ in range(4))
+    sockets = _Socket(to_caller, to_owner), _Socket(to_owner, to_caller)
     caller, owner = Link(sockets[0]), Link(sockets[1], lambda *frame: opened.put_nowait(frame))
     for message in requests[1:]:
         unread.put_nowait(message)
@@ -75,6 +75,6 @@ async def exchange_frames(name):
         caller, "zürich", SCOPE | scope, unread.get, asyncio.Queue().put, first=requests[0]
     )
     await asyncio.gather(*tasks[1:])
-    there.put_nowait(aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None))
+    to_owner.put_nowait(aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None))
     await tasks[0]
     return {"caller": sockets[0].frames, "owner": sockets[1].frames}

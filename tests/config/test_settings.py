@@ -261,25 +261,25 @@ def test_certificates_allow_a_public_raft_port_but_not_a_public_api():
 
 
 OFF_LOOPBACK = f'{MINIMAL}\n[api]\nbind = "10.0.0.1:7070"\n[security]\n'
-SHOWN = 'api_certificate = "api.pem"\napi_key = "api.key"'
+API_CERTIFICATE = 'api_certificate = "api.pem"\napi_key = "api.key"'
 
 
 @pytest.mark.parametrize(
-    ("security", "lacking"),
+    ("security", "missing"),
     [
         ("", "security.tokens_file and security.api_certificate"),
         ('tokens_file = "t"', "security.api_certificate"),
-        (SHOWN, "security.tokens_file"),
+        (API_CERTIFICATE, "security.tokens_file"),
     ],
 )
-def test_an_api_off_loopback_needs_tokens_and_a_certificate(security: str, lacking: str):
+def test_an_api_off_loopback_needs_tokens_and_a_certificate(security: str, missing: str):
     (error,) = errors_of(OFF_LOOPBACK + security)
-    assert f"10.0.0.1 is not loopback and lacks {lacking}, so anyone" in error
+    assert f"10.0.0.1 is not loopback and lacks {missing}, so anyone" in error
     assert parse_settings(f"{OFF_LOOPBACK}{security}\ninsecure = true", {}).api.bind
 
 
 def test_tokens_and_a_certificate_allow_a_public_https_api():
-    settings = parse_settings(f'{OFF_LOOPBACK}{SHOWN}\ntokens_file = "t"', {})
+    settings = parse_settings(f'{OFF_LOOPBACK}{API_CERTIFICATE}\ntokens_file = "t"', {})
     assert settings.api_url == "https://10.0.0.1:7070"
 
 
@@ -290,7 +290,10 @@ def test_tokens_and_a_certificate_allow_a_public_https_api():
         ('api_certificate = "x"', "security.api_key: is required with"),
         ('api_client_ca = "x"', "security.api_certificate: is required with"),
         ('api_client_ca = "x"', "security.tokens_file: is required with"),
-        (f'{SHOWN}\n[api]\nadvertised_url = "http://h"', "api.advertised_url: must be https://"),
+        (
+            f'{API_CERTIFICATE}\n[api]\nadvertised_url = "http://h"',
+            "api.advertised_url: must be https://",
+        ),
     ],
 )
 def test_api_tls_settings_must_be_complete(security: str, expected: str):
@@ -443,8 +446,8 @@ def test_a_policy_update_keeps_omitted_fields():
 def test_a_policy_field_may_be_set_back_to_null():
     base = merged(Policy(), PolicyFields(balancer=BalancerFields(quiet_mark=0.5)))
     assert base.balancer.quiet_mark == 0.5
-    back = msgspec.json.decode(b'{"balancer": {"quiet_mark": null}}', type=PolicyFields)
-    assert merged(base, back).balancer.quiet_mark is None
+    reset = msgspec.json.decode(b'{"balancer": {"quiet_mark": null}}', type=PolicyFields)
+    assert merged(base, reset).balancer.quiet_mark is None
 
 
 def test_every_policy_field_can_be_set():

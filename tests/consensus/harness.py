@@ -65,9 +65,9 @@ class Harness:
         outbox = self.raft.take_outbox()
         return [
             message
-            for to, frames in outbox.items()
+            for target, frames in outbox.items()
             for message in map(decode_message, frames)
-            if peer in (None, to) and kind in (None, message["type"])
+            if peer in (None, target) and kind in (None, message["type"])
         ]
 
     # Roles.

@@ -54,9 +54,9 @@ async def main(name, peers):
     node = ConsensusNode(config, Counter(), rng=random.Random())
     await node.start()
     proposing = asyncio.create_task(propose(node))
-    ended = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
+    stdin_closed = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
     role = None
-    while not ended.done():
+    while not stdin_closed.done():
         if node.status().role != role:
             role = node.status().role
             emit(role=role)

@@ -25,19 +25,19 @@ from coordinator.consensus.transport.handshake import encode_hello
 from tests.fuzz.corpus import framed, mutated, valid, valid_messages
 from tests.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, unidentified_peer
 
-SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None)
+HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 CORPUS = valid()
 
 
 @pytest.mark.parametrize("target", TARGETS)
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(data=st.data())
 def test_arbitrary_bytes_are_decoded_or_rejected_as_documented(target, data):
     TARGETS[target](data.draw(st.binary(max_size=300)))
 
 
 @pytest.mark.parametrize("target", TARGETS)
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(data=st.data())
 def test_mutated_inputs_are_decoded_or_rejected(target, data):
     payload = data.draw(st.sampled_from(CORPUS[target]))
@@ -60,7 +60,7 @@ def test_every_message_decodes_with_all_optional_fields():
         assert decode_message(pack(message)) == message
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(st.data())
 def test_framing_is_independent_of_read_boundaries(data):
     messages = [pack(m) for m in valid_messages()]
@@ -133,12 +133,12 @@ def frames_with_a_broken_check():
 
 def test_without_atheris_the_command_says_so_and_ends_with_2():
     hidden = "import sys; sys.modules['atheris'] = None; import runpy; sys.argv = ['tests.fuzz']"
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", f"{hidden}; runpy.run_module('tests.fuzz', run_name='__main__')"],
         capture_output=True,
         text=True,
         timeout=30,
         check=False,
     )
-    assert ended.returncode == 2
-    assert "needs atheris" in ended.stderr
+    assert result.returncode == 2
+    assert "needs atheris" in result.stderr

@@ -154,8 +154,8 @@ async def test_slow_confirmation_callbacks_do_not_block_the_loop():
         while len(turns_before) < len(confirmations):
             await asyncio.sleep(0)
             turns += 1
-        told_a_turn = Counter(turns_before)
-        assert max(told_a_turn.values()) <= 4
+        callbacks_per_turn = Counter(turns_before)
+        assert max(callbacks_per_turn.values()) <= 4
         assert leader._raft.probe._id <= 3
 
 
@@ -277,9 +277,9 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
 async def test_a_transfer_goes_only_to_the_requested_target():
     async with cluster() as c:
         leader = await c.elected()
-        for wrong in ("n9", leader.config.name):
+        for invalid in ("n9", leader.config.name):
             with pytest.raises(TransferFailed):
-                await leader.transfer_leadership(wrong)
+                await leader.transfer_leadership(invalid)
         target = c.followers()[1].config.name
         assert await leader.transfer_leadership(target) == target
         with pytest.raises(NotLeader):

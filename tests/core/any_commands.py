@@ -179,7 +179,7 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR091
 
 
 # Favor the commands that assign and move shards.
-_OFTEN = (
+_FREQUENT_KINDS = (
     c.JoinExecutor,
     c.AssignShards,
     c.StartHandoffs,
@@ -199,10 +199,10 @@ _OFTEN = (
 )
 NAMESPACE_KINDS: tuple[type[c.Command], ...] = get_args(c.NamespaceCommand)
 CLUSTER_KINDS: tuple[type[c.Command], ...] = get_args(c.ClusterCommand)
-_LIKELY = NAMESPACE_KINDS + 6 * _OFTEN
+_WEIGHTED_KINDS = NAMESPACE_KINDS + 6 * _FREQUENT_KINDS
 
 
-def any_command(pick: Pick, kinds: Sequence[type[c.Command]] = _LIKELY) -> c.Command:
+def any_command(pick: Pick, kinds: Sequence[type[c.Command]] = _WEIGHTED_KINDS) -> c.Command:
     """Any command to a namespace."""
     kind: type[c.Command] = pick(kinds)
     return kind(**{name: _field(kind, name, pick) for name in kind.__dataclass_fields__})
@@ -210,7 +210,9 @@ def any_command(pick: Pick, kinds: Sequence[type[c.Command]] = _LIKELY) -> c.Com
 
 def any_entry(pick: Pick) -> c.Entry:
     """Anything that the log may carry."""
-    command = any_command(pick, pick((_LIKELY, _LIKELY, _LIKELY, CLUSTER_KINDS)))
+    command = any_command(
+        pick, pick((_WEIGHTED_KINDS, _WEIGHTED_KINDS, _WEIGHTED_KINDS, CLUSTER_KINDS))
+    )
     if pick((False, False, False, True)):
         return c.Once(key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command)
     return command
@@ -253,10 +255,10 @@ def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
                 ),
             )
         case c.MarkSilent():
-            named = tuple(
+            incarnations = tuple(
                 _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
             )
-            return replace(entry, incarnations=named)
+            return replace(entry, incarnations=incarnations)
         case c.UndoAction(event=event) if event == NEWEST:
             return replace(entry, event=_newest_action(state))
         case c.Acknowledge():

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.long
 
 # Derandomized, so that a run is a run. Hypothesis is here for short logs that it can shrink; what
 # needs a long history is found by the seeded walks.
-SOME = settings(max_examples=60, deadline=None, derandomize=True, database=None)
+HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 ANY_ENTRIES = st.lists(entries(), max_size=25)
 
 WALKS = 40
@@ -75,7 +75,7 @@ def walk(seed: int, state: ClusterState, steps: int = WALK_STEPS) -> Iterator[c.
 # Totality and invariants.
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(ANY_ENTRIES)
 def test_no_entry_raises_and_every_order_of_entries_keeps_the_invariants(
     log: list[c.Entry],
@@ -99,9 +99,9 @@ def test_dry_run_matches_apply_and_changes_nothing() -> None:
         state = initial_state()
         for command in walk(seed, state):
             before = state.image()
-            foretold = state.check(command)
+            predicted = state.check(command)
             assert state.image() == before
-            assert state.apply(command) == foretold
+            assert state.apply(command) == predicted
 
 
 def test_changes_raise_revision_and_refusals_change_nothing() -> None:
@@ -172,7 +172,7 @@ def test_ownership_is_exclusive() -> None:
 # Snapshots, replicas and deltas.
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(ANY_ENTRIES)
 def test_entry_round_trip(log: list[c.Entry]) -> None:
     for entry in log:
@@ -217,8 +217,8 @@ class Router:
         self.revision = routing.revision
 
     def view(self) -> object:
-        named = {executor for executor, _ in self.owners.values()} | set(self.moving.values())
-        known = {executor: self.executors[executor] for executor in sorted(named)}
+        referenced = {executor for executor, _ in self.owners.values()} | set(self.moving.values())
+        known = {executor: self.executors[executor] for executor in sorted(referenced)}
         return (self.owners, self.moving, self.parked, known)
 
 
@@ -301,7 +301,7 @@ print(b"".join(encode_snapshot(state.image())).hex(), json.dumps(outcomes))
 
 
 def _replayed(lines: list[str], hash_seed: str) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", REPLAY],
         input=json.dumps(lines),
         capture_output=True,
@@ -310,7 +310,7 @@ def _replayed(lines: list[str], hash_seed: str) -> str:
         cwd=Path(__file__).parents[2],
         env={"PYTHONHASHSEED": hash_seed},
     )
-    return done.stdout
+    return result.stdout
 
 
 def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() -> None:

@@ -42,8 +42,8 @@ def test_bootstrap_sets_id_and_epoch_base_once() -> None:
     state = ClusterState()
     assert applied(state, c.Bootstrap(cluster_id="c1", epoch_base=500)).created
     assert (state.cluster_id, state.next_epoch) == ("c1", 500)
-    again = refused(state, c.Bootstrap(cluster_id="c2", epoch_base=900))
-    assert again.reason is Reason.CONFLICT
+    repeated = refused(state, c.Bootstrap(cluster_id="c2", epoch_base=900))
+    assert repeated.reason is Reason.CONFLICT
 
 
 @pytest.mark.parametrize(
@@ -90,8 +90,8 @@ def test_forced_cluster_never_lowers_epoch_counter() -> None:
 def test_force_is_idempotent() -> None:
     state = fleet(1, 2)
     applied(state, force())
-    again = applied(state, force(cluster_id="c3"))
-    assert (again.resource, again.created) == ("c2", False)
+    repeated = applied(state, force(cluster_id="c3"))
+    assert (repeated.resource, repeated.created) == ("c2", False)
     assert applied(state, force("c3", "c2")).created
 
 
@@ -179,8 +179,8 @@ def test_deleting_namespace_with_executors_requires_force() -> None:
     assert outcome.reason is Reason.NAMESPACE_NOT_EMPTY
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     assert refused(state, join("e1")).reason is Reason.NAMESPACE_NOT_FOUND
-    gone = refused(state, c.DeleteNamespace(namespace=NS))
-    assert gone.reason is Reason.NAMESPACE_NOT_FOUND
+    result = refused(state, c.DeleteNamespace(namespace=NS))
+    assert result.reason is Reason.NAMESPACE_NOT_FOUND
 
 
 def test_recreated_namespace_has_higher_revisions_and_epochs() -> None:
@@ -326,9 +326,9 @@ def test_invariants_detect_stale_counters() -> None:
     state = fleet(1, 1)
     state.next_epoch = epoch(state)
     state.next_revision = namespace_of(state).revision
-    wrong = check_invariants(state)
-    assert len(wrong) == 2
-    assert all("was never handed out" in message for message in wrong)
+    violations = check_invariants(state)
+    assert len(violations) == 2
+    assert all("was never handed out" in message for message in violations)
     assert check_invariants(state_module.ClusterState()) == []
 
 

@@ -55,9 +55,9 @@ def test_commands_wait_for_every_node_to_be_upgraded(command):
 def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world = World(2, 0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement))
     world.apply_command(c.PauseBalancer(**ORIGIN, reason="test"))
-    wanted = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
-    world.apply_command(imported(*(Row(key=key, executor=name) for key, name in wanted.items())))
-    assert world.run(10).owners == wanted | {"late": None, "never": None}
+    expected = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
+    world.apply_command(imported(*(Row(key=key, executor=name) for key, name in expected.items())))
+    assert world.run(10).owners == expected | {"late": None, "never": None}
     assert shard(world.state, "a").cause is Cause.IMPORTED
     assert why_waiting(world, "late") == (
         ["not_joined"],
@@ -65,9 +65,9 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     )
     world.elect()
     world.add("e3")
-    assert world.run(5).owners == wanted | {"never": None}
+    assert world.run(5).owners == expected | {"never": None}
     world.apply_command(imported(until_ms=1))
-    assert world.run(3).owners == wanted | {"never": "e1"}
+    assert world.run(3).owners == expected | {"never": "e1"}
 
 
 def test_a_drain_or_a_pin_overrides_the_imported_owner():

@@ -37,9 +37,9 @@ def test_query_parameters_exist() -> None:
 def test_referenced_element_ids_exist() -> None:
     created = set(re.findall(r'\bid: [`"]([\w-]+)', "".join(SCRIPTS.values())))
     on_page = set(re.findall(r'\bid="([\w-]+)"', PAGE))
-    named = set(re.findall(r'byId\("([\w-]+)"\)', "".join(SCRIPTS.values())))
-    assert len(named) > 30
-    assert named <= on_page | created
+    referenced = set(re.findall(r'byId\("([\w-]+)"\)', "".join(SCRIPTS.values())))
+    assert len(referenced) > 30
+    assert referenced <= on_page | created
     ids = re.findall(r'\bid="([\w-]+)"', PAGE)
     assert len(ids) == len(set(ids))
     for attribute in ("aria-labelledby", "aria-describedby", "for"):
@@ -110,7 +110,7 @@ def _luminance(colour: str) -> float:
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
 @pytest.mark.parametrize(
-    ("ink", "ground"),
+    ("foreground", "background"),
     [
         ("ink", "paper"),
         ("ink", "ground"),
@@ -123,8 +123,10 @@ def _luminance(colour: str) -> float:
         ("lost", "lost-ground"),
     ],
 )
-def test_text_contrast_is_sufficient(scheme: int, ink: str, ground: str) -> None:
+def test_text_contrast_is_sufficient(scheme: int, foreground: str, background: str) -> None:
     block = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[scheme]
     colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", block))
-    light, dark = sorted((_luminance(colours[ink]), _luminance(colours[ground])), reverse=True)
+    light, dark = sorted(
+        (_luminance(colours[foreground]), _luminance(colours[background])), reverse=True
+    )
     assert (light + 0.05) / (dark + 0.05) >= 4.5

@@ -3,7 +3,7 @@
 from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify
 from coordinator.demo.ownership import Activity, by_key, tenures_of
 
-HANDED_OVER = by_key(
+HANDOFF = by_key(
     tenures_of(
         [
             Activity("start", 0.0, "a", "1", "k", 1, 3.0),
@@ -37,34 +37,34 @@ def classify_one(lookup, tenures, crashes=(), outages=()):
 
 
 def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
-    assert classify_one(lookup_at(5.0, "a", 1), HANDED_OVER) == (0, 0, 0)
-    assert classify_one(lookup_at(20.0, "b", 2), HANDED_OVER) == (0, 0, 0)
+    assert classify_one(lookup_at(5.0, "a", 1), HANDOFF) == (0, 0, 0)
+    assert classify_one(lookup_at(20.0, "b", 2), HANDOFF) == (0, 0, 0)
 
 
 def test_a_lookup_without_an_owner_is_lost():
-    assert classify_one(lookup_at(5.0), HANDED_OVER) == (1, 0, 0)
-    assert classify_one(lookup_at(5.0, key="unknown"), HANDED_OVER) == (1, 0, 0)
+    assert classify_one(lookup_at(5.0), HANDOFF) == (1, 0, 0)
+    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == (1, 0, 0)
 
 
 def test_another_executor_or_another_epoch_is_misdirected():
-    assert classify_one(lookup_at(5.0, "b", 2), HANDED_OVER) == (0, 1, 0)
-    assert classify_one(lookup_at(5.0, "a", 9), HANDED_OVER) == (0, 1, 0)
+    assert classify_one(lookup_at(5.0, "b", 2), HANDOFF) == (0, 1, 0)
+    assert classify_one(lookup_at(5.0, "a", 9), HANDOFF) == (0, 1, 0)
 
 
 def test_the_previous_owner_is_correct_only_within_the_handoff_window():
-    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDED_OVER) == (0, 0, 0)
-    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDED_OVER) == (0, 1, 0)
+    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDOFF) == (0, 0, 0)
+    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDOFF) == (0, 1, 0)
 
 
 def test_a_leader_outage_extends_the_handoff_window():
     late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", 1)
-    assert classify_one(late, HANDED_OVER, outages=[Outage(9.9, 10.5)]) == (0, 0, 0)
-    assert classify_one(late, HANDED_OVER, outages=[Outage(40.0, 40.6)]) == (0, 1, 0)
+    assert classify_one(late, HANDOFF, outages=[Outage(9.9, 10.5)]) == (0, 0, 0)
+    assert classify_one(late, HANDOFF, outages=[Outage(40.0, 40.6)]) == (0, 1, 0)
 
 
 def test_a_stale_table_counts_as_misdirected_for_each_lookup():
     lookup = Lookup(9.0, 15.0, "k", "a", 1, "table", 60)
-    assert classify([lookup], HANDED_OVER).misdirected == 60
+    assert classify([lookup], HANDOFF).misdirected == 60
 
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
@@ -95,6 +95,6 @@ def test_a_crash_does_not_excuse_lookups_of_other_shards():
 
 
 def test_a_wrong_lookup_is_reported_with_its_context():
-    (example,) = classify([lookup_at(5.0, "b", 2)], HANDED_OVER).examples
+    (example,) = classify([lookup_at(5.0, "b", 2)], HANDOFF).examples
     assert "http k 5.000" in example
     assert "b epoch 2" in example

@@ -26,7 +26,7 @@ LOOKUPS = [
     Lookup(20.0, 20.1, "k", "executor-2", 2, "http"),
     Lookup(21.0, 21.1, "l", "executor-2", 3, "http"),
 ]
-WHY = "it was placed here when executor-1 was lost: its lease expired"
+EXPLANATION = "it was placed here when executor-1 was lost: its lease expired"
 
 
 def build_measurements(**changes):
@@ -43,7 +43,7 @@ def build_measurements(**changes):
         crashes=[Crash("executor-1", 10.0, 3.0)],
         outages=[Outage(6.0, 6.2)],
         inspected_at=20.0,
-        inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=WHY)},
+        inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=EXPLANATION)},
     )
     for name, value in changes.items():
         setattr(measurements, name, value)
@@ -63,7 +63,11 @@ def test_a_clean_run_passes_and_has_every_documented_key():
     assert (result.lookups, result.lost_lookups, result.overlaps) == (42, 0, 0)
     assert (result.moves, result.moves_before_drain, result.moves_total) == (0, 0, 1)
     assert result.moves_after_leader_loss == 0
-    assert (result.moves_explained, result.example_shard, result.example_why) == (1, "k", WHY)
+    assert (result.moves_explained, result.example_shard, result.example_why) == (
+        1,
+        "k",
+        EXPLANATION,
+    )
     assert (result.drains_completed, result.failover_s, result.crash_recovery_s) == (1, 0.2, 3.0)
 
 
@@ -135,7 +139,7 @@ def test_the_display_shows_executors_figures_and_events():
 
 
 def test_too_short_a_duration_is_rejected_before_starting(capsys):
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         main(["--seconds", "5"])
-    assert ended.value.code == 2
+    assert raised.value.code == 2
     assert "between 40 and 3600" in capsys.readouterr().err

@@ -213,12 +213,12 @@ async def rolling_restart_no_loads(fleet: Fleet) -> None:
 async def canary(fleet: Fleet) -> None:
     """One canary of a new version; 2 min later one executor dies and one is drained."""
     await fleet.warm_up(fleet.case.size or 8, version="1")
-    dying, drained = fleet.rng.sample(fleet.serving, 2)
+    victim, drained = fleet.rng.sample(fleet.serving, 2)
     fleet.event("a canary joins")
     name = fleet.launch(version="2").name
     await asyncio.sleep(120)
-    fleet.event(f"{dying.name} dies, {drained.name} is drained")
-    dying.kill()
+    fleet.event(f"{victim.name} dies, {drained.name} is drained")
+    victim.kill()
     await fleet.drain(drained)
     await fleet.running_within(180)
     fleet.at_most(LEVEL, fleet.peak_shares.get(name, 0.0), "the canary's peak share")

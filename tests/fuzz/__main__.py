@@ -35,7 +35,7 @@ def run(target: str, seeds: list[bytes], seconds: int, artifacts: Path) -> dict[
     with tempfile.TemporaryDirectory() as corpus:
         for number, seed in enumerate(seeds):
             (Path(corpus) / f"seed-{number}").write_bytes(seed)
-        ended = subprocess.run(
+        outcome = subprocess.run(
             [
                 *(sys.executable, "-m", "tests.fuzz", "--target", target, "--"),
                 *(f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES_MAX}"),
@@ -48,7 +48,7 @@ def run(target: str, seeds: list[bytes], seconds: int, artifacts: Path) -> dict[
             timeout=seconds + 120,
             check=False,
         )
-    stderr = ended.stderr
+    stderr = outcome.stderr
     runs = re.search(r"stat::number_of_executed_units:\s*(\d+)", stderr)
     edges = re.findall(r"cov: (\d+)", stderr)
     artifact = re.search(r"Test unit written to (\S+)", stderr)
@@ -57,11 +57,11 @@ def run(target: str, seeds: list[bytes], seconds: int, artifacts: Path) -> dict[
         "seconds": seconds,
         "runs": int(runs[1]) if runs else 0,
         "edges": int(edges[-1]) if edges else 0,
-        "is_broken": ended.returncode != 0,
+        "is_broken": outcome.returncode != 0,
     }
     if artifact:
         result |= {"input": artifact[1], "input_hex": Path(artifact[1]).read_bytes().hex()}
-    if ended.returncode:
+    if outcome.returncode:
         result["stderr"] = stderr[-2000:]
     return result
 

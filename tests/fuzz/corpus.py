@@ -95,8 +95,12 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
         case 0:
             return data[:at]
         case 1 if data:
-            spot = min(at, len(data) - 1)
-            return data[:spot] + bytes([data[spot] ^ (1 << rng.randrange(8))]) + data[spot + 1 :]
+            position = min(at, len(data) - 1)
+            return (
+                data[:position]
+                + bytes([data[position] ^ (1 << rng.randrange(8))])
+                + data[position + 1 :]
+            )
         case 2:
             return data[:at] + foreign + data[at:]
         case 3:

@@ -63,7 +63,7 @@ JUNK = st.one_of(
     ),
 )
 
-JUNK_TAKERS = (
+BODY_ROUTES = (
     ("PATCH", ""),
     ("PUT", ""),
     ("POST", "/shards"),
@@ -92,10 +92,10 @@ class Machine(RuleBasedStateMachine):
         self.path = ""
         self.read = Table()
 
-    @initialize(some=st.lists(keys, min_size=1, max_size=6), first=st.sets(names, min_size=1))
-    def begin(self, some: list[str], first: set[str]) -> None:
+    @initialize(chosen=st.lists(keys, min_size=1, max_size=6), first=st.sets(names, min_size=1))
+    def begin(self, chosen: list[str], first: set[str]) -> None:
         self.path = self.world.namespace()
-        self.declare(0, some)
+        self.declare(0, chosen)
         for name in sorted(first):
             self.start(0, name)
 
@@ -251,8 +251,8 @@ class Machine(RuleBasedStateMachine):
         """Every request from a closed incarnation is rejected with its close cause."""
         if not self.model.closed:
             return
-        ended = sorted(self.model.closed)
-        name, incarnation = ended[which % len(ended)]
+        closed = sorted(self.model.closed)
+        name, incarnation = closed[which % len(closed)]
         process = ExecutorProcess(incarnation, sequence=9)
         match action:
             case "beat":
@@ -280,8 +280,8 @@ class Machine(RuleBasedStateMachine):
             return
         before = self.table()
         process.sequence += 1
-        lie = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
-        response = self.heartbeat(node, name, process, **lie)
+        false_report = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
+        response = self.heartbeat(node, name, process, **false_report)
         assert response.status in {200, 422}, response.raw
         self.owned_alike(before, self.table())
 
@@ -323,7 +323,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(
         node=nodes,
-        to=st.sampled_from(JUNK_TAKERS),
+        to=st.sampled_from(BODY_ROUTES),
         data=JUNK,
         media=st.sampled_from(["application/json"] * 4 + ["application/msgpack", "text/plain"]),
     )
@@ -335,24 +335,24 @@ class Machine(RuleBasedStateMachine):
 
     # Operators.
 
-    @rule(node=nodes, some=st.lists(keys, min_size=1, max_size=4))
-    def declare(self, node: int, some: list[str]) -> None:
-        if self.model.retired & set(some):
+    @rule(node=nodes, chosen=st.lists(keys, min_size=1, max_size=4))
+    def declare(self, node: int, chosen: list[str]) -> None:
+        if self.model.retired & set(chosen):
             return  # the shard exists until its owner has stopped it
-        fresh = set(some) - self.model.keys
+        fresh = set(chosen) - self.model.keys
         response = self.request(node, "POST", "/shards", {"keys": some})
         assert response.status == (201 if fresh else 200), response.raw
         assert response.body["created"] == len(fresh)
-        assert response.body["existing"] == len(set(some)) - len(fresh)
+        assert response.body["existing"] == len(set(chosen)) - len(fresh)
         self.model.keys |= fresh
 
     @rule(node=nodes, name=names, verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]))
-    def order_executor(self, node: int, name: str, verb: str) -> None:
+    def act_on_executor(self, node: int, name: str, verb: str) -> None:
         response = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
         is_known = name in self.model.alive
-        standing = self.model.cordoned if "cordon" in verb else self.model.drained
+        marked = self.model.cordoned if "cordon" in verb else self.model.drained
         if not is_known:
-            if verb in {"cordon", "drain"} and name not in standing:
+            if verb in {"cordon", "drain"} and name not in marked:
                 assert response.reason == "executor_not_found", response.raw
                 return
             assert response.status in {200, 202, 404}, response.raw
@@ -363,12 +363,12 @@ class Machine(RuleBasedStateMachine):
         else:
             assert response.status in {200, 202}, response.raw
         if verb in {"cordon", "drain"}:
-            standing.add(name)
+            marked.add(name)
         else:
-            standing.discard(name)
+            marked.discard(name)
 
     @rule(node=nodes, key=keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
-    def order_shard(self, node: int, key: str, verb: str) -> None:
+    def act_on_shard(self, node: int, key: str, verb: str) -> None:
         response = self.request(node, "POST", f"{self.at(key)}/{verb}", {})
         if key not in self.model.keys:
             assert response.reason == "shard_not_found", response.raw
@@ -437,18 +437,18 @@ class Machine(RuleBasedStateMachine):
         self.model.end(name, "evicted")
 
     @rule(node=nodes, other=nodes, key=keys, number=st.integers(0, 3))
-    def order_twice_under_one_key(self, node: int, other: int, key: str, number: int) -> None:
+    def repeat_with_idempotency_key(self, node: int, other: int, key: str, number: int) -> None:
         """A retry with the same idempotency key returns the first result, on any node."""
         if key in self.model.retired:
             return
         headers = {"Idempotency-Key": f"{self.path} {number} {key}".encode().hex()[:128]}
         first = self.request(node, "POST", "/shards", {"keys": [key]}, headers=headers)
-        again = self.request(other, "POST", "/shards", {"keys": [key]}, headers=headers)
-        assert first.status == again.status in {200, 201}, again.raw
+        repeated = self.request(other, "POST", "/shards", {"keys": [key]}, headers=headers)
+        assert first.status == repeated.status in {200, 201}, repeated.raw
         reused = self.request(other, "POST", "/shards", {"keys": ["x"]}, headers=headers)
         assert reused.reason == "idempotency_key_reused", reused.raw
-        looked = self.request(other, "GET", f"{self.at(key)}?consistency=linearizable")
-        if looked.status == 200:  # else it was retired since the key was first used
+        response = self.request(other, "GET", f"{self.at(key)}?consistency=linearizable")
+        if response.status == 200:  # else it was retired since the key was first used
             self.model.keys.add(key)
 
     @rule(node=nodes, name=names, key=keys, which=st.integers(0, 5))
@@ -541,6 +541,6 @@ class Machine(RuleBasedStateMachine):
             self.follow_assignments(node, name)
             return all(owner != name for owner, _ in self.table().owners.values())
 
-        bound = [key for key, to in self.model.pins.items() if to not in self.model.open]
+        bound = [key for key, target in self.model.pins.items() if target not in self.model.open]
         if not bound:
             self.until(is_empty, "a drained executor keeps shards")

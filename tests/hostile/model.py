@@ -39,10 +39,10 @@ class Table:
         parked = frozenset(body["parked"])
         if body["kind"] == "snapshot":
             return Table(cursor, owners, moving, parked)
-        named = owners.keys() | parked | set(body["removed"])
-        left = {key: at for key, at in self.owners.items() if key not in named}
-        still = {key: to for key, to in self.moving.items() if key not in named}
-        return Table(cursor, left | owners, still | moving, (self.parked - named) | parked)
+        mentioned = owners.keys() | parked | set(body["removed"])
+        left = {key: at for key, at in self.owners.items() if key not in mentioned}
+        still = {key: target for key, target in self.moving.items() if key not in mentioned}
+        return Table(cursor, left | owners, still | moving, (self.parked - mentioned) | parked)
 
 
 @dataclass

@@ -87,13 +87,13 @@ async def test_slot_is_freed_however_a_connection_ends(data: bytes):
         assert listener._silent == {}
 
 
-@pytest.mark.parametrize("asked_before", [0, 1])
+@pytest.mark.parametrize("earlier_requests", [0, 1])
 async def test_header_timeout_also_applies_to_reused_connections(
-    asked_before: int,
+    earlier_requests: int,
 ):
     async with listening(header_timeout_s=0.1) as (listener, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
-        for _ in range(asked_before):
+        for _ in range(earlier_requests):
             assert b" 200 " in await caller.request()
         await caller.send(b"GET / HTTP/1.1\r\nA")
         assert await caller.read() == b""
@@ -122,7 +122,7 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
             await asyncio.sleep(0.2)
 
 
-@pytest.mark.parametrize("asked_before", [0, 1])
+@pytest.mark.parametrize("earlier_requests", [0, 1])
 @pytest.mark.parametrize(
     "header",
     [
@@ -132,10 +132,10 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
     ],
     ids=["field", "fields", "whole"],
 )
-async def test_every_header_limit_is_enforced(header: bytes, asked_before: int):
+async def test_every_header_limit_is_enforced(header: bytes, earlier_requests: int):
     async with listening() as (listener, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
-        for _ in range(asked_before):
+        for _ in range(earlier_requests):
             assert b" 200 " in await caller.request()
         begin = b"GET / HTTP/1.1\r\nHost: x\r\n"
         try:

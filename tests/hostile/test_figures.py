@@ -11,7 +11,7 @@ from tests.api.nodes import ApiClient
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 TINY, HUGE = 5e-324, 1e12
-QUESTIONS = (
+QUERIES = (
     "/executors",
     "/shards?sort=load",
     "/shards/a",
@@ -49,7 +49,7 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
             }
             response = await api.heartbeat(ns, name, sequence, shards=shards, **fields)
             assert response.status == 200, response.raw
-    for at in QUESTIONS:
+    for at in QUERIES:
         reply = await api.get(ns + at)
         assert reply.status == 200, (at, reply.raw)
         json.loads(reply.raw, parse_constant=no_constant)
@@ -84,7 +84,7 @@ async def test_queries_succeed_with_extreme_policy_values(api: ApiClient, policy
         owner = await api.owner(name, key)
         shards = {key: {"epoch": owner["epoch"], "load": HUGE}}
         assert (await api.heartbeat(name, owner["executor"], 2, shards=shards)).status == 200
-    for at in QUESTIONS:
+    for at in QUERIES:
         response = await api.get(name + at.replace("/shards/a", "/shards/b"))
         assert response.status == 200, (at, response.raw)
         json.loads(response.raw, parse_constant=no_constant)

@@ -11,14 +11,14 @@ from tests.supply.lock import ROOT
 @pytest.mark.timeout(3_600)
 def test_requests_generated_from_openapi_get_only_documented_responses():
     pytest.importorskip("schemathesis", reason="needs the extra `fuzz`")
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.fuzz_api", "--cases", "1", "--examples", "1", "--json"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,
     )
-    summary = json.loads(ended.stdout)
-    assert ended.returncode == 0, summary["findings"] or summary["log_faults"]
+    summary = json.loads(result.stdout)
+    assert result.returncode == 0, summary["findings"] or summary["log_faults"]
     assert summary["cases"] > 1_000
     assert summary["replicas_agree"]

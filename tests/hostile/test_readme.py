@@ -8,9 +8,9 @@ HERE = Path(__file__).parent
 
 def test_cited_files_exist():
     text = (HERE / "README.md").read_text()
-    named = set(re.findall(r"`((?:[a-z]+/)*(?:test_\w+|machine)\.py)`", text))
-    assert len(named) > 20
-    for name in named:
+    referenced = set(re.findall(r"`((?:[a-z]+/)*(?:test_\w+|machine)\.py)`", text))
+    assert len(referenced) > 20
+    for name in referenced:
         assert (HERE / name).exists() or (HERE.parent / name).exists(), name
 
 

@@ -34,12 +34,12 @@ def missing() -> str:
 
 def run(*command: str | Path, within_s: float = INSTALL_WITHIN_S, **options: object) -> str:
     """Run a command and return its stdout. On a nonzero status, fail with its output."""
-    done = subprocess.run(
+    result = subprocess.run(
         [str(part) for part in command],
         capture_output=True, text=True, check=False, timeout=within_s, **options,  # type: ignore[call-overload]
     )  # fmt: skip
-    assert done.returncode == 0, f"{command}: {done.stdout[-2000:]}{done.stderr[-2000:]}"
-    return str(done.stdout)
+    assert result.returncode == 0, f"{command}: {result.stdout[-2000:]}{result.stderr[-2000:]}"
+    return str(result.stdout)
 
 
 def make(folder: Path) -> Path:

@@ -28,12 +28,12 @@ def test_an_always_busy_controller_pauses():
 
 
 def test_checkpoint_steps_reset_the_busy_count():
-    busy, breaths = 0, 0
+    busy, pauses = 0, 0
     for _ in range(BUSY_STEPS_MAX):
         for commands in ((OTHER,), (OTHER,), (LOADS,)):
             busy = count_busy_steps(commands, busy)
-            breaths += is_pause_due(commands, busy) and not is_background(commands)
-    assert breaths == 0
+            pauses += is_pause_due(commands, busy) and not is_background(commands)
+    assert pauses == 0
     for _ in range(BUSY_STEPS_MAX):
         busy = count_busy_steps((LOADS, OTHER), busy)
     assert is_pause_due((LOADS, OTHER), busy)

@@ -157,10 +157,10 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
     assert "shc_abc" not in "".join(below)
 
 
-@pytest.mark.parametrize("nothing", [None, False])
-def test_exc_info_none_or_false_adds_no_traceback(nothing: object) -> None:
+@pytest.mark.parametrize("exc_info", [None, False])
+def test_exc_info_none_or_false_adds_no_traceback(exc_info: object) -> None:
     log_record = record("request_failed route=%s", "/")
-    log_record.exc_info = nothing
+    log_record.exc_info = exc_info
     assert TextFormatter().format(log_record).endswith("request_failed route=/")
     assert "traceback" not in json.loads(JsonFormatter().format(log_record))
 

@@ -47,9 +47,9 @@ def served_names() -> set[str]:
 
 @pytest.mark.parametrize("path", ["prometheus/alerts.yml", "grafana/shard-coordinator.json"])
 def test_referenced_metrics_exist(path: str) -> None:
-    named = set(re.findall(rf"{PREFIX}[a-z_]+", (CONFIGS / path).read_text()))
-    assert len(named) > 15
-    assert named - served_names() == set()
+    referenced = set(re.findall(rf"{PREFIX}[a-z_]+", (CONFIGS / path).read_text()))
+    assert len(referenced) > 15
+    assert referenced - served_names() == set()
 
 
 def test_referenced_label_values_exist() -> None:
@@ -159,14 +159,16 @@ def test_no_rule_aggregates_over_clusters() -> None:
 @pytest.mark.parametrize("label", ["job", "cluster"])
 def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
     series = {f'up{{{label}="healthy",instance="another-program"}}': "0x9"}
-    for name, up, leads in [
+    for name, up, is_leader in [
         ("healthy", "1x9", "1x9"),
         ("leaderless", "1x9", "0x9"),
         ("down", "1 0x8", "1 stale"),
     ]:
         labels = f'{{{label}="{name}",instance="n1"}}'
         series[f"up{labels}"] = up
-        series[f"{PREFIX}raft_is_leader{labels}"] = series[f"{PREFIX}build_info{labels}"] = leads
+        series[f"{PREFIX}raft_is_leader{labels}"] = series[f"{PREFIX}build_info{labels}"] = (
+            is_leader
+        )
     firing = [("NoLeader", "leaderless"), ("NoLeader", "down"), ("NodeDown", "down")]
     expected = {
         "expr": f'count by (alertname, {label}) (ALERTS{{alertstate="firing"}})',

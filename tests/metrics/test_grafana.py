@@ -10,8 +10,8 @@ from coordinator.metrics.definitions import METRICS, PREFIX
 from tests.metrics.test_alerts import CONFIGS, PROMTOOL, RUNBOOK, promtool
 
 TEXT = (CONFIGS / "grafana" / "shard-coordinator.json").read_text()
-BOARD: dict[str, Any] = json.loads(TEXT)
-PANELS: list[dict[str, Any]] = BOARD["panels"]
+DASHBOARD: dict[str, Any] = json.loads(TEXT)
+PANELS: list[dict[str, Any]] = DASHBOARD["panels"]
 QUERIES = [target["expr"] for panel in PANELS for target in panel.get("targets", [])]
 COLUMNS = 24
 
@@ -36,7 +36,7 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
     for panel in PANELS:
         for target in panel.get("targets", []):
             assert target["datasource"]["uid"] == "${datasource}"
-    names = {variable["name"] for variable in BOARD["templating"]["list"]}
+    names = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
     assert set(re.findall(r"\$\{?(\w+)", TEXT)) <= names | {"__rate_interval", "__all"}
     for query in QUERIES:
         for name, matchers in re.findall(rf"{PREFIX}(\w+)(\{{[^}}]*\}})?", query):
@@ -72,16 +72,16 @@ def test_promtool_accepts_every_query(tmp_path: Path) -> None:
     ]
     path = tmp_path / "queries.yml"
     path.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
-    done = subprocess.run(
+    result = subprocess.run(
         [PROMTOOL, "check", "rules", str(path)], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_panels_named_in_the_runbook_exist() -> None:
-    named = set(re.findall(r" \*(\w[\w ]+)\*", " ".join(RUNBOOK.split())))
-    assert named
-    assert named <= {panel["title"] for panel in PANELS}
+    referenced = set(re.findall(r" \*(\w[\w ]+)\*", " ".join(RUNBOOK.split())))
+    assert referenced
+    assert referenced <= {panel["title"] for panel in PANELS}
 
 
 @promtool

@@ -53,8 +53,8 @@ class Service:
         """Move a shard, as balancing might after a scale-out."""
         owner = (await self.operator.shard(self.namespace, key)).executor
         names = [executor.executor for executor in await self.operator.executors(self.namespace)]
-        to = max(name for name in names if name != owner)
-        await self.operator.move_shard(self.namespace, key, to=to, reason="test")
+        target = max(name for name in names if name != owner)
+        await self.operator.move_shard(self.namespace, key, to=target, reason="test")
 
     def accept(self, reader, writer):
         self.connections.add(asyncio.create_task(self._relay(reader, writer)))

@@ -31,10 +31,10 @@ print(gc.isenabled(), left * 20 < held, gone() is None)
 
 
 def run_script(script):
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
-    return done.stdout.split()
+    return result.stdout.split()
 
 
 def test_startup_objects_are_frozen_and_later_cycles_are_collected():

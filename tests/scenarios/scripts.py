@@ -232,7 +232,7 @@ def _format_outcome(outcome: c.Outcome) -> str:
     return f"applied {outcome.count}" if outcome.count else "applied"
 
 
-def _ack(word: str) -> Callable[..., c.Command]:
+def _ack(name_arg: str) -> Callable[..., c.Command]:
     def acknowledge(state: ClusterState, executor: str, *keys: str) -> c.Command:
         # `key@epoch` overrides the current epoch, and `executor/n` the incarnation.
         name, _, number = executor.partition("/")
@@ -241,9 +241,9 @@ def _ack(word: str) -> Callable[..., c.Command]:
             key, _, epoch = shard_key.partition("@")
             claims.append((key, int(epoch) if epoch else b.epoch(state, key)))
         command = b.ack(name, f"{name}-{number or 1}", released=claims)
-        if word == "released":
+        if name_arg == "released":
             return command
-        if word == "prepared":
+        if name_arg == "prepared":
             return replace(command, released=(), prepared=command.released)
         return replace(command, released=(), failed=command.released)
 
@@ -300,7 +300,7 @@ def _lease(state: ClusterState, seconds: str) -> c.Command:
 
 _COMMANDS: dict[str, Callable[..., c.Command]] = {
     "join": _join,
-    "leaving": lambda _s, name, back="0": b.leaving(name, float(back)),
+    "leaving": lambda _s, name, back_within_s="0": b.leaving(name, float(back_within_s)),
     "end-reservation": lambda _s, name: b.end_reservation(name),
     "close": _close,
     "inherit": lambda _s, name, predecessor: b.inherit(name, predecessor),

@@ -88,10 +88,10 @@ class ConsensusChecker:
         self.refused.add(command)
 
     def check_confirmation(
-        self, node_id: str, term: int, *, asked_s: float, must_hold: int, applied: int
+        self, node_id: str, term: int, *, requested_s: float, must_hold: int, applied: int
     ) -> None:
         """Check that a confirmed leader was current and up to date when the request began."""
-        later = [t for t, at in self.ready_s.items() if t > term and at < asked_s]
+        later = [t for t, at in self.ready_s.items() if t > term and at < requested_s]
         if later:
             raise Violation(f"{node_id} confirmed term {term} when term {min(later)} was leading")
         if applied < must_hold:

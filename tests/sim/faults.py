@@ -148,9 +148,9 @@ class Injector:
         self._block([(first, other)], event.span_s)
 
     def _isolate(self, event: Event) -> None:
-        (alone,) = event.names
-        others = [name for name in self.cluster.names if name != alone]
-        self._block([(alone, o) for o in others] + [(o, alone) for o in others], event.span_s)
+        (isolated,) = event.names
+        others = [name for name in self.cluster.names if name != isolated]
+        self._block([(isolated, o) for o in others] + [(o, isolated) for o in others], event.span_s)
 
     def _lose_one_way(self, event: Event) -> None:
         first, other = event.names

@@ -63,7 +63,7 @@ class _Entry:
 def explain(operations: Iterable[Operation], model: Model[State], initial: State) -> str | None:
     """Return None if the history is linearizable, or else the conflict. May raise Undecided."""
     known = list(operations)
-    head = _listed(known)
+    head = _build_list(known)
     left = sum(operation.result is not UNKNOWN for operation in known)
     state = initial
     done = 0
@@ -88,7 +88,7 @@ def explain(operations: Iterable[Operation], model: Model[State], initial: State
                 ordered.append((entry, state))
                 state, done = after, done | bit
                 left -= entry.operation.result is not UNKNOWN
-                _lift(entry)
+                _unlink(entry)
                 entry = head.after
             else:
                 entry = entry.after
@@ -100,7 +100,7 @@ def explain(operations: Iterable[Operation], model: Model[State], initial: State
         call, state = ordered.pop()
         done &= ~(1 << call.number)
         left += known[call.number].result is not UNKNOWN
-        _lower(call)
+        _relink(call)
         entry = call.after
     if not left:
         return None
@@ -108,7 +108,7 @@ def explain(operations: Iterable[Operation], model: Model[State], initial: State
     return f"after {count} of {len(known)} operations, in state {at!r}, nothing explains {stuck}"
 
 
-def _listed(operations: list[Operation]) -> _Entry:
+def _build_list(operations: list[Operation]) -> _Entry:
     """List calls and returns by time, with calls first on a tie."""
     moments: list[tuple[float, int, _Entry]] = []
     for number, operation in enumerate(operations):
@@ -125,7 +125,7 @@ def _listed(operations: list[Operation]) -> _Entry:
     return head
 
 
-def _lift(call: _Entry) -> None:
+def _unlink(call: _Entry) -> None:
     """Unlink a call and its return."""
     for entry in (call, call.end):
         if entry is not None:
@@ -135,8 +135,8 @@ def _lift(call: _Entry) -> None:
                 entry.after.before = entry.before
 
 
-def _lower(call: _Entry) -> None:
-    """Undo the most recent `_lift`."""
+def _relink(call: _Entry) -> None:
+    """Undo the most recent `_unlink`."""
     for entry in (call.end, call):
         if entry is not None:
             if entry.before is not None:

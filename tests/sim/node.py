@@ -39,7 +39,7 @@ class SimNode:
         self._cluster = cluster
         self._is_scheduled = False
         self._is_suspended = False
-        self._answers: list[Callable[[], None]] = []
+        self._pending_callbacks: list[Callable[[], None]] = []
         clock = cluster.clock(name)
         self._tick_s = TICK_S / cluster.rates[name]
         self.raft = RaftMember(
@@ -133,7 +133,7 @@ class SimNode:
         self._is_suspended = False
         self._check()
         self._send(self.raft.take_outbox())
-        callbacks, self._answers = self._answers, []
+        callbacks, self._pending_callbacks = self._pending_callbacks, []
         for callback in callbacks:
             callback()
 
@@ -143,7 +143,7 @@ class SimNode:
 
     def _suspend(self) -> None:
         """Close connections without responding to clients, as the real node does."""
-        self._answers = []
+        self._pending_callbacks = []
         if not self._is_suspended:
             self._is_suspended = True
             for peer in sorted(self.raft.links):
@@ -180,7 +180,7 @@ class SimNode:
             # Respond after the step, like the real event loop, so a crash in the step sends no
             # response.
             kind = "done" if error == SUCCESS else "refused" if error in DEFINITE else "unknown"
-            self._answers.append(lambda: callback(kind, result))
+            self._pending_callbacks.append(lambda: callback(kind, result))
 
         try:
             self.raft.propose(payload, answered, 0)
@@ -230,13 +230,13 @@ class SimNode:
     def look_up(self, read: Callable[[SimStateMachine], Any], callback: ResultCallback) -> None:
         """Perform a linearizable read: confirm leadership, then read the local state."""
         checker, world = self._cluster.checker, self._cluster.world
-        asked_s, must_hold = world.now, checker.highest_acknowledged
+        requested_s, must_hold = world.now, checker.highest_acknowledged
 
         def answer(term: int) -> None:
             checker.check_confirmation(
                 self.node_id,
                 term,
-                asked_s=asked_s,
+                requested_s=requested_s,
                 must_hold=min(must_hold, checker.highest_acknowledged),
                 applied=self.raft.engine.applied_index,
             )
@@ -244,9 +244,9 @@ class SimNode:
 
         def confirmed(term: int | None) -> None:
             if term is None:
-                self._answers.append(lambda: callback("refused", None))
+                self._pending_callbacks.append(lambda: callback("refused", None))
             else:
-                self._answers.append(lambda: answer(term))
+                self._pending_callbacks.append(lambda: answer(term))
 
         self.raft.confirm(confirmed)
         self.kick()

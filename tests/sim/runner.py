@@ -205,13 +205,14 @@ def _read(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
         return
     lines = path.read_text().splitlines()
     scope = SCOPES[request.scope]
-    here = source(scope)
+    current = source(scope)
     head = _row(lines[0]) if lines else None
-    if head is not None and head.get("source") != here["source"]:
+    if head is not None and head.get("source") != current["source"]:
         raise SourceMismatch(
             f"{path} holds outcomes of scope {head.get('scope', '?')} and commit "
             f"{head.get('commit', '?')}, whose source differs from the one here "
-            f"({here['scope']}, {here['commit']}): check that commit out, or begin another file"
+            f"({current['scope']}, {current['commit']}): "
+            "check that commit out, or begin another file"
         )
     for line in lines[1:]:
         row = _row(line)  # if the last line is truncated, its seed runs again

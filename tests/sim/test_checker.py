@@ -44,12 +44,12 @@ def test_applying_a_rejected_command_is_detected():
 def test_confirmation_by_a_deposed_leader_is_detected():
     checker = ConsensusChecker()
     checker.is_ready(4, 10.0)
-    checker.check_confirmation("n1.1", 3, asked_s=9.0, must_hold=0, applied=1)
+    checker.check_confirmation("n1.1", 3, requested_s=9.0, must_hold=0, applied=1)
     with pytest.raises(Violation, match="term 4 was leading"):
-        checker.check_confirmation("n1.1", 3, asked_s=11.0, must_hold=0, applied=1)
+        checker.check_confirmation("n1.1", 3, requested_s=11.0, must_hold=0, applied=1)
 
 
 def test_confirmed_leader_missing_an_acknowledged_entry_is_detected():
     checker = ConsensusChecker()
     with pytest.raises(Violation, match="8 was acknowledged"):
-        checker.check_confirmation("n1.1", 3, asked_s=1.0, must_hold=8, applied=7)
+        checker.check_confirmation("n1.1", 3, requested_s=1.0, must_hold=8, applied=7)

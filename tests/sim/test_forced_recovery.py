@@ -36,7 +36,7 @@ def settled(seed, entries=20, compaction=100_000):
     cluster.network.start(cluster.names)
     run_until_true(cluster, cluster.is_settled)
     leader = next(n for n in cluster.nodes.values() if n.raft.is_ready_leader)
-    leader.submit(encode_entry(Bootstrap(cluster_id=OLD, epoch_base=1)), lambda *_told: None)
+    leader.submit(encode_entry(Bootstrap(cluster_id=OLD, epoch_base=1)), lambda *_result: None)
     for command in range(1, entries + 1):
         leader.propose(command)
     run_until_true(cluster, lambda: len(cluster.checker.acknowledged) == entries)
@@ -200,19 +200,19 @@ def test_forcing_is_idempotent_across_restarts():
 
 
 @pytest.mark.parametrize(
-    ("notes", "former_id", "why"),
+    ("notes", "former_id", "reason"),
     [
         ({}, "ancient", "belongs to cluster old, not ancient"),
         ({"admitted": "another"}, OLD, "never caught up"),
     ],
 )
-def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, why):
+def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, reason):
     cluster = settled(1)
     lose_two(cluster, "n1")
     disk = cluster.disks["n1"]
     disk.notes.update(notes)
     before = disk.load()
-    with pytest.raises(ConsensusError, match=why):
+    with pytest.raises(ConsensusError, match=reason):
         force(cluster, "n1", former_id)
     assert disk.load() == before
 

@@ -106,9 +106,9 @@ def test_non_linearizable_history_is_rejected(rows):
 def by_trying_all(operations, initial):
     """Brute-force reference: try every order with every subset of the unknown operations."""
     completed = [operation for operation in operations if operation.result is not UNKNOWN]
-    untold = [operation for operation in operations if operation.result is UNKNOWN]
-    for count in range(len(untold) + 1):
-        for chosen in itertools.combinations(untold, count):
+    unknown = [operation for operation in operations if operation.result is UNKNOWN]
+    for count in range(len(unknown) + 1):
+        for chosen in itertools.combinations(unknown, count):
             for ordering in itertools.permutations([*completed, *chosen]):
                 latest = -1.0
                 state = initial

@@ -85,10 +85,10 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
     output = capsys.readouterr().err
     assert "commit c0ffee" in output
     assert "begin another file" in output
-    here = runner.source(CONSENSUS)
-    assert here == runner.source(CONSENSUS)
+    current = runner.source(CONSENSUS)
+    assert current == runner.source(CONSENSUS)
     elsewhere = replace(CONSENSUS, sources=("tests/sim/world.py",))
-    assert runner.source(elsewhere)["source"] != here["source"]
+    assert runner.source(elsewhere)["source"] != current["source"]
 
 
 def test_two_jobs_give_the_same_summary_as_one(capsys):
@@ -108,7 +108,7 @@ def test_progress_bar_shows_count_and_time_left():
 
 
 def test_invalid_arguments_exit_with_status_two():
-    for wrong in (
+    for invalid in (
         ["--scope", "nothing"],
         ["--scope", "system", "--without", "prefix-match"],
         ["--without", "nothing"],
@@ -119,6 +119,6 @@ def test_invalid_arguments_exit_with_status_two():
         ["--seeds", "0-1", "--only", "3"],
         ["--shrink", "-1"],
     ):
-        with pytest.raises(SystemExit) as ended:
-            main(wrong)
-        assert ended.value.code == 2
+        with pytest.raises(SystemExit) as raised:
+            main(invalid)
+        assert raised.value.code == 2

@@ -13,16 +13,16 @@ class Recorder:
         self.name = name
         self.is_alive = True
         self.is_listening = True
-        self.seen = []
+        self.events = []
 
     def on_open(self, peer):
-        self.seen.append(f"+{peer}")
+        self.events.append(f"+{peer}")
 
     def on_close(self, peer):
-        self.seen.append(f"-{peer}")
+        self.events.append(f"-{peer}")
 
     def on_message(self, _peer, frame):
-        self.seen.append(frame)
+        self.events.append(frame)
 
 
 def pair(delay_s=(0.001, 0.1)):
@@ -32,7 +32,7 @@ def pair(delay_s=(0.001, 0.1)):
         network.endpoints[name] = Recorder(name)
     network.start(["a", "b"])
     world.run_until(1.0)
-    assert network.endpoints["a"].seen == ["+b"]
+    assert network.endpoints["a"].events == ["+b"]
     return world, network, network.endpoints["a"], network.endpoints["b"]
 
 
@@ -42,7 +42,7 @@ def test_messages_of_one_connection_keep_their_order():
         network.send("a", "b", [b"%d" % number])
         world.run_until(world.now + 0.005)
     world.run_until(world.now + 1)
-    assert b.seen[1:] == [b"%d" % number for number in range(50)]
+    assert b.events[1:] == [b"%d" % number for number in range(50)]
 
 
 def test_broken_connection_drops_messages_in_flight_and_reconnects():
@@ -52,8 +52,8 @@ def test_broken_connection_drops_messages_in_flight_and_reconnects():
     world.run_until(world.now + 2)
     network.send("a", "b", [b"kept"])
     world.run_until(world.now + 1)
-    assert a.seen == ["+b", "-b", "+b"]
-    assert b.seen == ["+a", "-a", "+a", b"kept"]
+    assert a.events == ["+b", "-b", "+b"]
+    assert b.events == ["+a", "-a", "+a", b"kept"]
 
 
 def test_a_short_block_delays_and_a_long_one_ends_the_connection():
@@ -61,13 +61,13 @@ def test_a_short_block_delays_and_a_long_one_ends_the_connection():
     network.block("a", "b")
     network.send("a", "b", [b"late"])
     world.run_until(world.now + 0.5)
-    assert b.seen == ["+a"]
+    assert b.events == ["+a"]
     network.unblock("a", "b")
-    assert b.seen == ["+a", b"late"]
+    assert b.events == ["+a", b"late"]
     network.block("a", "b")
     world.run_until(world.now + 3)
-    assert b.seen[-1] == "-a"
-    assert a.seen[-1] == "-b"
+    assert b.events[-1] == "-a"
+    assert a.events[-1] == "-b"
 
 
 def test_paused_node_reads_buffered_messages_on_resume():
@@ -75,10 +75,10 @@ def test_paused_node_reads_buffered_messages_on_resume():
     b.is_listening = False
     network.send("a", "b", [b"1", b"2"])
     world.run_until(world.now + 0.5)
-    assert b.seen == ["+a"]
+    assert b.events == ["+a"]
     b.is_listening = True
     network.resumed("b")
-    assert b.seen == ["+a", b"1", b"2"]
+    assert b.events == ["+a", b"1", b"2"]
 
 
 def test_killed_nodes_messages_arrive_before_the_disconnect():
@@ -87,7 +87,7 @@ def test_killed_nodes_messages_arrive_before_the_disconnect():
     network.forget("a")
     del network.endpoints["a"]
     world.run_until(world.now + 1)
-    assert b.seen == ["+a", b"last", "-a"]
+    assert b.events == ["+a", b"last", "-a"]
 
 
 def test_lost_segments_come_late_and_in_order():
@@ -96,14 +96,14 @@ def test_lost_segments_come_late_and_in_order():
     for number in range(20):
         network.send("a", "b", [b"%d" % number])
     world.run_until(world.now + 0.1)
-    arrived = len(b.seen)
+    arrived = len(b.events)
     assert arrived < 15
     world.run_until(world.now + 10)
-    assert b.seen[1:] == [b"%d" % number for number in range(20)]
+    assert b.events[1:] == [b"%d" % number for number in range(20)]
     network.lose("a", "b", 0.0)
     network.send("a", "b", [b"soon"])
     world.run_until(world.now + 0.01)
-    assert b.seen[-1] == b"soon"
+    assert b.events[-1] == b"soon"
 
 
 def test_strays_are_duplicated_and_survive_reconnects():
@@ -112,10 +112,10 @@ def test_strays_are_duplicated_and_survive_reconnects():
     network.send("a", "b", [b"twice"])
     network.sever("a", "b")
     world.run_until(world.now + 5)
-    assert b.seen == ["+a", "-a", "+a", b"twice"]
+    assert b.events == ["+a", "-a", "+a", b"twice"]
     network.send("a", "b", [b"again"])
     world.run_until(world.now + 5)
-    assert b.seen[-2:] == [b"again", b"again"]
+    assert b.events[-2:] == [b"again", b"again"]
 
 
 def test_strays_do_not_survive_a_restart():
@@ -125,7 +125,7 @@ def test_strays_do_not_survive_a_restart():
     network.forget("a")
     network.endpoints["a"] = Recorder("a")
     world.run_until(world.now + 5)
-    assert b.seen == ["+a", b"former", "-a", "+a"]
+    assert b.events == ["+a", b"former", "-a", "+a"]
 
 
 def test_clock_has_its_own_rate_and_offset():

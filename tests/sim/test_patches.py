@@ -16,7 +16,7 @@ from tests.sim.runner import repeat_command
 
 TESTS = Path(__file__).resolve().parents[1]
 WITHIN = 500
-SEEN = {
+FAILING_SEEDS = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
     "step-down": (35, 81, 85),
@@ -50,7 +50,7 @@ DIRECTED = {
 
 
 def test_every_patch_has_a_seed_or_a_dedicated_test():
-    assert sorted([*SEEN, *DIRECTED]) == sorted(patch.name for patch in PATCHES)
+    assert sorted([*FAILING_SEEDS, *DIRECTED]) == sorted(patch.name for patch in PATCHES)
 
 
 @pytest.fixture(autouse=True)
@@ -61,21 +61,21 @@ def _quiet():
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.parametrize("patch", SEEN)
+@pytest.mark.parametrize("patch", FAILING_SEEDS)
 def test_seed_passes_with_the_patch_and_fails_without(patch):
-    for seed in SEEN[patch]:
+    for seed in FAILING_SEEDS[patch]:
         if run_seed(seed, (patch,)).violation is not None:
             assert run_seed(seed).violation is None, repeat_command(seed, ())
             return
     pytest.fail(
-        f"none of {SEEN[patch]} fails without {patch} any more: look for others with "
+        f"none of {FAILING_SEEDS[patch]} fails without {patch} any more: look for others with "
         f"python -m tests.sim --seeds 0-{WITHIN - 1} --without {patch}"
     )
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("patch", SEEN)
+@pytest.mark.parametrize("patch", FAILING_SEEDS)
 def test_some_seed_of_five_hundred_fails_without(patch):
     assert any(run_seed(seed, (patch,)).violation is not None for seed in range(WITHIN))
 

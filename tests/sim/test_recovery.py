@@ -140,8 +140,8 @@ def test_changes_that_would_stall_are_refused():
     down, up = followers(cluster)
     cluster.kill(down)
     wait(cluster, 1)
-    for name, why in ((up, "no quorum"), ("n4", "must reach every voter")):
-        with pytest.raises(ChangeRefused, match=why):
+    for name, reason in ((up, "no quorum"), ("n4", "must reach every voter")):
+        with pytest.raises(ChangeRefused, match=reason):
             leader(cluster).change_member(name)
     leader(cluster).raft.is_upgraded = lambda _peer: False
     with pytest.raises(ChangeRefused, match=f"upgrade these members first: {up}"):

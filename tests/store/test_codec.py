@@ -106,9 +106,9 @@ def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
 
 # Formats.
 
-EVERY = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
-OLD = Formats({kind: FORMAT for kind in EVERY if kind is not c.ResumeBalancer})
-NEW = Formats(dict.fromkeys(EVERY, FORMAT) | {c.ResumeBalancer: FORMAT + 1})
+ALL_COMMANDS = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
+OLD = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not c.ResumeBalancer})
+NEW = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {c.ResumeBalancer: FORMAT + 1})
 RESUME = c.ResumeBalancer(namespace=NS)
 
 
@@ -150,18 +150,18 @@ def test_a_snapshot_names_the_newest_format_that_was_used() -> None:
     reading = read_snapshot(parts, FORMATS.newest + 1)
     for _ in parts:
         next(reading)
-    with pytest.raises(StopIteration) as done:
+    with pytest.raises(StopIteration) as raised:
         next(reading)
-    assert done.value.value.image() == state.image()
+    assert raised.value.value.image() == state.image()
     with pytest.raises(UnknownFormatError) as newer:
         decode_snapshot(parts)
     assert not isinstance(newer.value, MalformedError)
 
 
-SOME = settings(max_examples=150, deadline=None, derandomize=True, database=None)
+HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(st.binary(max_size=60), st.integers(0, 200))
 @example(b"", 0)
 def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:

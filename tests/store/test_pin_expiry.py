@@ -11,7 +11,7 @@ from coordinator.store.codec import FORMATS
 from coordinator.store.pin_expiry import PinExpiry
 from tests.core.builders import AT_MS, applied, cordon, fleet, namespace_of, pin
 
-ENDS = AT_MS + 1_000
+EXPIRES_MS = AT_MS + 1_000
 
 
 class Log:
@@ -20,9 +20,9 @@ class Log:
     def __init__(self):
         self.state = fleet(2, 8)
         for key in namespace_of(self.state).shards.keys() - {"0"}:
-            applied(self.state, replace(pin(key, "e1"), until_ms=ENDS))
-        applied(self.state, replace(pin("0", "e1"), until_ms=ENDS))
-        applied(self.state, replace(cordon("e2"), until_ms=ENDS))
+            applied(self.state, replace(pin(key, "e1"), until_ms=EXPIRES_MS))
+        applied(self.state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
+        applied(self.state, replace(cordon("e2"), until_ms=EXPIRES_MS))
         self.reloaded = ClusterState.from_image(self.state.image())
         self.expiry = PinExpiry(self.propose, lambda: self.state)
 
@@ -34,7 +34,7 @@ class Log:
         return self.state.apply(command)
 
     async def expire(self):
-        while commands := plan_action_expiry(namespace_of(self.state), ENDS):
+        while commands := plan_action_expiry(namespace_of(self.state), EXPIRES_MS):
             await self.expiry.run(*commands)
 
 

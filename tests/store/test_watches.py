@@ -18,8 +18,8 @@ def waiting(watches: Watches, topic: Topic, state: ClusterState, count: int) -> 
     return [watches.begin(topic, namespace_of(state).revision, LONG_S) for _ in range(count)]
 
 
-def woken(some: list[Watch]) -> int:
-    return sum(watch.result.done() for watch in some)
+def woken(watches: list[Watch]) -> int:
+    return sum(watch.result.done() for watch in watches)
 
 
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
@@ -82,21 +82,21 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
 
 async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:
     state, watches = fleet(2, 2), Watches()
-    hasty = [
+    short_watches = [
         watches.begin(ROUTERS, namespace_of(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)
     ]
     start(state, "0", "e2")
     watches.wake(state)
-    assert all(await asyncio.gather(*[watch.result for watch in hasty]))
+    assert all(await asyncio.gather(*[watch.result for watch in short_watches]))
 
 
 async def test_a_queued_watch_keeps_its_timeout() -> None:
     state, watches = fleet(2, 2 * SHARDS_MAX), Watches()
     others = waiting(watches, (NS, "e1"), state, 200)
-    hasty = watches.begin((NS, "e1"), namespace_of(state).revision, 0.01)
+    short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, 0.01)
     start(state, "0", "e2")
     watches.wake(state)
-    assert await hasty.result
+    assert await short_watch.result
     assert woken(others) < len(others)
     watches.close()
 
@@ -112,10 +112,10 @@ async def test_executors_wait_for_a_failover_but_not_for_long(*, is_finished: bo
     watches.wake(state)
     assert (executor.result.done(), router.result.done()) == (False, True)
     if is_finished:
-        rest = ContinueRemoval(
+        command = ContinueRemoval(
             namespace=NS, executor="e3", incarnation="e3-1", placements=(), at_ms=0
         )
-        applied(state, rest)
+        applied(state, command)
         watches.wake(state)
         assert executor.result.done()
     assert await asyncio.wait_for(executor.result, LONG_S / 4)

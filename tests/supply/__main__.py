@@ -18,10 +18,10 @@ def main() -> int:
     parser.add_argument("what", choices=("check", "bill"))
     action = parser.parse_args().what
     pins = read(LOCK.read_text())
-    wrong = faults(pins, project_requirements())
-    for line in wrong:
+    problems = faults(pins, project_requirements())
+    for line in problems:
         sys.stderr.write(f"{LOCK.name}: {line}\n")
-    if wrong:
+    if problems:
         return 1
     if action == "bill":
         sys.stdout.write(bill_of(pins, __version__))

@@ -18,10 +18,10 @@ def bill_of(pins: Sequence[Pin], version: str) -> str:
     """The document for these pins and this version of the project."""
     project = f"pkg:pypi/{PROJECT}@{version}"
     refs = {PROJECT: project} | {pin.name: _purl(pin) for pin in pins}
-    brings: dict[str, list[str]] = {ref: [] for ref in refs.values()}
+    depends_on: dict[str, list[str]] = {ref: [] for ref in refs.values()}
     for pin in pins:
         for source in pin.via:
-            brings[refs[source]].append(refs[pin.name])
+            depends_on[refs[source]].append(refs[pin.name])
     document: dict[str, Any] = {
         "$schema": f"http://cyclonedx.org/schema/bom-{SPEC}.schema.json",
         "bomFormat": "CycloneDX",
@@ -40,7 +40,7 @@ def bill_of(pins: Sequence[Pin], version: str) -> str:
         },
         "components": [_component(pin) for pin in pins],
         "dependencies": [
-            {"ref": ref, "dependsOn": sorted(others)} for ref, others in sorted(brings.items())
+            {"ref": ref, "dependsOn": sorted(others)} for ref, others in sorted(depends_on.items())
         ],
     }
     return json.dumps(document, indent=1, sort_keys=True) + "\n"

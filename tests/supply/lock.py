@@ -82,7 +82,7 @@ def project_requirements(pyproject: Path = ROOT / "pyproject.toml") -> list[Requ
     return [Requirement(line) for line in lines]
 
 
-def faults(pins: Sequence[Pin], wanted: Sequence[Requirement]) -> list[str]:
+def faults(pins: Sequence[Pin], requirements: Sequence[Requirement]) -> list[str]:
     """List the ways in which the pins fail to match the project's requirements."""
     by_name = {pin.name: pin for pin in pins}
     problems = [f"{pin.name} has no hash" for pin in pins if not pin.hashes]
@@ -93,7 +93,7 @@ def faults(pins: Sequence[Pin], wanted: Sequence[Requirement]) -> list[str]:
         for source in pin.via
         if source != PROJECT and source not in by_name
     ]
-    names = {canonicalize_name(requirement.name) for requirement in wanted}
+    names = {canonicalize_name(requirement.name) for requirement in requirements}
     problems += [
         f"{pin.name} is no longer in pyproject.toml"
         for pin in pins
@@ -101,7 +101,7 @@ def faults(pins: Sequence[Pin], wanted: Sequence[Requirement]) -> list[str]:
     ]
     if len(by_name) != len(pins):
         problems.append("a package stands twice")
-    for requirement in wanted:
+    for requirement in requirements:
         pin = by_name.get(canonicalize_name(requirement.name))
         if pin is None:
             problems.append(f"{requirement.name} is not pinned")

@@ -88,8 +88,8 @@ def test_bill_lists_every_locked_package_with_hashes_and_dependents():
         component = listed[f"pkg:pypi/{pin.name}@{pin.version}"]
         (files,) = component["externalReferences"]
         assert [entry["content"] for entry in files["hashes"]] == list(pin.hashes)
-    brought = {other for entry in bill["dependencies"] for other in entry["dependsOn"]}
-    assert brought == set(listed)
+    dependencies = {other for entry in bill["dependencies"] for other in entry["dependsOn"]}
+    assert dependencies == set(listed)
     assert bill_of(pins, __version__) == bill_of(pins, __version__)
     assert bill_of(pins, "9.9") != bill_of(pins, __version__)
 

@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 
-BEAT_S = 5.0
+HEARTBEAT_TIMEOUT_S = 5.0
 
 
 async def term_of(nodes, name):
@@ -36,14 +36,14 @@ class HeartbeatSender:
             "PUT",
             f"{self._nodes.api[leader]}/v1/namespaces/{self._namespace}",
             body={"kind": "open", "policy": {"lease_ttl_s": lease_s}},
-            timeout_s=BEAT_S,
+            timeout_s=HEARTBEAT_TIMEOUT_S,
         )
         assert status == 201, body
         status, term = await self.send(leader, joining=True)
         assert status == 200
         return term
 
-    async def send(self, node, *, joining=False, timeout_s=BEAT_S):
+    async def send(self, node, *, joining=False, timeout_s=HEARTBEAT_TIMEOUT_S):
         """Return a heartbeat's HTTP status and the term of the leader that acknowledged it."""
         self._sequence += 1
         status, body = await self._nodes.request(

@@ -28,8 +28,8 @@ from tests.rig.processes import Processes
 TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nsenter": "util-linux"}
 """Required command -> its Debian package."""
 WIRE = Path(__file__).with_name("wire.py")
-HOLD_LOOK_S = 0.01
-HOLD_LOOKS = 2_000
+HOLD_CHECK_S = 0.01
+HOLD_CHECKS = 2_000
 SUBNETS = 200
 
 
@@ -43,15 +43,15 @@ def unavailable_reason() -> str | None:
         f"{_find('ip')} link add name sca type veth peer name scb"
         f" && {_find('iptables')} -I INPUT -s 10.213.0.1 -j DROP"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [_tool("unshare"), "--net", "sh", "-c", attempt],
         capture_output=True,
         text=True,
         timeout=10,
         check=False,
     )
-    if done.returncode:
-        return f"network namespaces are not permitted here: {done.stderr.strip()[:200]}"
+    if result.returncode:
+        return f"network namespaces are not permitted here: {result.stderr.strip()[:200]}"
     return None
 
 
@@ -129,10 +129,10 @@ class Network:
         """A namespace that lives as long as the process in it."""
         argv = [_tool("unshare"), "--net", _tool("sleep"), "infinity"]
         process = await self._processes.start(f"namespace-{name}", argv)
-        for _ in range(HOLD_LOOKS):
+        for _ in range(HOLD_CHECKS):
             if _namespace_of(str(process.pid)) != _namespace_of("self"):
                 return process.pid
-            await asyncio.sleep(HOLD_LOOK_S)
+            await asyncio.sleep(HOLD_CHECK_S)
         raise TimeoutError(f"no namespace for {name}")
 
     async def close(self) -> None:
@@ -238,7 +238,7 @@ def _run(tool: str, *args: str) -> str:
 
 
 def _check(argv: Sequence[str]) -> str:
-    done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=10)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(argv)}: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=10)
+    if result.returncode:
+        raise RuntimeError(f"{' '.join(argv)}: {result.stderr.strip()}")
+    return result.stdout

@@ -69,8 +69,8 @@ class Recording:
                 }
             )
         )
-        done = _promtool(["test", "rules", str(path)])
-        assert done.returncode == 0, done.stdout + done.stderr
+        result = _promtool(["test", "rules", str(path)])
+        assert result.returncode == 0, result.stdout + result.stderr
 
 
 def _promtool(arguments: Sequence[str]) -> "subprocess.CompletedProcess[str]":

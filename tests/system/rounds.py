@@ -38,7 +38,7 @@ LOST_PORT = "address already in use"
 CHECK_KEYS_MAX = 500
 ROUNDS_KEPT = 15
 """Older rounds' data is rechecked and deleted, so that the state does not keep growing."""
-ASK_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 ELECTED = re.compile(r"leader_elected node=(\w+) term=(\d+)")
 
 
@@ -91,9 +91,9 @@ class Rounds:
         """Load, kill, start, check."""
         number = self.results.rounds = self.results.rounds + 1
         namespace = f"r{number}"
-        await self._order("PUT", namespace, {"kind": "open"})
-        ended = asyncio.Event()
-        writers = [asyncio.create_task(self._write(namespace, w, ended)) for w in range(WRITERS)]
+        await self._send_action("PUT", namespace, {"kind": "open"})
+        stop = asyncio.Event()
+        writers = [asyncio.create_task(self._write(namespace, w, stop)) for w in range(WRITERS)]
         await asyncio.sleep(self.rng.uniform(*LOAD_S))
         victims = self.nodes.names
         if self.results.mode == "memory":
@@ -103,11 +103,11 @@ class Rounds:
         if self.results.mode == "memory":
             await asyncio.sleep(self.rng.uniform(0.0, 0.8))  # let the others continue or elect
         else:
-            ended.set()
+            stop.set()
         started_at = time.monotonic()
         await self._back(victims)
         self.results.back_s.append(time.monotonic() - started_at)
-        ended.set()
+        stop.set()
         await asyncio.gather(*writers)
         await self._agree()
         await self._holds(namespace)
@@ -116,7 +116,7 @@ class Rounds:
 
     async def _forget(self, namespace: str) -> None:
         await self._holds(namespace)
-        await self._order("DELETE", f"{namespace}?confirm={namespace}", None)
+        await self._send_action("DELETE", f"{namespace}?confirm={namespace}", None)
         self.results.acknowledged += len(self.acknowledged.pop(namespace))
 
     async def _back(self, names: list[str]) -> None:
@@ -129,11 +129,11 @@ class Rounds:
             except TimeoutError as late:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
-                unlucky = [name for name in names if LOST_PORT in self._log_tail(name).lower()]
-                if not unlucky:
+                port_lost = [name for name in names if LOST_PORT in self._log_tail(name).lower()]
+                if not port_lost:
                     logs = "; ".join(self._log_tail(name) for name in names)
                     raise CheckFailed(f"{late}: {logs}") from late
-                for name in unlucky:
+                for name in port_lost:
                     await self.nodes.kill(name)
                     await self.nodes.start(name)
             else:
@@ -155,29 +155,31 @@ class Rounds:
         if twice:
             raise CheckFailed(f"terms with two leaders: {twice}")
 
-    async def _order(self, method: str, path: str, body: object) -> None:
+    async def _send_action(self, method: str, path: str, body: object) -> None:
         for _ in range(200):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                 name = self.rng.choice(self.nodes.running)
                 url = f"{self.nodes.api[name]}/v1/namespaces/{path}"
-                status, _ = await self.nodes.request(method, url, body=body, timeout_s=ASK_S)
+                status, _ = await self.nodes.request(
+                    method, url, body=body, timeout_s=REQUEST_TIMEOUT_S
+                )
                 # A retry may find the namespace already created or deleted.
                 if status in {200, 201, 204} or (method == "DELETE" and status == 404):
                     return
             await asyncio.sleep(REST_S)
         raise CheckFailed(f"{method} {path} is not carried out")
 
-    async def _write(self, namespace: str, writer: int, ended: asyncio.Event) -> None:
+    async def _write(self, namespace: str, writer: int, stop: asyncio.Event) -> None:
         rng = random.Random(f"{namespace} {writer}")
         number = 0
-        while not ended.is_set():
-            living = self.nodes.running
-            if not living:
+        while not stop.is_set():
+            running = self.nodes.running
+            if not running:
                 return
             number += 1
             key = f"{writer}-{number}"
             try:
-                status, _ = await self._declare(rng.choice(living), namespace, [key])
+                status, _ = await self._declare(rng.choice(running), namespace, [key])
             except (aiohttp.ClientError, TimeoutError, OSError):
                 self.results.unknown += 1
                 await asyncio.sleep(REST_S)
@@ -192,18 +194,20 @@ class Rounds:
         self, name: str, namespace: str, keys: list[str], query: str = ""
     ) -> tuple[int, bytes]:
         url = f"{self.nodes.api[name]}/v1/namespaces/{namespace}/shards{query}"
-        return await self.nodes.request("POST", url, body={"keys": keys}, timeout_s=ASK_S)
+        return await self.nodes.request(
+            "POST", url, body={"keys": keys}, timeout_s=REQUEST_TIMEOUT_S
+        )
 
     async def _holds(self, namespace: str) -> None:
         """Check that a round's acknowledged shards exist: declaring them would create none."""
         keys = self.acknowledged[namespace]
         for at in range(0, len(keys), CHECK_KEYS_MAX):
-            some = keys[at : at + CHECK_KEYS_MAX]
-            missing = await self._missing(namespace, some)
+            chunk = keys[at : at + CHECK_KEYS_MAX]
+            missing = await self._missing(namespace, chunk)
             self.results.lost += missing
             if missing:
                 raise CheckFailed(
-                    f"{missing} of {len(some)} acknowledged writes of {namespace} are lost"
+                    f"{missing} of {len(chunk)} acknowledged writes of {namespace} are lost"
                 )
 
     async def _missing(self, namespace: str, keys: list[str]) -> int:
@@ -243,11 +247,11 @@ class Rounds:
                     raise CheckFailed(
                         f"{entry.node} holds other bytes at index {entry.applied_index}"
                     )
-            if len({one.applied_index for one in views}) == 1:
-                self.results.compactions_seen += len({one.snapshot_index for one in views} - {0})
+            if len({view.applied_index for view in views}) == 1:
+                self.results.compactions_seen += len({view.snapshot_index for view in views} - {0})
                 return
             if time.monotonic() > end:
-                raise CheckFailed(f"the nodes stay apart: {[one.applied_index for one in views]}")
+                raise CheckFailed(f"the nodes stay apart: {[view.applied_index for view in views]}")
             await asyncio.sleep(REST_S)
 
 
@@ -263,18 +267,18 @@ def leaders_by_term(folder: Path, names: list[str]) -> dict[int, list[str]]:
 
 def tracebacks(folder: Path, names: list[str]) -> list[str]:
     """Return the log lines that indicate a bug."""
-    wrong = ("Traceback", "CRITICAL", "node_failed", "truncating already-applied")
+    markers = ("Traceback", "CRITICAL", "node_failed", "truncating already-applied")
     return [
         f"{name}: {line[:200]}"
         for name in names
         for line in (folder / f"{name}.log").read_text(errors="replace").splitlines()
-        if any(marker in line for marker in wrong)
+        if any(marker in line for marker in markers)
     ]
 
 
 def _check_logs(folder: Path, names: list[str]) -> None:
-    if wrong := tracebacks(folder, names):
-        raise CheckFailed(f"{len(wrong)} faults in the logs, first {wrong[0]}")
+    if errors := tracebacks(folder, names):
+        raise CheckFailed(f"{len(errors)} faults in the logs, first {errors[0]}")
 
 
 async def run(mode: str, rounds: int, seed: int, folder: Path) -> Results:
@@ -319,12 +323,12 @@ def main() -> int:
             folder = Path(temporary)
         folder.mkdir(parents=True, exist_ok=True)
         results = asyncio.run(run(args.mode, args.rounds, args.seed, folder))
-    back = sorted(results.back_s)
+    recovery_times = sorted(results.back_s)
     summary = {
         **asdict(results),
         "back_s": None,
-        "ready_again_p50_s": round(percentile(back, 0.5), 2),
-        "ready_again_max_s": round(max(back, default=0.0), 2),
+        "ready_again_p50_s": round(percentile(recovery_times, 0.5), 2),
+        "ready_again_max_s": round(max(recovery_times, default=0.0), 2),
         "seconds": round(time.monotonic() - started_at, 1),
     }
     del summary["back_s"]

@@ -39,7 +39,7 @@ def block(section: str, holds: str, page: str = GUIDE) -> str:
 async def run_script(text: str, folder: Path, **environ: str) -> str:
     """Run a script in bash and return its output. Fail if the script fails."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    ran = await asyncio.create_subprocess_exec(
+    process = await asyncio.create_subprocess_exec(
         *("/bin/bash", "-euo", "pipefail", "-c", text),
         cwd=folder,
         env={**os.environ, "PATH": path, **environ},
@@ -48,12 +48,12 @@ async def run_script(text: str, folder: Path, **environ: str) -> str:
     )
     try:
         async with asyncio.timeout(120):  # each command starts a new process
-            output, errors = await ran.communicate()
+            output, errors = await process.communicate()
     finally:
-        if ran.returncode is None:
-            ran.kill()
-            await ran.wait()
-    assert ran.returncode == 0, errors.decode()
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert process.returncode == 0, errors.decode()
     return output.decode()
 
 

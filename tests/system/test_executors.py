@@ -57,12 +57,12 @@ async def test_a_restarted_executor_gets_its_shards_back_and_no_other_shard_move
     lease_s = 5.0
     async with running(tmp_path, lease_s=lease_s) as fleet:
         name = "executor-3"
-        own = [key for key in fleet.keys if fleet.owner_of(key) == name]
+        owned = [key for key in fleet.keys if fleet.owner_of(key) == name]
         crash = Crash(name, lease_now_s(), lease_s)
         await fleet.processes.kill(name)
         await fleet.start_executor(name)
         # The new incarnation must wait for the old one's lease to expire.
-        assert await fleet.until(lambda: _runs_again(fleet, name, own, crash.at), lease_s + 5.0)
+        assert await fleet.until(lambda: _runs_again(fleet, name, owned, crash.at), lease_s + 5.0)
         tenures = await check_ownership(fleet, crashes=[crash])
         assert moves(tenures, crash.at, lease_now_s()) == 0
 
@@ -73,13 +73,13 @@ async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_
     locks = tmp_path / "locks"
     async with running(tmp_path, lock_dir=locks, routers=False) as fleet:
         name = "executor-3"
-        own = [key for key in fleet.keys if fleet.owner_of(key) == name]
+        owned = [key for key in fleet.keys if fleet.owner_of(key) == name]
         await fleet.operator.change_policy("flights", {"lease_ttl_s": lease_s})
         await asyncio.sleep(1.0)  # let every executor renew with the longer lease
         await fleet.processes.kill(name)
         killed_at = lease_now_s()
         await fleet.start_executor(name, lock_dir=locks)
-        assert await fleet.until(lambda: _runs_again(fleet, name, own, killed_at), 10.0)
+        assert await fleet.until(lambda: _runs_again(fleet, name, owned, killed_at), 10.0)
         await asyncio.sleep(0.3)
         tenures = [
             replace(tenure, ended_at=killed_at, valid_until=killed_at)  # not the end of its lease
@@ -92,26 +92,26 @@ async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_
         assert moves(tenures, killed_at, lease_now_s()) == 0
         # Measure from the first shard, to exclude interpreter startup on a busy machine.
         start_times = [tenure.began_at for tenure in tenures if tenure.began_at > killed_at]
-        assert len(start_times) == len(own)
+        assert len(start_times) == len(owned)
         assert max(start_times) - min(start_times) < 1.0
 
 
-def _runs_again(fleet, name, own, since):
+def _runs_again(fleet, name, owned, since):
     fresh = {
         tenure.key
         for tenure in fleet.tenures()
         if tenure.executor == name and tenure.began_at > since
     }
-    return fresh == set(own)
+    return fresh == set(owned)
 
 
 async def test_a_leaving_executor_hands_every_shard_over_without_a_gap_in_look_ups(tmp_path):
     async with running(tmp_path) as fleet:
         name = "executor-1"
-        own = [key for key in fleet.keys if fleet.owner_of(key) == name]
+        owned = [key for key in fleet.keys if fleet.owner_of(key) == name]
         assert await fleet.processes.terminate(name) == 0
         assert fleet.owned_by(name) == 0
         tenures = await check_ownership(fleet)
         last = {tenure.key: tenure for tenure in tenures}
-        assert all(last[key].executor != name for key in own)
+        assert all(last[key].executor != name for key in owned)
         assert all(tenure.ended_at is not None for tenure in tenures if tenure.executor == name)

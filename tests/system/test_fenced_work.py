@@ -134,10 +134,10 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
                 network.cut("one", "n1", "n2", "n3")
                 count_before = len(workers.events("one"))
                 await until(lambda: workers.shards_of("two") == KEYS, UP_S)
-                begun = {event: at for at, event in workers.events("two")}
-                ended = {event: at for at, event in workers.events("one")[count_before:]}
+                started_at = {event: at for at, event in workers.events("two")}
+                ended_at = {event: at for at, event in workers.events("one")[count_before:]}
                 for key in lost:
-                    assert ended[f"stop {key}"] < begun[f"start {key}"]
+                    assert ended_at[f"stop {key}"] < started_at[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.
                 assert workers.store.refused() == []
                 network.heal()

@@ -117,10 +117,14 @@ def assert_one_at_a_time(first, two):
         for member in (first, two)
         for epoch, entered_at, ended in member.spans
     )
-    for (epoch, _, ended, who), (later, started_at, _, whom) in itertools.pairwise(spans):
+    for (epoch, _, ended_at, holder), (later, started_at, _, next_holder) in itertools.pairwise(
+        spans
+    ):
         assert later > epoch
-        assert ended is not None, f"{who} still runs what {whom} has under {later}"
-        assert started_at >= ended, f"{whom} began {ended - started_at:.3f} s before {who} ended"
+        assert ended_at is not None, f"{holder} still runs what {next_holder} has under {later}"
+        assert started_at >= ended_at, (
+            f"{next_holder} began {ended_at - started_at:.3f} s before {holder} ended"
+        )
 
 
 async def check_handoff(operator, first, two):

@@ -74,12 +74,12 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
 async def test_second_process_cannot_use_the_same_directory(tmp_path):
     async with three_nodes(tmp_path) as (nodes, _):
         await nodes.start_all()
-        ended = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "coordinator", "--config", str(nodes.config("n1"))),
             stderr=asyncio.subprocess.PIPE,
         )
-        _, output = await asyncio.wait_for(ended.communicate(), 15)
-        assert ended.returncode == 1
+        _, output = await asyncio.wait_for(process.communicate(), 15)
+        assert process.returncode == 1
         assert b"in use by another process" in output
         assert await nodes.is_ready("n1")
 
@@ -106,14 +106,14 @@ async def test_restart_needs_no_quarantine_and_keeps_the_cluster_id(tmp_path):
 @contextlib.contextmanager
 def small_disk(folder):
     folder.mkdir()
-    done = subprocess.run(
+    result = subprocess.run(
         ["/bin/mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(folder)],
         capture_output=True,
         check=False,
         timeout=10,
     )
-    if done.returncode:
-        pytest.skip(f"mounting is not permitted: {done.stderr.decode().strip()}")
+    if result.returncode:
+        pytest.skip(f"mounting is not permitted: {result.stderr.decode().strip()}")
     try:
         yield folder
     finally:
@@ -178,8 +178,8 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
         for nodes in (first, second):
             await nodes.start_all()
         foreign = (await first.view("n2")).cluster_id
-        own = (await second.view("n1")).cluster_id
-        assert foreign != own
+        cluster_id = (await second.view("n1")).cluster_id
+        assert foreign != cluster_id
         for nodes in (first, second):
             await nodes.kill("n2")
         shutil.rmtree(second.journal("n2"))
@@ -192,7 +192,7 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
             f"journal.sqlite belongs to cluster {foreign}, but a majority of the members" in output
         )
         assert await second.first_write("undisturbed") < 2.0
-        assert (await second.view("n1")).cluster_id == own
+        assert (await second.view("n1")).cluster_id == cluster_id
 
 
 async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):

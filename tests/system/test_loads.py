@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 NAMESPACE = "loads"
 HEAVY, LIGHT, AFTER = 4.0, 1.0, 2.0
 HORIZON_S = 60.0
-LISTENS_S = HORIZON_S / 2
+SAMPLING_S = HORIZON_S / 2
 """How long a leader without load history collects reports before it balances."""
 POLICY = {
     "lease_ttl_s": 3.0,
@@ -59,7 +59,7 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
             view = await operator.balance(NAMESPACE)
             return view.last_pass is not None and view.skipped is None
 
-        await until(is_balancing, LISTENS_S + 30.0)
+        await until(is_balancing, SAMPLING_S + 30.0)
         await asyncio.sleep(PERIOD_S)  # wait for the next load checkpoint
         before = {key: await load_of(key) for key in levels}
         assert before == {"heavy": pytest.approx(HEAVY), "light": pytest.approx(LIGHT)}
@@ -68,7 +68,7 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
         levels.update(heavy=AFTER, light=AFTER)
         await nodes.kill(await nodes.leader())
         await nodes.first_write("after")
-        async with asyncio.timeout(LISTENS_S / 2):
+        async with asyncio.timeout(SAMPLING_S / 2):
             await until(is_balancing)
         assert await load_of("heavy") > (HEAVY + AFTER) / 2
         assert await load_of("light") < (LIGHT + AFTER) / 2

@@ -16,8 +16,8 @@ pytestmark = pytest.mark.skipif(unavailable_reason() is not None, reason=unavail
 
 
 def interfaces():
-    done = subprocess.run(["ip", "-br", "link"], capture_output=True, text=True, check=True)  # noqa: S607
-    return {line.split("@")[0].split()[0] for line in done.stdout.splitlines()}
+    result = subprocess.run(["ip", "-br", "link"], capture_output=True, text=True, check=True)  # noqa: S607
+    return {line.split("@")[0].split()[0] for line in result.stdout.splitlines()}
 
 
 async def failing(network, outside):

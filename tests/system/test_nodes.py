@@ -11,7 +11,7 @@ from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.system.running import check_ownership, running
 
-WRITES_AGAIN_S = 2.0
+WRITES_RESUME_S = 2.0
 
 
 async def make_leader(fleet, name):
@@ -40,7 +40,7 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
             await fleet.nodes.kill(name)
             await fleet.nodes.first_write(f"after-{name}")
             outages.append(Outage(since, lease_now_s()))
-            assert outages[-1].until - since < WRITES_AGAIN_S
+            assert outages[-1].until - since < WRITES_RESUME_S
             # It restarts empty. The next round kills another of the three nodes, so the election
             # needs this node's vote.
             await fleet.nodes.start(name)
@@ -64,16 +64,16 @@ async def test_a_node_that_came_back_empty_has_the_whole_state_and_decides_the_n
             for number in range(50):
                 await nodes.first_write(f"kept-{number}")
             leader = await nodes.leader()
-            back = next(name for name in nodes.names if name != leader)
-            await nodes.kill(back)
+            restarted = next(name for name in nodes.names if name != leader)
+            await nodes.kill(restarted)
             await nodes.first_write("while-away")
-            await nodes.start(back)
-            await nodes.ready([back])
+            await nodes.start(restarted)
+            await nodes.ready([restarted])
             # Without the old leader, the next write needs the vote of the node that was empty.
             await nodes.kill(leader)
-            assert await nodes.first_write("needs-its-vote") < WRITES_AGAIN_S
+            assert await nodes.first_write("needs-its-vote") < WRITES_RESUME_S
             status, body = await nodes.request(
-                "GET", f"{nodes.api[back]}/v1/namespaces", timeout_s=2
+                "GET", f"{nodes.api[restarted]}/v1/namespaces", timeout_s=2
             )
             assert status == 200
             for name in ("kept-0", "kept-49", "while-away", "needs-its-vote"):

@@ -42,10 +42,10 @@ async def state(fleet):
     return (await fleet.operator.mass_failure("flights")).state
 
 
-async def until_state(fleet, wanted, timeout_s):
+async def until_state(fleet, expected, timeout_s):
     deadline = lease_now_s() + timeout_s
-    while (now := await state(fleet)) != wanted:
-        assert lease_now_s() < deadline, f"{now}, not {wanted}"
+    while (now := await state(fleet)) != expected:
+        assert lease_now_s() < deadline, f"{now}, not {expected}"
         await asyncio.sleep(0.1)
 
 
@@ -111,8 +111,10 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert await gauges(fleet) == ["1.0"] * 2
 
         # An operator resumes failover.
-        done = await shardctl(fleet, "mass-failure", "proceed", "--yes", "--reason", "rack 4 burnt")
-        assert done.status == 0, done.err
+        outcome = await shardctl(
+            fleet, "mass-failure", "proceed", "--yes", "--reason", "rack 4 burnt"
+        )
+        assert outcome.status == 0, outcome.err
         await until_state(fleet, "none", 2 * LEASE_S)
         after = await owners(fleet)
         assert {executor for executor, _ in after.values()} == set(NAMES[6:])

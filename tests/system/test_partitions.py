@@ -90,7 +90,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         assert set(statuses) == {503}
         # The first request waits for the leader to step down. Later ones fail immediately.
         assert timings[0][1] < FALLBACK_S + SLACK_S
-        late = [ended - sent for sent, ended in timings if sent > FALLBACK_S + SLACK_S]
+        late = [ended_at - sent for sent, ended_at in timings if sent > FALLBACK_S + SLACK_S]
         assert max(late) < SLACK_S
         assert acknowledged_by(registers, leader, cut_at) == []
         rejected = [
@@ -114,17 +114,17 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
 
 async def observe_leaders(nodes, registers, names, seconds):
     """Check twice a second that writes succeed, and return the sequence of leaders."""
-    led = []
+    leaders = []
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         began_at = time.monotonic()
         await registers.first_after(began_at, ELECTED_S)
         for name in names:
             view = await nodes.view(name)
-            if view is not None and view.role_of(name) == "leader" and led[-1:] != [name]:
-                led.append(name)
+            if view is not None and view.role_of(name) == "leader" and leaders[-1:] != [name]:
+                leaders.append(name)
         await asyncio.sleep(0.5)
-    return led
+    return leaders
 
 
 @pytest.mark.parametrize(
@@ -149,13 +149,13 @@ async def test_partition_between_leader_and_one_follower_costs_at_most_one_elect
                 network.cut_one_way(leader, follower)
             case "to the leader":
                 network.cut_one_way(follower, leader)
-        led = await observe_leaders(nodes, registers, nodes.names, seconds)
-        assert len(led) <= 2
+        leaders = await observe_leaders(nodes, registers, nodes.names, seconds)
+        assert len(leaders) <= 2
         network.heal()
         healed = await observe_leaders(nodes, registers, nodes.names, 3.0)
-        assert healed == led[-1:]
+        assert healed == leaders[-1:]
         await wait_until_stable(nodes, registers)
-        assert await term_of(nodes, led[-1]) - term <= 2
+        assert await term_of(nodes, leaders[-1]) - term <= 2
 
 
 @pytest.mark.slow

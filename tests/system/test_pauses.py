@@ -16,7 +16,7 @@ from tests.waiting import until
 
 ELECTED_S = 3.0
 """The election timeout is 0.5 to 1.0 s, and a split vote adds a round."""
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 
 
 @contextlib.asynccontextmanager
@@ -57,11 +57,13 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         stopped_at = time.monotonic()
         # These requests wait in the paused leader's sockets until it resumes.
         waiting = [
-            asyncio.create_task(registers.write(own_register, leader, ANSWER_S + stopped_s))
+            asyncio.create_task(
+                registers.write(own_register, leader, RESPONSE_TIMEOUT_S + stopped_s)
+            )
             for _ in range(5)
         ]
         beating = [
-            asyncio.create_task(sender.send(leader, timeout_s=ANSWER_S + stopped_s))
+            asyncio.create_task(sender.send(leader, timeout_s=RESPONSE_TIMEOUT_S + stopped_s))
             for _ in range(5)
         ]
         first = await registers.first_after(stopped_at, ELECTED_S)
@@ -74,7 +76,9 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         processes.send(leader, signal.SIGCONT)
         woken_at = time.monotonic()
         while time.monotonic() - woken_at < 1.0:
-            waiting.append(asyncio.create_task(registers.write(own_register, leader, ANSWER_S)))
+            waiting.append(
+                asyncio.create_task(registers.write(own_register, leader, RESPONSE_TIMEOUT_S))
+            )
             beating.append(asyncio.create_task(sender.send(leader)))
             await asyncio.sleep(0.005)
         attempts, responses = await asyncio.gather(
@@ -92,7 +96,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
             )
         # Every replica has the acknowledged writes and none of the rejected ones.
         assert await registers.faults() == []
-        later = [led for term, led in leaders_by_term(tmp_path, nodes.names).items()
+        later = [leaders for term, leaders in leaders_by_term(tmp_path, nodes.names).items()
                  if term > joined]  # fmt: skip
         assert {leader} not in later
 

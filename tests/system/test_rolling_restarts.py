@@ -109,9 +109,9 @@ async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
             assert await fleet.processes.terminate(name) == 0
             await fleet.start_executor(name, version="v2")
             await fleet.until_joined([name])
-            came = [owners[before[key] :] for key, owners in fleet.owners.items()]
-            assert max(map(len, came)) <= 1
-            receivers = {owner for owners in came for owner in owners}
+            new_owners = [owners[before[key] :] for key, owners in fleet.owners.items()]
+            assert max(map(len, new_owners)) <= 1
+            receivers = {owner for owners in new_owners for owner in owners}
             assert receivers
             # No upgraded executor exists during the first restart.
             assert not replaced or receivers <= replaced

@@ -179,7 +179,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
     outputs = {str(path): path.read_bytes() for path in files - theirs}
     outputs |= {
         "answers": "".join(client.responses).encode(),
-        "shardctl": "".join(one.stdout + one.stderr for one in printed).encode(),
+        "shardctl": "".join(result.stdout + result.stderr for result in printed).encode(),
         "arguments": arguments.encode(),
         "the kit's log": caplog.text.encode(),
     }

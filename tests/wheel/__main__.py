@@ -50,7 +50,7 @@ policy = {{ lease_ttl_s = 5.0, heartbeat_interval_s = 0.5, initial_hold_s = 0.0 
 
 def run(*argv: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a command, and fail with its output unless it exits with `status`."""
-    done = subprocess.run(
+    result = subprocess.run(
         argv,
         env={name: value for name, value in os.environ.items() if name not in UNSET},
         capture_output=True,
@@ -58,11 +58,11 @@ def run(*argv: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
         timeout=COMMAND_TIMEOUT_S,
         check=False,
     )
-    assert done.returncode == status, (
-        f"{shlex.join(map(str, argv))} exited with {done.returncode}, expected {status}:\n"
-        f"{done.stdout}{done.stderr}"
+    assert result.returncode == status, (
+        f"{shlex.join(map(str, argv))} exited with {result.returncode}, expected {status}:\n"
+        f"{result.stdout}{result.stderr}"
     )
-    return done
+    return result
 
 
 def requirements_of(wheel: Path, extras: tuple[str, ...]) -> list[Requirement]:
@@ -82,11 +82,11 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
     venv = Path("-".join(extras) or "base").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
     # uv lowers only what its command line names, so the wheel's requirements are repeated there.
-    wanted = requirements_of(wheel, extras)
+    requirements = requirements_of(wheel, extras)
     # A release older than the interpreter has no wheel for it, and often does not compile.
     binary = [
         f"--only-binary={requirement.name}"
-        for requirement in wanted
+        for requirement in requirements
         if requirement.name != "pysyncobj"
     ]
     run(
@@ -94,10 +94,10 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
         *(
             *binary,
             wheel,
-            *(f"{requirement.name}{requirement.specifier}" for requirement in wanted),
+            *(f"{requirement.name}{requirement.specifier}" for requirement in requirements),
         ),
     )
-    names = {requirement.name for requirement in wanted}
+    names = {requirement.name for requirement in requirements}
     pins = run(*UV, "pip", "freeze", "--python", venv).stdout.splitlines()
     print(f"  {venv.name}:", *(pin for pin in pins if pin.partition("==")[0] in names), flush=True)
     return venv / "bin"
@@ -168,8 +168,8 @@ async def check_dev(scripts: Path) -> None:
 
 
 def check_demo(scripts: Path) -> None:
-    done = run(scripts / "shard-coordinator", "demo", "--seconds", "40", "--json")
-    summary = json.loads(done.stdout)
+    result = run(scripts / "shard-coordinator", "demo", "--seconds", "40", "--json")
+    summary = json.loads(result.stdout)
     assert (summary["faults"], summary["executors"]) == ([], 10), summary
     assert summary["spread_after"] < summary["spread_before"], summary
 

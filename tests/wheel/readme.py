@@ -54,11 +54,11 @@ def check_example(scripts: Path) -> None:
                 assert server.poll() is None
                 assert time.monotonic() < deadline
                 time.sleep(0.2)
-            done = shell(TRY)
-            assert done.returncode == 0, done.stderr
-            first, second = map(json.loads, re.findall(r'{"name".*?}', done.stdout))
+            result = shell(TRY)
+            assert result.returncode == 0, result.stderr
+            first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
             assert (first["count"], second) == (1, first | {"count": 2})
-            assert "acme" in done.stdout.rpartition("}")[2]
+            assert "acme" in result.stdout.rpartition("}")[2]
             os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
             assert server.wait(WAIT_S) == 0
         except Exception as error:
@@ -74,5 +74,5 @@ def check_example(scripts: Path) -> None:
         manual = (ROOT / "docs/web.md").read_text().partition("## Test")[2]
         test = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
         Path(folder, "test_app.py").write_text(test)
-        done = shell("pytest test_app.py")
-        assert done.returncode == 0, done.stdout
+        result = shell("pytest test_app.py")
+        assert result.returncode == 0, result.stdout

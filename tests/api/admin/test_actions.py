@@ -30,9 +30,9 @@ async def test_executor_list_includes_leader_statistics(api: ApiClient):
     assert (first["executor"], first["shards"], first["status"]) == ("e1", 1, "active")
     assert (second["zone"], second["version"], second["capacity"]) == ("z", "v2", 2.0)
     assert 0 <= first["heartbeat_age_s"] < 10
-    alone = (await api.get(f"{ns}/executors/e1")).body
-    assert alone.pop("heartbeat_age_s") >= first.pop("heartbeat_age_s")
-    assert first == alone
+    executor = (await api.get(f"{ns}/executors/e1")).body
+    assert executor.pop("heartbeat_age_s") >= first.pop("heartbeat_age_s")
+    assert first == executor
 
 
 async def test_executors_filter_by_host_and_status(api: ApiClient):
@@ -57,13 +57,17 @@ async def test_drain_reports_progress_until_drained(api: ApiClient):
     drain = submitted.body
     assert (drain["target"], drain["state"], drain["shards_left"]) == ("executor/e1", "draining", 2)
     assert (drain["reason"], drain["by"]) == ("kernel", "127.0.0.1")
-    again = await api.post(f"{ns}/executors/e1/drain", {"reason": "other"})
-    assert (again.body["id"], again.body["reason"]) == (drain["id"], "kernel")
+    repeated = await api.post(f"{ns}/executors/e1/drain", {"reason": "other"})
+    assert (repeated.body["id"], repeated.body["reason"]) == (drain["id"], "kernel")
     released = 0
     while released < 2:
         released += await until(lambda: api.release(ns, "e1"))
-    done = (await api.get(f"{ns}/drains/{drain['id']}")).body
-    assert (done["state"], done["shards_left"], done["shards_moved"]) == ("drained", 0, 2)
+    response = (await api.get(f"{ns}/drains/{drain['id']}")).body
+    assert (response["state"], response["shards_left"], response["shards_moved"]) == (
+        "drained",
+        0,
+        2,
+    )
     assert (await api.get(f"{ns}/executors/e1")).body["status"] == "drained"
     assert (await api.owner(ns, "new"))["executor"] == "e2"
 
@@ -74,17 +78,17 @@ async def test_an_undrained_executor_is_used_again(api: ApiClient):
     assert drain["state"] == "drained"
     assert (await api.post(f"{ns}/executors/e1/undrain")).body["status"] == "active"
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
-    gone = await api.get(f"{ns}/drains/{drain['id']}")
-    assert (gone.status, gone.reason) == (404, "drain_not_found")
+    response = await api.get(f"{ns}/drains/{drain['id']}")
+    assert (response.status, response.reason) == (404, "drain_not_found")
 
 
 async def test_blocked_drain_reports_the_reason(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
-    alone = (await api.post(f"{ns}/executors/e1/drain", {"force": True})).body
-    assert alone["state"] == "blocked"
-    assert alone["blocked"] == [{"key": "a", "reason": "no_target"}]
+    executor = (await api.post(f"{ns}/executors/e1/drain", {"force": True})).body
+    assert executor["state"] == "blocked"
+    assert executor["blocked"] == [{"key": "a", "reason": "no_target"}]
 
 
 async def test_a_pinned_shard_blocks_the_drain_of_its_executor(api: ApiClient):
@@ -100,8 +104,8 @@ async def test_a_host_is_drained_for_executors_present_and_future(api: ApiClient
     assert (drain["target"], drain["shards_left"]) == ("host/h1", 1)
     await api.join(ns, "e3", host="h1")
     assert (await api.get(f"{ns}/executors/e3")).body["status"] == "drained"
-    ended = (await api.post(f"{ns}/hosts/h1/undrain")).body
-    assert ended == {
+    response = (await api.post(f"{ns}/hosts/h1/undrain")).body
+    assert response == {
         "host": "h1",
         "status": "active",
         "drain": None,
@@ -354,8 +358,8 @@ async def test_retired_shard_is_deleted_after_release(api: ApiClient):
     await api.post(f"{ns}/executors/e2/cordon")
     await api.post(f"{ns}/shards", {"keys": ["idle"]})
     assert (await api.request("DELETE", f"{ns}/shards/idle")).status == 204
-    going = await api.request("DELETE", f"{ns}/shards/a")
-    assert (going.status, going.body["retiring"]) == (202, True)
+    response = await api.request("DELETE", f"{ns}/shards/a")
+    assert (response.status, response.body["retiring"]) == (202, True)
     await api.release(ns, "e1")
     assert (await api.get(f"{ns}/shards/a")).reason == "shard_not_found"
     assert (await api.request("DELETE", f"{ns}/shards/a")).reason == "shard_not_found"
@@ -439,8 +443,8 @@ async def test_anonymous_actor_must_be_an_ip_address(api: ApiClient):
     ns = await api.namespace()
     result = await api.post(f"{ns}/hosts/a/drain", **{"X-Forwarded-Caller": "10.1.2.3"})
     assert result.body["by"] == "10.1.2.3"
-    odd = await api.post(f"{ns}/hosts/b/drain", **{"X-Forwarded-Caller": "root; rm -rf"})
-    assert odd.body["by"] == "127.0.0.1"
+    response = await api.post(f"{ns}/hosts/b/drain", **{"X-Forwarded-Caller": "root; rm -rf"})
+    assert response.body["by"] == "127.0.0.1"
 
 
 async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient):
@@ -462,8 +466,10 @@ async def test_pause_expires(api: ApiClient):
     await api.post(f"{ns}/balance/pause", {"expires_in_s": 0.05})
     await asyncio.sleep(0.1)
     assert not (await api.get(f"{ns}/balance")).body["paused"]
-    for bad in (0, -1, 30 * 86_400 + 1, "1"):
-        assert (await api.post(f"{ns}/balance/pause", {"expires_in_s": bad})).reason == "invalid"
+    for invalid in (0, -1, 30 * 86_400 + 1, "1"):
+        assert (
+            await api.post(f"{ns}/balance/pause", {"expires_in_s": invalid})
+        ).reason == "invalid"
 
 
 @pytest.mark.parametrize(
@@ -532,8 +538,8 @@ async def test_idempotency_key_applies_an_action_once(api: ApiClient):
     ns = await create_fleet(api)
     key = {"Idempotency-Key": f"drain {ns}"}
     first = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
-    again = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
-    assert (again.status, again.body["id"]) == (first.status, first.body["id"])
+    repeated = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
+    assert (repeated.status, repeated.body["id"]) == (first.status, first.body["id"])
     await api.post(f"{ns}/executors/e1/undrain")
     late = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
     assert late.reason == "drain_not_found"

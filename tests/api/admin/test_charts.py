@@ -134,7 +134,7 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
     monkeypatch.setattr(charts, "HEAVIEST_MAX", 4)
     loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
     ns = await create_with_loads(
-        api, {name: {f"k{n}": n for n in some} for name, some in loads.items()}
+        api, {name: {f"k{n}": n for n in keys} for name, keys in loads.items()}
     )
     assert (await get_placement(api, ns))["heaviest"] == [
         {"key": f"k{load}", "executor": executor, "load": load, "hold": "pinned"}

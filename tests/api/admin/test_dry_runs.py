@@ -84,8 +84,8 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
     await api.post(f"{ns}/hosts/h9/drain")
     await api.post(f"{ns}/hosts/h9/undrain")
     assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
-    ended = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
-    undo = f"{ns}/events/{ended['id']}/undo"
+    event = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
+    undo = f"{ns}/events/{event['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
     assert (preview["shards"], preview["room"]["executors"]) == (2, 2)
     await api.request("PATCH", ns, {"policy": {"balancer": {"high_mark": 0.4}}})

@@ -59,8 +59,8 @@ async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
     assert not cluster.policy.balancer.budget_caps_all
     assert (await cluster.change(balancer={"budget_scope": "all"})).status == 409
     await cluster.start_third()
-    again = {"kind": "open", "policy": {"balancer": budget}}
-    assert (await cluster.request("n1", "PUT", JOBS, again)).status == 200
+    repeated = {"kind": "open", "policy": {"balancer": budget}}
+    assert (await cluster.request("n1", "PUT", JOBS, repeated)).status == 200
     await cluster.change(balancer={"move_budget_ratio": 0.5})
     assert (cluster.policy.balancer.budget_caps_all, cluster.state.format) == (True, 1)
     await cluster.change(balancer=budget)
@@ -112,11 +112,11 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable):
         await api.request("PUT", ns, {"kind": "fixed", "shard_count": 12, "policy": policy})
         await close_window(list(cluster.nodes.values()), name)
         shards = cluster.state.namespaces[name].shards
-        living = asyncio.create_task(CrashingFleet(api, ns, "7").live())
+        heartbeat_task = asyncio.create_task(CrashingFleet(api, ns, "7").keep_heartbeating())
         try:
             await until(lambda: shards["7"].is_auto_parked)
         finally:
-            living.cancel()
+            heartbeat_task.cancel()
         epoch = shards["7"].epoch
         parks = (
             cluster.nodes["n1"]

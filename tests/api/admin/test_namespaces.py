@@ -17,9 +17,9 @@ async def test_a_fixed_namespace_has_its_numbered_shards(api: ApiClient):
 
 async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
     ns = await api.namespace("fixed", 4)
-    again = await api.request("PUT", ns, {"kind": "fixed", "shard_count": 4})
-    assert again.status == 200
-    assert again.body["cursor"] == (await api.get(ns)).body["cursor"]
+    repeated = await api.request("PUT", ns, {"kind": "fixed", "shard_count": 4})
+    assert repeated.status == 200
+    assert repeated.body["cursor"] == (await api.get(ns)).body["cursor"]
 
 
 @pytest.mark.parametrize("body", [{"kind": "open"}, {"kind": "fixed", "shard_count": 5}])
@@ -120,8 +120,8 @@ async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     before = (await api.get(ns)).body["cursor"]
     await api.request("DELETE", f"{ns}?confirm={name}")
-    again = (await api.request("PUT", ns, {"kind": "open"})).body["cursor"]
-    assert int(again.partition(":")[2]) > int(before.partition(":")[2])
+    repeated = (await api.request("PUT", ns, {"kind": "open"})).body["cursor"]
+    assert int(repeated.partition(":")[2]) > int(before.partition(":")[2])
 
 
 async def test_invalid_name_is_rejected(api: ApiClient):

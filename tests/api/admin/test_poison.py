@@ -55,11 +55,11 @@ class Fleet:
 async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiClient):
     ns = await api.namespace("fixed", 12, lease_ttl_s=30, initial_hold_s=0.1)
     fleet = Fleet(api, ns, "7")
-    living = asyncio.ensure_future(fleet.keep_heartbeating())
+    heartbeat_task = asyncio.ensure_future(fleet.keep_heartbeating())
     try:
 
         async def parked() -> Any:
-            assert not living.done(), living.exception()
+            assert not heartbeat_task.done(), heartbeat_task.exception()
             shard = (await api.get(f"{ns}/shards/7")).body
             return shard if shard["state"] == "parked" else None
 
@@ -90,7 +90,7 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiC
         await until(is_owned)
         assert fleet.crashes == crashes
     finally:
-        living.cancel()
+        heartbeat_task.cancel()
 
 
 async def test_the_poison_threshold_is_configurable_and_null_disables_parking(api: ApiClient):

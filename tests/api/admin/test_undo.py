@@ -53,8 +53,8 @@ async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
     (cordoned,) = await actions(api, ns)
     path, key = f"{ns}/events/{cordoned['id']}/undo", {"Idempotency-Key": f"undo {ns}"}
     first = await api.post(path, **key)
-    again = await api.post(path, **key)
-    assert (again.status, again.body) == (200, first.body)
+    repeated = await api.post(path, **key)
+    assert (repeated.status, repeated.body) == (200, first.body)
     another = await api.post(path)
     assert (another.status, another.reason) == (409, "conflict")
     assert "came after it" in another.body["detail"]
@@ -86,8 +86,8 @@ async def test_events_filter_by_host_and_time(api: ApiClient):
     assert len(await actions(api, ns, f"&since={early}&until={late}")) == 2
     assert await actions(api, ns, f"&since={late}") == []
     assert await actions(api, ns, f"&until={early}") == []
-    for wrong in ("since=03:10", "since=2026-13-01T00:00Z", "until=2026-11-30T03:10:00"):
-        assert (await api.get(f"{ns}/events?{wrong}")).reason == "invalid"
+    for invalid in ("since=03:10", "since=2026-13-01T00:00Z", "until=2026-11-30T03:10:00"):
+        assert (await api.get(f"{ns}/events?{invalid}")).reason == "invalid"
 
 
 async def owner_at(api: ApiClient, ns: str, at: str) -> dict[str, Any]:
@@ -123,8 +123,8 @@ async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
     unknown = await owner_at(api, ns, "2020-01-01T00:00:00Z")
     assert (unknown["known"], unknown["executor"], unknown["known_from"]) == (False, None, created)
     assert unknown["told"] == f"the owner before {created} is unknown"
-    for wrong in ("2999-01-01T00:00:00Z", "2026-11-30T00:00:00", "yesterday"):
-        assert (await api.get(f"{ns}/shards/a?at={wrong}")).reason == "invalid"
+    for invalid in ("2999-01-01T00:00:00Z", "2026-11-30T00:00:00", "yesterday"):
+        assert (await api.get(f"{ns}/shards/a?at={invalid}")).reason == "invalid"
 
 
 async def test_actions_expire_with_an_event(api: ApiClient):

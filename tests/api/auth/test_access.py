@@ -128,11 +128,11 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     node: Node, keys: Keys, client: Client
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
-    wrong = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
+    invalid_token = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
     for route in routes_deletes_last():
         access._failures = FailureCounter()
         for namespace in ("mine", "absent"):
-            for token in (None, wrong):
+            for token in (None, invalid_token):
                 status, body = await client.request(route.method, path_of(route, namespace), token)
                 if is_open(route):
                     assert status not in {401, 403}, route.path

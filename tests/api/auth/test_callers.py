@@ -63,14 +63,14 @@ async def test_action_is_logged_with_actor_and_outcome(
     caplog.set_level(logging.INFO, "coordinator.api")
     async with secured_nodes(keys) as (_, (api,)):
         await send_action(api, keys.bearer("boss"))
-        gone = f"{NS}?confirm=jobs&dry_run=true"
-        await api.request("DELETE", gone, headers=keys.bearer("boss"))
+        delete_path = f"{NS}?confirm=jobs&dry_run=true"
+        await api.request("DELETE", delete_path, headers=keys.bearer("boss"))
         await send_action(api, keys.bearer("boss"), f"{NS}/shards/none/drain")
         await send_action(api, keys.bearer("eye"))
     lines = [line.getMessage() for line in caplog.records if line.getMessage()[:6] == "order "]
     assert lines == [
         f"order by=boss method=POST path={NS}/balance/pause came_to=done",
-        f"order by=boss method=DELETE path={gone} came_to=done",
+        f"order by=boss method=DELETE path={delete_path} came_to=done",
         f"order by=boss method=POST path={NS}/shards/none/drain came_to=shard_not_found",
     ]
 
@@ -118,20 +118,20 @@ async def test_token_revoked_during_a_long_poll_gets_no_data(keys: Keys):
         keys.revoke("eye")
         await until(lambda: "eye" not in node.app[APP_CONTEXT].access.tokens.labels)
         assert (await send_action(api, keys.bearer("boss"))).status == 200
-        withdrawn, known = await asyncio.gather(*polls)
-        assert (withdrawn.status, known.status) == (401, 200)
+        withdrawn, valid_response = await asyncio.gather(*polls)
+        assert (withdrawn.status, valid_response.status) == (401, 200)
 
 
 async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.INFO)
     async with secured_nodes(keys) as ((node,), (api,)):
-        for spoil in (
+        for corrupt in (
             lambda: keys.path.write_text("[tokens"),
             lambda: keys.path.chmod(0o644),
             keys.path.unlink,
         ):
             caplog.clear()
-            spoil()
+            corrupt()
             node.reload()
             await until(lambda: "tokens_kept" in caplog.text)
             assert (await send_action(api, keys.bearer("boss"))).status == 200
@@ -163,8 +163,8 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
 ):
     async with secured_nodes(keys) as ((node,), (api,)):
         caplog.clear()
-        wrong = {"Authorization": "Bearer shc_wrong"}
-        responses = [await send_action(api, wrong) for _ in range(FAILURES_MAX + 5)]
+        invalid_token = {"Authorization": "Bearer shc_wrong"}
+        responses = [await send_action(api, invalid_token) for _ in range(FAILURES_MAX + 5)]
         assert [response.status for response in responses] == [401] * FAILURES_MAX + [429] * 5
         assert int(responses[-1].headers["Retry-After"]) > 1
         assert not {"X-Cluster-Id", "X-Leader"} & set(responses[-1].headers)
@@ -249,8 +249,8 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
         lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **theirs)
         assert lying.reason == "forbidden", "the heartbeat claims host h1"
         assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
-        taking = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
-        assert (await api.post(f"{path}/heartbeat", taking, **theirs)).reason == "forbidden"
+        steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
+        assert (await api.post(f"{path}/heartbeat", steal, **theirs)).reason == "forbidden"
         for method, rest, body in (
             ("GET", "/assignments?incarnation=i1", None),
             ("POST", "/acks", {"incarnation": "i1"}),
@@ -263,8 +263,8 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
             assert {response.reason for response in responses} == {"forbidden"}
             assert responses[0].body["detail"] == responses[1].body["detail"]
             assert (await api.request(method, path + rest, body, headers=ours)).status < 300
-        again = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
-        assert again.status == 204, "saying so twice is saying it once"
+        repeated = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
+        assert repeated.status == 204, "saying so twice is saying it once"
 
 
 async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Keys):
@@ -285,8 +285,8 @@ async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Key
         left = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
         assert left.status == 204
         assert "e1" in node.store.state.namespaces["jobs"].reservations
-        taking = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
-        assert (await api.post(f"{path}/heartbeat", taking, **theirs)).reason == "forbidden"
-        back = HEARTBEAT | {"incarnation": "i3"}
-        assert (await api.post(f"{path}/heartbeat", back, **ours)).status == 200
+        steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
+        assert (await api.post(f"{path}/heartbeat", steal, **theirs)).reason == "forbidden"
+        rejoin = HEARTBEAT | {"incarnation": "i3"}
+        assert (await api.post(f"{path}/heartbeat", rejoin, **ours)).status == 200
         assert list(node.store.state.namespaces["jobs"].owned("e1")) == ["a"]

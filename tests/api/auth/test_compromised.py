@@ -46,17 +46,19 @@ class CompromisedCluster:
     keys: Keys
     sequence: int = 1
 
-    async def request(self, who: str, method: str, path: str, body: Any = None) -> ApiResponse:
-        return await self.api.request(method, path, body, headers=self.keys.bearer(who))
+    async def request(self, label: str, method: str, path: str, body: Any = None) -> ApiResponse:
+        return await self.api.request(method, path, body, headers=self.keys.bearer(label))
 
-    async def heartbeat(self, who: str, executor: str = "", **fields: Any) -> ApiResponse:
+    async def heartbeat(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
         self.sequence += 1
-        body = {"incarnation": f"{who}-1", "sequence": self.sequence, "host": who, **fields}
-        return await self.request(who, "POST", f"{NS}/executors/{executor or who}/heartbeat", body)
+        body = {"incarnation": f"{label}-1", "sequence": self.sequence, "host": label, **fields}
+        return await self.request(
+            label, "POST", f"{NS}/executors/{executor or label}/heartbeat", body
+        )
 
-    async def ack(self, who: str, executor: str = "", **fields: Any) -> ApiResponse:
-        body = {"incarnation": f"{who}-1", **fields}
-        return await self.request(who, "POST", f"{NS}/executors/{executor or who}/acks", body)
+    async def ack(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
+        body = {"incarnation": f"{label}-1", **fields}
+        return await self.request(label, "POST", f"{NS}/executors/{executor or label}/acks", body)
 
     def owners(self) -> dict[str, tuple[str | None, int]]:
         shards = self.node.store.state.namespaces["mine"].shards
@@ -98,14 +100,14 @@ def path_of(route: Route, namespace: str) -> str:
 
 
 async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster):
-    good = {"heartbeat", "assignments", "acks"}
+    allowed = {"heartbeat", "assignments", "acks"}
     for route in ROUTES:
         if "namespace" not in route.variables:
             continue
         other = await cluster.request("bad", route.method, path_of(route, "other"))
         absent = await cluster.request("bad", route.method, path_of(route, "absent"))
         assert other.status == absent.status == 403, route.path
-        if route.method == "GET" and route.path.rpartition("/")[2] not in good:
+        if route.method == "GET" and route.path.rpartition("/")[2] not in allowed:
             assert (await cluster.request("bad", "GET", path_of(route, "mine"))).status == 403
     response = await cluster.request(
         "bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1"
@@ -131,8 +133,8 @@ async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
         assert (await cluster.heartbeat("bad", name, joining=True)).reason == "forbidden"
         path = f"{NS}/executors/{name}?incarnation=good-1"
         assert (await cluster.request("bad", "DELETE", path)).reason == "forbidden"
-    again = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
-    assert (await cluster.heartbeat("bad", **again)).status == 200
+    repeated = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
+    assert (await cluster.heartbeat("bad", **repeated)).status == 200
     assert {key: cluster.owners()[key] for key in theirs} == {key: before[key] for key in theirs}
 
 
@@ -185,12 +187,12 @@ async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
     # The history of closed incarnations is bounded.
     for number in range(3, 40):
-        lived = {
+        incarnations = {
             "incarnation": f"bad-{number}",
             "joining": True,
             "predecessor_dead": f"bad-{number - 1}",
         }
-        await cluster.heartbeat("bad", **lived)
+        await cluster.heartbeat("bad", **incarnations)
     assert len(cluster.node.store.state.namespaces["mine"].closed) <= CLOSED_MAX
     assert len(cluster.node.store.state.namespaces["mine"].executors) == 2
 

@@ -24,7 +24,7 @@ from coordinator.runtime.clock import SystemClock
 from tests.api.nodes import DOCUMENT
 
 NODE = Settings()
-VIEWED = next(route for route in ROUTES if route.path == "/v1/namespaces")
+VIEWER_ROUTE = next(route for route in ROUTES if route.path == "/v1/namespaces")
 
 
 def test_every_permission_is_granted_and_anonymous_has_only_open_routes():
@@ -95,7 +95,7 @@ def test_only_a_valid_authorization_header_is_accepted(text: str):
         request = make_mocked_request("GET", "/v1/namespaces", headers={"Authorization": header})
         if header.strip() != f"Bearer {token}":
             with pytest.raises(ApiError) as raised:
-                access.authorize(request, {}, VIEWED)
+                access.authorize(request, {}, VIEWER_ROUTE)
             assert raised.value.reason in {"unauthenticated", "rate_limited"}
     known = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
-    assert access.authorize(known, {}, VIEWED).label == "a"
+    assert access.authorize(known, {}, VIEWER_ROUTE).label == "a"

@@ -129,10 +129,10 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
         context = ssl.create_default_context(cafile=folder / "ca.pem")
         with (
             socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
-            context.wrap_socket(plain, server_hostname="localhost") as shaken,
+            context.wrap_socket(plain, server_hostname="localhost") as tls_socket,
         ):
-            assert shaken.version() == "TLSv1.3"
-            return str((shaken.getpeercert() or {})["serialNumber"])
+            assert tls_socket.version() == "TLSv1.3"
+            return str((tls_socket.getpeercert() or {})["serialNumber"])
 
     run(life())
 
@@ -143,9 +143,9 @@ def test_slow_handshake_is_aborted(folder: Path):
     async def life() -> None:
         async with running(*tls_nodes(folder, extra="[limits]\nheader_timeout_s = 0.3")) as (node,):
             port = node.settings.api_address[1]
-            for begun in (b"", b"\x16\x03\x01"):
+            for prefix in (b"", b"\x16\x03\x01"):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.write(begun)
+                writer.write(prefix)
                 async with asyncio.timeout(PATIENCE_S):
                     with contextlib.suppress(ConnectionResetError):
                         assert await reader.read() == b""
@@ -159,12 +159,12 @@ def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runne
     Keys(folder)
 
     async def life() -> None:
-        few = "[limits]\nconnections = 8\nconnections_per_address = 8"
-        async with running(*tls_nodes(folder, extra=few)) as (node,):
+        limits = "[limits]\nconnections = 8\nconnections_per_address = 8"
+        async with running(*tls_nodes(folder, extra=limits)) as (node,):
             port = node.settings.api_address[1]
-            dawdlers = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
-            for dawdler in dawdlers[::2]:
-                dawdler.sendall(b"\x16\x03\x01")
+            slow_clients = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
+            for slow_client in slow_clients[::2]:
+                slow_client.sendall(b"\x16\x03\x01")
             await until(lambda: node._listener.count > 0)
             honest = "127.0.0.2"  # the first address is at its limit
             reader, writer = await asyncio.open_connection(
@@ -178,8 +178,8 @@ def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runne
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             assert node._listener.count <= 8
             writer.close()
-            for dawdler in dawdlers:
-                dawdler.close()
+            for slow_client in slow_clients:
+                slow_client.close()
             await until(lambda: node._listener.count == 0)
 
     run(life())
@@ -242,10 +242,12 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
     keys = Keys(folder)
     keys.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
 
-    async def status(url: str, certificate: str, of: Path, method: str = "GET") -> int:
+    async def status(url: str, certificate: str, ca_folder: Path, method: str = "GET") -> int:
         context = ssl.create_default_context(cafile=folder / "ca.pem")
         if certificate:
-            context.load_cert_chain(of / f"{certificate}.pem", of / f"{certificate}.key")
+            context.load_cert_chain(
+                ca_folder / f"{certificate}.pem", ca_folder / f"{certificate}.key"
+            )
         async with (
             aiohttp.ClientSession() as session,
             session.request(method, url, ssl=context) as response,
@@ -339,7 +341,7 @@ def test_expired_certificate_is_reported(folder: Path):
 
 
 @pytest.mark.parametrize(
-    ("spoil", "expected"),
+    ("corrupt", "expected"),
     [
         (lambda folder: (folder / "localhost.key").chmod(0o640), "mode 0640"),
         (lambda folder: (folder / "localhost.pem").write_text(""), "localhost.pem with"),
@@ -348,10 +350,10 @@ def test_expired_certificate_is_reported(folder: Path):
     ],
 )
 async def test_errors_name_the_invalid_file(
-    folder: Path, spoil: Callable[[Path], object], expected: str
+    folder: Path, corrupt: Callable[[Path], object], expected: str
 ):
     Keys(folder)
-    spoil(folder)
+    corrupt(folder)
     with pytest.raises(StartError, match=expected):
         Node(*tls_nodes(folder))
 

@@ -43,15 +43,15 @@ def test_token_is_found_by_its_hash():
     first, second = generate_token(), generate_token()
     limit = ', namespaces = ["n*"]'
     store = parse_tokens(f'[tokens]\n"a" = {line(first)}\n"b" = {line(second, limit)}')
-    known = store.find_token(first, NOW_MS)
-    assert known is not None
-    assert (known.caller.label, known.caller.role) == ("a", Role.EXECUTOR)
+    caller = store.find_token(first, NOW_MS)
+    assert caller is not None
+    assert (caller.caller.label, caller.caller.role) == ("a", Role.EXECUTOR)
     other = store.find_token(second, NOW_MS)
     assert other is not None
     assert other.caller.namespaces.admits("n-1")
     assert not other.caller.namespaces.admits("m")
-    for wrong in (first[:-1], first + "x", "", hash_token(first).hex(), f"{PREFIX}{'a' * 43}"):
-        assert store.find_token(wrong, NOW_MS) is None
+    for invalid in (first[:-1], first + "x", "", hash_token(first).hex(), f"{PREFIX}{'a' * 43}"):
+        assert store.find_token(invalid, NOW_MS) is None
 
 
 def test_tokens_are_long_random_and_found_by_scanners():
@@ -75,9 +75,9 @@ def test_certificate_must_match_exactly_one_entry():
     store = parse_tokens(
         '[certificates]\n"Router.example" = { role = "router" }\n"b.example" = { role = "viewer" }'
     )
-    known = store.find_certificate(frozenset({"router.example", "else.example"}), NOW_MS)
-    assert known is not None
-    assert (known.caller.label, known.caller.role) == ("Router.example", Role.ROUTER)
+    caller = store.find_certificate(frozenset({"router.example", "else.example"}), NOW_MS)
+    assert caller is not None
+    assert (caller.caller.label, caller.caller.role) == ("Router.example", Role.ROUTER)
     assert store.find_certificate(frozenset({"router.example", "b.example"}), NOW_MS) is None
     assert store.find_certificate(frozenset({"c.example"}), NOW_MS) is None
     assert store.find_certificate(frozenset(), NOW_MS) is None
@@ -169,8 +169,8 @@ FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=7), st.text(max_size=8))
 def test_arbitrary_text_parses_or_raises_token_file_error(fields: dict[str, str], label: str):
-    good = {"role": '"executor"', "sha256": f'"{SHA}"'} if len(fields) % 2 else {}
-    inline = ", ".join(f"{key} = {value}" for key, value in (good | fields).items())
+    valid = {"role": '"executor"', "sha256": f'"{SHA}"'} if len(fields) % 2 else {}
+    inline = ", ".join(f"{key} = {value}" for key, value in (valid | fields).items())
     for text in (
         f"[tokens]\n{json.dumps(label)} = {{ {inline} }}",
         inline,

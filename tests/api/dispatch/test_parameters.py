@@ -27,15 +27,17 @@ def path_of(route: Route) -> str:
     return path
 
 
-ASKED = [(route, parameter) for route in ROUTES for parameter in route.parameters]
-FREE = {"confirm"}
+PARAMETERS = [(route, parameter) for route in ROUTES for parameter in route.parameters]
+CHECKED_BY_HANDLER = {"confirm"}
 """Parameters that are validated by their handlers."""
 
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient):
-    for route, parameter in ASKED:
-        if parameter.name in FREE or parameter is KEY_IN_QUERY:  # checked like a key in the path
+    for route, parameter in PARAMETERS:
+        if (
+            parameter.name in CHECKED_BY_HANDLER or parameter is KEY_IN_QUERY
+        ):  # checked like a key in the path
             continue
         response = await api.request(
             route.method,
@@ -55,7 +57,7 @@ async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
             assert response.body["errors"][0]["path"] == "Idempotency-Key", route.path
 
 
-@pytest.mark.parametrize(("route", "parameter"), ASKED)
+@pytest.mark.parametrize(("route", "parameter"), PARAMETERS)
 def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parameter: Parameter):
     operation = DOCUMENT["paths"][route.path][route.method.lower()]
     (schema,) = (
@@ -71,8 +73,8 @@ def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parame
         assert parameter.error_for(str(schema["maximum"])) == ""
         assert parameter.error_for(str(schema["maximum"] + 1)) != ""
         assert parameter.error_for(str(schema["minimum"] - 1)) != ""
-        for odd in ("", "-1", "1.0", "1e3", "\u0661", "0" * 10, " 1"):
-            assert parameter.error_for(odd) != ""
+        for invalid in ("", "-1", "1.0", "1e3", "\u0661", "0" * 10, " 1"):
+            assert parameter.error_for(invalid) != ""
 
 
 @pytest.mark.parametrize("text", ["", "c:1", "a cluster:9007199254740991", "\u00e4:0"])

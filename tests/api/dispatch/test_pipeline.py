@@ -33,7 +33,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-BEAT = b'{"incarnation":"a","sequence":1,"joining":true'
+HEARTBEAT_PREFIX = b'{"incarnation":"a","sequence":1,"joining":true'
 
 
 async def test_responses_have_request_id_and_cluster_headers(api: ApiClient):
@@ -48,9 +48,9 @@ async def test_responses_have_request_id_and_cluster_headers(api: ApiClient):
 async def test_valid_client_request_id_is_kept(api: ApiClient):
     response = await api.get("/livez", **{"X-Request-Id": "abc-1._Z"})
     assert response.headers["X-Request-Id"] == "abc-1._Z"
-    for odd in ("a b", "x" * 65, "", "a\u00e4"):
-        reply = await api.get("/livez", **{"X-Request-Id": odd})
-        assert reply.headers["X-Request-Id"] != odd
+    for invalid in ("a b", "x" * 65, "", "a\u00e4"):
+        reply = await api.get("/livez", **{"X-Request-Id": invalid})
+        assert reply.headers["X-Request-Id"] != invalid
 
 
 async def test_an_unknown_path_returns_a_problem_document(api: ApiClient):
@@ -136,7 +136,7 @@ def padded(data: bytes, size: int) -> bytes:
         ("/executors/e1/cordon", b"{}", 64 << 10),
         ("/shards", b'{"keys":["a"]}', 1 << 20),
         ("/executors/e1/acks", b'{"incarnation":"e1-a"}', 1 << 20),
-        ("/executors/e2/heartbeat", BEAT + b"}", 16 << 20),
+        ("/executors/e2/heartbeat", HEARTBEAT_PREFIX + b"}", 16 << 20),
     ],
 )
 @pytest.mark.parametrize("framing", ["length", "chunked"])
@@ -155,8 +155,8 @@ async def test_body_size_limit_is_exact(
             return ApiResponse(response.status, response.headers, await response.read())
 
     assert (await send(limit)).status in {200, 201}
-    over = await send(limit + 1)
-    assert (over.status, over.reason) == (413, "too_large")
+    reply = await send(limit + 1)
+    assert (reply.status, reply.reason) == (413, "too_large")
 
 
 async def chunks(body: bytes) -> AsyncIterator[bytes]:
@@ -315,14 +315,14 @@ async def test_total_size_of_incoming_bodies_is_limited():
         json_headers = {"Content-Type": "application/json"}
         body = b'{"incarnation":"e1-1","sequence":2}' + b" " * (15 << 20)
 
-        async def is_heard() -> bool:
+        async def is_accepted() -> bool:
             path = f"{caller.base}{ns}/executors/e1/heartbeat"
             async with caller.session.post(
                 path, data=io.BytesIO(body), headers=json_headers
             ) as response:
                 return response.status != 429
 
-        await until(is_heard)
+        await until(is_accepted)
 
 
 @pytest.mark.parametrize(

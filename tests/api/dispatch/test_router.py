@@ -8,13 +8,13 @@ from coordinator.api.app import NAMESPACES
 from coordinator.api.dispatch.router import RouteIndex
 from coordinator.api.routes import ROUTES
 
-BELOW = [route for route in ROUTES if route.path.startswith(f"{NAMESPACES}/")]
+NAMESPACE_ROUTES = [route for route in ROUTES if route.path.startswith(f"{NAMESPACES}/")]
 
 
 @pytest.fixture
 def index():
     route_index = RouteIndex(NAMESPACES)
-    for route in BELOW:
+    for route in NAMESPACE_ROUTES:
         route_index.register(route.method, route.pattern, handler_of(route))
     return route_index
 
@@ -36,7 +36,9 @@ async def dispatch(index, request):
     return (await index.bypass_router(fallback)(request)).text
 
 
-@pytest.mark.parametrize("route", BELOW, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.parametrize(
+    "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
+)
 async def test_every_path_resolves_to_its_route_and_variables(index, route):
     path = route.path.replace("{", "an-").replace("}", "%2F-%C3%A9")
     match_info, _ = await index.resolve(make_mocked_request(route.method, path))
@@ -46,7 +48,9 @@ async def test_every_path_resolves_to_its_route_and_variables(index, route):
     assert await dispatch(index, make_mocked_request(route.method, path)) == "not at once"
 
 
-@pytest.mark.parametrize("route", BELOW, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.parametrize(
+    "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
+)
 async def test_direct_dispatch_agrees_with_the_router(index, route):
     path = route.path.format(**{name: f"an-{name}.1:@" for name in route.variables})
     request = make_mocked_request(route.method, path)
@@ -99,15 +103,15 @@ async def test_allowed_methods_are_returned_only_for_known_paths(index):
 
 async def test_few_resources_are_tried_for_any_path(index, monkeypatch):
     tries = 0
-    tried = web.DynamicResource._match
+    original_match = web.DynamicResource._match
 
     def counted(self, path):
         nonlocal tries
         tries += 1
-        return tried(self, path)
+        return original_match(self, path)
 
     monkeypatch.setattr(web.DynamicResource, "_match", counted)
-    for route in BELOW:
+    for route in NAMESPACE_ROUTES:
         tries = 0
         await index.resolve(
             make_mocked_request(route.method, route.path.replace("{", "").replace("}", ""))

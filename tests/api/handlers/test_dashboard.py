@@ -56,9 +56,9 @@ async def test_page_has_security_headers(api: ApiClient):
 async def test_files_are_revalidated_by_etag(api: ApiClient):
     first = await api.get("/")
     assert first.headers["Cache-Control"] == "no-cache"
-    again = await api.get("/", **{"If-None-Match": first.headers["ETag"]})
-    assert (again.status, again.raw) == (304, b"")
-    assert again.headers["Content-Security-Policy"] == first.headers["Content-Security-Policy"]
+    repeated = await api.get("/", **{"If-None-Match": first.headers["ETag"]})
+    assert (repeated.status, repeated.raw) == (304, b"")
+    assert repeated.headers["Content-Security-Policy"] == first.headers["Content-Security-Policy"]
     other = await api.get("/", **{"If-None-Match": '"other"'})
     assert other.status == 200
 
@@ -141,9 +141,9 @@ async def preflight(api: ApiClient, path: str, origin: str, method: str = "GET")
 async def test_only_cluster_origins_may_read(api: ApiClient):
     ns = await api.namespace()
     for path in (ns, "/v1/namespaces/absent", "/nowhere"):
-        kin = await api.get(path, Origin=api.base)
-        assert kin.headers["Access-Control-Allow-Origin"] == api.base
-        assert "X-Leader-Contact-Seconds" in kin.headers["Access-Control-Expose-Headers"]
+        reply = await api.get(path, Origin=api.base)
+        assert reply.headers["Access-Control-Allow-Origin"] == api.base
+        assert "X-Leader-Contact-Seconds" in reply.headers["Access-Control-Expose-Headers"]
         for origin in ("http://evil.example", "null", api.base + "0", f"{api.base}/"):
             response = await api.get(path, Origin=origin)
             assert "Access-Control-Allow-Origin" not in response.headers

@@ -350,10 +350,10 @@ async def leave_for_restart(api: ApiClient, ns: str, back_within_s: float = 20) 
 async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
     ns = await api.namespace()
     await leave_for_restart(api, ns)
-    asked_at = time.monotonic()
+    sent_at = time.monotonic()
     response = await api.get(f"{ns}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
-    assert time.monotonic() - asked_at < 1  # no caller waits for a restart
+    assert time.monotonic() - sent_at < 1  # no caller waits for a restart
     assert "e1" in response.body["detail"]
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["reserved"], shard["executor"]) == ("vacant", "e1", None)
@@ -363,8 +363,8 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
     ]
     assert returning[0]["version"] == "v1"
     epoch = shard["epoch"]
-    back = await api.heartbeat(ns, "e1", incarnation="e1-b")
-    assert back.status == 200
+    rejoined = await api.heartbeat(ns, "e1", incarnation="e1-b")
+    assert rejoined.status == 200
     owner = await api.owner(ns, "a")
     assert owner["executor"] == "e1"
     assert owner["epoch"] > epoch

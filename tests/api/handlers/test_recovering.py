@@ -121,8 +121,8 @@ async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     first = await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
     assert first.body["not_renewed"] == []
     assert (await report_held(api, ns, "e2", shards={"a": {"epoch": 8}})).body["not_renewed"] == []
-    again = await report_held(api, ns, "e1", 2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
-    assert again.body["not_renewed"] == ["a"]
+    repeated = await report_held(api, ns, "e1", 2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    assert repeated.body["not_renewed"] == ["a"]
     conflicts = (await api.get(f"{ns}/events?kind=claim_conflict")).body["events"]
     pairs = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
     assert pairs == {("e1", "e2", "a")}

@@ -94,10 +94,10 @@ async def test_without_an_executor_a_shard_is_unassigned(api: ApiClient):
 
 async def test_a_lookup_waits_for_the_first_executor(api: ApiClient):
     ns = await api.namespace()
-    looking = asyncio.ensure_future(api.get(f"{ns}/shards/a/owner"))
+    lookup = asyncio.ensure_future(api.get(f"{ns}/shards/a/owner"))
     await asyncio.sleep(0.1)
     await api.join(ns, "e1")
-    assert (await looking).body["executor"] == "e1"
+    assert (await lookup).body["executor"] == "e1"
 
 
 async def test_lookup_reports_a_parked_shard(api: ApiClient):
@@ -128,8 +128,8 @@ async def test_a_linearizable_lookup_is_confirmed_by_a_quorum(api: ApiClient):
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/shards/a/owner?consistency=linearizable")
     assert response.body["executor"] == "e1"
-    bad = await api.get(f"{ns}/shards/a/owner?consistency=eventual")
-    assert bad.body["errors"][0]["path"] == "consistency"
+    reply = await api.get(f"{ns}/shards/a/owner?consistency=eventual")
+    assert reply.body["errors"][0]["path"] == "consistency"
 
 
 async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):

@@ -150,8 +150,8 @@ async def test_members_do_not_change_without_a_journal(api: ApiClient):
     unknown = await api.post("/v1/cluster/members", member)
     assert (unknown.status, unknown.reason) == (409, "conflict")
     assert "set storage.dir on every node" in unknown.body["detail"].lower()
-    gone = await api.request("DELETE", "/v1/cluster/members/n1")
-    assert (gone.status, gone.reason) == (409, "conflict")
+    response = await api.request("DELETE", "/v1/cluster/members/n1")
+    assert (response.status, response.reason) == (409, "conflict")
 
 
 @pytest.mark.parametrize(
@@ -183,8 +183,8 @@ async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: Ap
 
 
 async def test_single_node_cannot_transfer_leadership(api: ApiClient):
-    alone = await api.post("/v1/cluster/transfer-leadership")
-    assert (alone.status, alone.reason) == (409, "conflict")
+    response = await api.post("/v1/cluster/transfer-leadership")
+    assert (response.status, response.reason) == (409, "conflict")
     same = await api.post("/v1/cluster/transfer-leadership", {"to": "n1"})
     assert (same.status, same.body["leader"]) == (200, "n1")
     unknown = await api.post("/v1/cluster/transfer-leadership", {"to": "n2"})

@@ -83,8 +83,8 @@ async def test_a_forwarded_request_keeps_its_id_key_and_precondition(cluster: Cl
     assert response.headers["X-Request-Id"] == "kept-1"
     key = {"Idempotency-Key": f"forwarded {ns}"}
     first = await follower.post(f"{ns}/hosts/h2/drain", **key)
-    again = await cluster.leader.post(f"{ns}/hosts/h2/drain", **key)
-    assert first.body["id"] == again.body["id"]
+    repeated = await cluster.leader.post(f"{ns}/hosts/h2/drain", **key)
+    assert first.body["id"] == repeated.body["id"]
     late = await follower.request(
         "PATCH", ns, {"policy": {"drain_in_flight": 9}}, headers={"If-Match": '"7"'}
     )
@@ -97,8 +97,8 @@ async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
     follower = cluster.followers[0]
     ns = await follower.namespace()
     await follower.join(ns, "e1")
-    born = await follower.owner(ns, "a%2Fb")
-    assert (born["key"], born["executor"]) == ("a/b", "e1")
+    created = await follower.owner(ns, "a%2Fb")
+    assert (created["key"], created["executor"]) == ("a/b", "e1")
 
     async def is_copied() -> bool:
         response = await follower.get(f"{ns}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
@@ -244,9 +244,9 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
 
 async def test_a_move_to_another_members_address_is_refused_and_a_new_api_is_remembered():
     settings = settings_of(3)
-    async with running(*settings) as (node, _, gone), api_client(node) as caller:
+    async with running(*settings) as (node, _, stopped), api_client(node) as caller:
         await ready(caller)
-        await gone.stop()
+        await stopped.stop()
         await asyncio.sleep(0.1)
         await ready(caller)
         duplicate = {

@@ -32,9 +32,11 @@ def build_state(*names: str, shards: int = 0) -> ClusterState:
 
 
 async def table(
-    cache: RoutingCache, namespace: NamespaceState, after: int | None = None, **how: bool
+    cache: RoutingCache, namespace: NamespaceState, after: int | None = None, **options: bool
 ) -> EncodedTable:
-    variant = RoutingCacheKey(after, how.get("as_msgpack", False), how.get("as_gzip", False))
+    variant = RoutingCacheKey(
+        after, options.get("as_msgpack", False), options.get("as_gzip", False)
+    )
     return await cache.get(namespace, "c", variant)
 
 
@@ -137,8 +139,8 @@ def park(state: ClusterState, key: str) -> None:
 
 
 def read(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
-    plain = gzip.decompress(encoded.body) if encoded.is_gzip else encoded.body
-    return msgspec.msgpack.decode(plain) if as_msgpack else json.loads(plain)
+    uncompressed = gzip.decompress(encoded.body) if encoded.is_gzip else encoded.body
+    return msgspec.msgpack.decode(uncompressed) if as_msgpack else json.loads(uncompressed)
 
 
 @pytest.mark.parametrize("size", [1, 7, 40])
@@ -158,15 +160,15 @@ async def test_sliced_table_ignores_concurrent_changes(
     )
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", size)
-    making = RoutingCache().get_nowait(
+    building = RoutingCache().get_nowait(
         namespace_of(state), "c", RoutingCacheKey(None, as_msgpack, as_gzip)
     )
-    assert isinstance(making, asyncio.Task)
+    assert isinstance(building, asyncio.Task)
     for turn in range(200 // size - 2):
         await asyncio.sleep(0)
-        assert not making.done()
+        assert not building.done()
         park(state, str(199 - turn))
-    encoded = await making
+    encoded = await building
     assert encoded.is_gzip is as_gzip
     assert read(encoded, as_msgpack=as_msgpack) == at_once
 

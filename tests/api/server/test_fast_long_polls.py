@@ -204,8 +204,8 @@ def host_of(node: Node) -> bytes:
 
 
 async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
-    few = "[limits]\nwatch_waiters = 1"
-    async with running(*settings_of(extra=few)) as (node,), api_client(node) as api:
+    limits = "[limits]\nwatch_waiters = 1"
+    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as api:
         await ready(api)
         _, assigned, table = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
@@ -227,14 +227,16 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
         ns, _, table = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         until_over = asyncio.ensure_future(api.get(f"{table}&wait=2s", **keys.bearer("router")))
-        until_news = asyncio.ensure_future(api.get(f"{table}&wait=60s", **keys.bearer("router")))
+        poll_for_change = asyncio.ensure_future(
+            api.get(f"{table}&wait=60s", **keys.bearer("router"))
+        )
         await wait_for_polls(api, 2)
         assert fast_path_counts == {True: 2}
         keys.revoke("router")
         node.reload()
         assert (await until_over).status == 401
         await api.post(f"{ns}/shards", {"keys": ["a"]})
-        assert (await until_news).status == 401
+        assert (await poll_for_change).status == 401
 
 
 async def test_shutdown_ends_polls_with_503():

@@ -152,9 +152,9 @@ class DelayedConfirmations:
         self.forgotten = 0
         when_confirmed = node.consensus.when_confirmed
 
-        def held(callback: Any, **named: float) -> Confirmation:
-            if "timeout_s" in named:  # the ordinary path
-                return when_confirmed(callback, **named)
+        def held(callback: Any, **options: float) -> Confirmation:
+            if "timeout_s" in options:  # the ordinary path
+                return when_confirmed(callback, **options)
             confirmation = when_confirmed(
                 lambda result: self.pending.append(lambda: callback(result))
             )

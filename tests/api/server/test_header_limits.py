@@ -25,11 +25,11 @@ async def connected(header_timeout_s: float):
             yield ns, reader, writer
 
 
-@pytest.mark.parametrize("spell", [str, escaped], ids=["fast", "ordinary"])
+@pytest.mark.parametrize("spelling", [str, escaped], ids=["fast", "ordinary"])
 @pytest.mark.parametrize(("timeout_s", "fields"), [(0.5, 0), (30.0, 9)], ids=["slow", "large"])
-async def test_an_unfinished_second_header_closes_the_connection(spell, timeout_s, fields):
+async def test_an_unfinished_second_header_closes_the_connection(spelling, timeout_s, fields):
     async with connected(timeout_s) as (ns, reader, writer):
-        writer.write(raw_get(spell(f"{ns}/shards/7/owner"), "first"))
+        writer.write(raw_get(spelling(f"{ns}/shards/7/owner"), "first"))
         assert await read_request_ids(reader, 1) == ["first"]
         writer.write(b"GET / HTTP/1.1\r\n" + b"A: %s\r\n" % (b"a" * 4000) * fields)
         assert await reader.read() == b""

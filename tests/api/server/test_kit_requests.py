@@ -14,8 +14,8 @@ async def test_long_polls(api, node, monkeypatch):
     await api.join(path, "e1")
     name = path.rpartition("/")[2]
     options = {"after": (await api.get(f"{path}/routing")).body["cursor"], "wait_s": 0.05}
-    taken = count_fast_path(node, monkeypatch)
+    fast_path_counts = count_fast_path(node, monkeypatch)
     async with Connection(node.settings.api_url) as kit:
         await kit.once(calls.routing(name, **options), timeout_s=30)
         await kit.once(calls.assignments(name, "e1", "e1-a", **options), timeout_s=30)
-    assert taken == {True: 2}
+    assert fast_path_counts == {True: 2}

@@ -77,9 +77,9 @@ def test_partial_header_does_not_count_as_a_request(run):
                     "one connection was evicted"
                 )
                 for caller in callers:
-                    begun, its_writer = await asyncio.open_connection(sock=caller)
+                    started_reader, its_writer = await asyncio.open_connection(sock=caller)
                     with contextlib.suppress(ConnectionResetError):
-                        assert await begun.read() == b"", "it was cut off"
+                        assert await started_reader.read() == b"", "it was cut off"
                     its_writer.close()
             writer.close()
 

@@ -32,22 +32,22 @@ async def test_undo_of_the_latest_action_requires_confirmation(
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await shardctl("shard", "pin", "a", "--to", "e1", "--reason", "wrong")
-        unasked = await shardctl("undo")
-        assert unasked.status == cli_errors.USAGE
-        assert "shard_pinned of a to e1 (wrong), by 127.0.0.1" in unasked.err
+        unconfirmed = await shardctl("undo")
+        assert unconfirmed.status == cli_errors.USAGE
+        assert "shard_pinned of a to e1 (wrong), by 127.0.0.1" in unconfirmed.err
         monkeypatch.setattr("sys.stdin", Terminal("no\n"))
         assert (await shardctl("undo")).status == cli_errors.USAGE
-        would = await shardctl("undo", "--dry-run")
-        assert (would.status, "would undo event" in would.err) == (0, True)
+        preview = await shardctl("undo", "--dry-run")
+        assert (preview.status, "would undo event" in preview.err) == (0, True)
         assert (await operator.shard(namespace, "a")).pinned == "e1"
         monkeypatch.setattr("sys.stdin", Terminal("undo\n"))
-        done = await shardctl("undo", "--reason", "it was the other one")
-        assert done.status == 0
-        assert re.search(r"undid event \d+; recorded as event \d+: shard_unpinned of a", done.err)
+        result = await shardctl("undo", "--reason", "it was the other one")
+        assert result.status == 0
+        assert re.search(r"undid event \d+; recorded as event \d+: shard_unpinned of a", result.err)
         assert (await operator.shard(namespace, "a")).pinned is None
-        nothing = await shardctl("undo", "--yes")
-        assert nothing.status == cli_errors.NOT_FOUND
-        assert "there is no operator action to undo" in nothing.err
+        outcome = await shardctl("undo", "--yes")
+        assert outcome.status == cli_errors.NOT_FOUND
+        assert "there is no operator action to undo" in outcome.err
 
 
 async def test_undo_in_reverse_order_and_by_id(shardctl):
@@ -56,10 +56,10 @@ async def test_undo_in_reverse_order_and_by_id(shardctl):
     result = await shardctl("events", "list", "--orders", "-o", "jsonl")
     first, second = (json.loads(line)["id"] for line in result.lines)
     for number in (second, first):
-        done = await shardctl("undo", "--yes", "-o", "json")
-        assert done.json["undoes"] == number
-    again = await shardctl("undo", str(first))
-    assert (again.status, "came after it" in again.err) == (cli_errors.CONFLICT, True)
+        outcome = await shardctl("undo", "--yes", "-o", "json")
+        assert outcome.json["undoes"] == number
+    repeated = await shardctl("undo", str(first))
+    assert (repeated.status, "came after it" in repeated.err) == (cli_errors.CONFLICT, True)
     assert (await shardctl("undo", "7")).status == cli_errors.NOT_FOUND
 
 
@@ -88,10 +88,10 @@ async def test_a_dry_run_shows_moved_load_and_remaining_headroom(
         callback_log.executor(cluster.endpoints, namespace, "e2", capacity=1.0) as second,
     ):
         await until(lambda: len(first.running()) + len(second.running()) == 2)
-        would = await shardctl("executor", "drain", "e1", "--reason", "x", "--dry-run")
-        assert (would.status, would.out) == (0, "")
-        assert "would drain executor e1" in would.err
-        assert "remaining executors: 1 (capacity 1); mean utilisation" in would.err
+        preview = await shardctl("executor", "drain", "e1", "--reason", "x", "--dry-run")
+        assert (preview.status, preview.out) == (0, "")
+        assert "would drain executor e1" in preview.err
+        assert "remaining executors: 1 (capacity 1); mean utilisation" in preview.err
         assert await operator.drains(namespace) == []
         moved = await shardctl("shard", "move", "a", "--to", "e2", "--dry-run")
         assert "destination utilisation:" in moved.err
@@ -128,8 +128,8 @@ async def test_actions_accept_an_expiry(shardctl, callback_log, cluster, namespa
             *("-o", "json"),
         )
         assert drain.json["until"]
-        wrong = await shardctl("executor", "cordon", "e1", "--expires-in", "soon")
-        assert (wrong.status, wrong.err.count("\n")) == (cli_errors.USAGE, 1)
+        result = await shardctl("executor", "cordon", "e1", "--expires-in", "soon")
+        assert (result.status, result.err.count("\n")) == (cli_errors.USAGE, 1)
 
 
 async def test_a_move_a_pin_and_an_undrain_are_waited_for(
@@ -139,26 +139,28 @@ async def test_a_move_a_pin_and_an_undrain_are_waited_for(
     first = callback_log.executor(cluster.endpoints, namespace, "e1")
     async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
-        here, there = ("e1", "e2") if first.running() else ("e2", "e1")
-        moved = await shardctl("shard", "move", "a", "--to", there, "--reason", "x", "--wait")
+        owner, target = ("e1", "e2") if first.running() else ("e2", "e1")
+        moved = await shardctl("shard", "move", "a", "--to", target, "--reason", "x", "--wait")
         assert (moved.status, moved.out) == (0, "")
-        assert f"a to {there}: owned on {there}, 1 of 1 moved" in moved.err
-        assert (await operator.shard(namespace, "a")).executor == there
-        pinned = await shardctl("shard", "pin", "a", "--to", here, "--wait")
+        assert f"a to {target}: owned on {target}, 1 of 1 moved" in moved.err
+        assert (await operator.shard(namespace, "a")).executor == target
+        pinned = await shardctl("shard", "pin", "a", "--to", owner, "--wait")
         assert pinned.status == 0
-        assert (await operator.shard(namespace, "a")).executor == here
+        assert (await operator.shard(namespace, "a")).executor == owner
         await shardctl("shard", "unpin", "a")
-        drained = await shardctl("executor", "drain", here, "--reason", "x", "--wait")
+        drained = await shardctl("executor", "drain", owner, "--reason", "x", "--wait")
         assert (drained.status, "drained, 1 of 1 moved" in drained.err) == (0, True)
-        for arguments in ((here,), ("--host", f"host-{here}"), ("--hostname", f"host-{here}")):
+        for arguments in ((owner,), ("--host", f"host-{owner}"), ("--hostname", f"host-{owner}")):
             undrained = await shardctl("executor", "undrain", *arguments, "--wait")
             assert (undrained.status, "active, 0 of 0 moved" in undrained.err) == (0, True)
 
 
 async def test_cancelled_move_is_a_conflict():
-    going = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
+    releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     unmoved = {"key": "a", "state": "owned", "executor": "e1"}
-    async with serving(ok(going), ok(going), problem(503, "no_leader"), ok(unmoved)) as node:
+    async with serving(
+        ok(releasing), ok(releasing), problem(503, "no_leader"), ok(unmoved)
+    ) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         given_up = await asyncio.to_thread(run, *arguments, "--wait")
     assert given_up.status == cli_errors.CONFLICT
@@ -166,9 +168,9 @@ async def test_cancelled_move_is_a_conflict():
 
 
 async def test_wait_succeeds_if_the_shard_moves_again_immediately():
-    going = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
+    releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     gone_on = {"key": "a", "state": "releasing", "executor": "e2", "next": "e3"}
-    async with serving(ok(going), ok(gone_on)) as node:
+    async with serving(ok(releasing), ok(gone_on)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         moved = await asyncio.to_thread(run, *arguments, "--wait")
     assert moved.status == 0
@@ -177,8 +179,8 @@ async def test_wait_succeeds_if_the_shard_moves_again_immediately():
 
 async def test_executors_with_the_same_rejection_share_a_line():
     others = [
-        {"executor": name, "rule": rule, "why": why}
-        for name, rule, why in (
+        {"executor": name, "rule": rule, "why": reason}
+        for name, rule, reason in (
             ("e2", "cooldown", "it rests"),
             ("e3", "banned", "it failed to start on e3 lately"),
             ("e4", "cooldown", "it rests"),
@@ -199,8 +201,8 @@ async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
     monkeypatch.setattr(
         waits, "asyncio", SimpleNamespace(**{**vars(asyncio), "sleep": interrupted})
     )
-    going = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    async with serving(ok(going)) as node:
+    releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
+    async with serving(ok(releasing)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         result = await asyncio.to_thread(run, *arguments, "--wait")
     assert result.status == cli_errors.INTERRUPTED
@@ -208,8 +210,8 @@ async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
 
 
 async def test_a_wait_for_a_move_times_out():
-    going = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    async with serving(*(ok(going) for _ in range(9))) as node:
+    releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
+    async with serving(*(ok(releasing) for _ in range(9))) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         late = await asyncio.to_thread(run, *arguments, "--wait", "--timeout", "100ms")
     assert late.status == cli_errors.WAIT_TIMED_OUT
@@ -266,8 +268,8 @@ async def test_past_owner_and_event_time_filters(
         assert "the owner before" in early.lines[0]
         as_json = await shardctl("shard", "show", "a", "--at", since, "-o", "json")
         assert as_json.json["then"]["executor"] == "e1"
-        wrong = await shardctl("shard", "show", "a", "--at", "25:00")
-        assert (wrong.status, wrong.err.count("\n")) == (cli_errors.USAGE, 1)
+        outcome = await shardctl("shard", "show", "a", "--at", "25:00")
+        assert (outcome.status, outcome.err.count("\n")) == (cli_errors.USAGE, 1)
         await shardctl("executor", "cordon", "e1", "--reason", "sick")
         for arguments in (("--host", "host-e1"), ("--since", "1h"), ("--hostname", "host-e1")):
             listing = await shardctl("events", "list", "--orders", *arguments, "--no-header")

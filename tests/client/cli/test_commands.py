@@ -64,9 +64,9 @@ async def test_a_deletion_is_confirmed_by_typing_the_name(shardctl, monkeypatch)
 
 
 async def test_a_dry_run_changes_nothing(shardctl):
-    would = await shardctl("namespace", "create", "grid", "--shard-count", "8", "--dry-run")
-    assert (would.status, would.out) == (0, "")
-    assert "would create" in would.err
+    preview = await shardctl("namespace", "create", "grid", "--shard-count", "8", "--dry-run")
+    assert (preview.status, preview.out) == (0, "")
+    assert "would create" in preview.err
     as_json = await shardctl("namespace", "create", "grid", "--dry-run", "-o", "json")
     assert as_json.json["dry_run"] is True
     assert (await shardctl("namespace", "show", "grid")).status == cli_errors.NOT_FOUND
@@ -145,7 +145,7 @@ async def test_an_interrupted_wait_reports_that_the_drain_continues(
     async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         arguments = ("executor", "drain", "e1", "--reason", "x", "--wait", "--force", "--yes")
-        waiting = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *(
                 sys.executable,
                 "-m",
@@ -156,10 +156,10 @@ async def test_an_interrupted_wait_reports_that_the_drain_continues(
             *("-n", namespace, *arguments),
             stderr=asyncio.subprocess.PIPE,
         )
-        output = await waiting.stderr.readuntil(b"blocked")
-        waiting.send_signal(signal.SIGINT)
-        output += await waiting.stderr.read()
-        assert await waiting.wait() == cli_errors.INTERRUPTED
+        output = await process.stderr.readuntil(b"blocked")
+        process.send_signal(signal.SIGINT)
+        output += await process.stderr.read()
+        assert await process.wait() == cli_errors.INTERRUPTED
         assert b"continues" in output
         assert b"Traceback" not in output
         assert [drain.state for drain in await operator.drains(namespace)] == ["blocked"]
@@ -203,9 +203,9 @@ async def test_executors_are_cordoned_uncordoned_and_evicted(
 
 async def test_drain_requires_one_target_and_a_reason(shardctl):
     for arguments in ((), ("e1", "--hostname", "h"), ("e1", "--executor", "e2")):
-        wrong = await shardctl("executor", "drain", *arguments, "--reason", "x")
-        assert wrong.status == cli_errors.USAGE
-        assert "specify exactly one executor" in wrong.err
+        result = await shardctl("executor", "drain", *arguments, "--reason", "x")
+        assert result.status == cli_errors.USAGE
+        assert "specify exactly one executor" in result.err
     assert (await shardctl("executor", "drain", "e1")).status == cli_errors.USAGE
 
 
@@ -314,8 +314,8 @@ async def test_balance_previews_and_explanations(
         assert {"stopped_why", "best_possible", "before.hottest"} <= first_column(plan.lines)
         fewer = await shardctl("balance", "what-if", "--executors", "2", "-o", "json")
         assert fewer.json["executors"] == 2
-        tried = await shardctl("balance", "what-if", "--set", "balancer.stop_gap=0.05")
-        assert ["plan.stop_gap", "0.05"] in [line.split() for line in tried.lines]
+        result = await shardctl("balance", "what-if", "--set", "balancer.stop_gap=0.05")
+        assert ["plan.stop_gap", "0.05"] in [line.split() for line in result.lines]
         table = await shardctl("balance", "capacity", "--executors", "1-3")
         assert ["EXECUTORS", "MEAN", "BEST", "PLANNED", "HASH", "MOVES", "WAITING", "ENOUGH"] in [
             line.split() for line in table.lines
@@ -366,9 +366,9 @@ async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     newest = await shardctl("events", "list", "--limit", "1", "--no-header")
     assert [line.split()[1] for line in newest.lines] == ["balancer_paused"]
     assert (await shardctl("events", "list", "--executor", "e9")).out == ""
-    odd = await shardctl("events", "list", "--kind", "odd")
-    assert odd.status == cli_errors.REFUSED
-    assert "executor_lost" in odd.err
+    result = await shardctl("events", "list", "--kind", "odd")
+    assert result.status == cli_errors.REFUSED
+    assert "executor_lost" in result.err
     await shardctl("executor", "drain", "--hostname", "h7", "--reason", "kernel")
     assert "h7" in (await shardctl("events", "list", "--kind", "drain_started")).lines[-1].split()
     endless = await shardctl("events", "list", "--watch", "-o", "json")
@@ -405,11 +405,11 @@ async def test_events_are_watched_until_interrupted(cluster, operator, namespace
 async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     quiet = await shardctl("mass-failure", "status")
     assert ["state", "none"] in [line.split() for line in quiet.lines]
-    unasked = await shardctl("mass-failure", "proceed", "--reason", "rack 4")
-    assert (unasked.status, "pass --yes" in unasked.err) == (cli_errors.USAGE, True)
-    done = await shardctl("mass-failure", "proceed", "--reason", "rack 4", "--yes")
-    assert done.status == 0
-    assert "no mass failure in" in done.err
+    unconfirmed = await shardctl("mass-failure", "proceed", "--reason", "rack 4")
+    assert (unconfirmed.status, "pass --yes" in unconfirmed.err) == (cli_errors.USAGE, True)
+    result = await shardctl("mass-failure", "proceed", "--reason", "rack 4", "--yes")
+    assert result.status == 0
+    assert "no mass failure in" in result.err
     output = ok({"namespace": "jobs", "state": "proceeded", "given_up": 3})
     async with serving(output) as node:
         arguments = (
@@ -422,11 +422,11 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
             "--reason",
             "x",
         )
-        done = await asyncio.to_thread(run, *arguments, "--yes")
-    assert done.err == "failing over 3 unresponsive executors in jobs\n"
+        result = await asyncio.to_thread(run, *arguments, "--yes")
+    assert result.err == "failing over 3 unresponsive executors in jobs\n"
     assert (await shardctl("mass-failure", "proceed")).status == cli_errors.USAGE
-    would = await shardctl("mass-failure", "proceed", "--reason", "x", "--dry-run")
-    assert "would fail over 0 unresponsive executors" in would.err
+    preview = await shardctl("mass-failure", "proceed", "--reason", "x", "--dry-run")
+    assert "would fail over 0 unresponsive executors" in preview.err
     alarm = {"namespace": "jobs", "alarm": "mass_failure", "state": "holding", "since": "2026"}
     body = {"cluster_id": "c", "leader": "n1", "term": 3, "nodes": [], "alarms": [alarm]}
     async with serving(ok(body)) as node:

@@ -159,14 +159,14 @@ async def test_a_confirmation_covers_only_what_was_listed(
 ):
     loop = asyncio.get_running_loop()
 
-    def answer_late(*_, **__):
+    def confirm_late(*_, **__):
         change = operator.change_policy(namespace, {"lease_ttl_s": 30})
         asyncio.run_coroutine_threadsafe(change, loop).result()
         return "restore"
 
     await add_pool_after_backup(shardctl, tmp_path)
     monkeypatch.setattr("sys.stdin", Terminal())
-    monkeypatch.setattr("click.prompt", answer_late)
+    monkeypatch.setattr("click.prompt", confirm_late)
     result = await restore()
     assert (result.status, "nothing was changed" in result.err) == (4, True)
     assert (await operator.namespace(namespace)).policy.lease_ttl_s == 30

@@ -24,8 +24,8 @@ async def test_balance_now_is_refused_checked_and_awaited(
     async with callback_log.executor(cluster.endpoints, namespace, "e1"):
         assert "would rebalance" in (await shardctl("balance", "now", "--dry-run")).err
         assert (await operator.balance(namespace)).urgent is None
-        done = await shardctl("balance", "now", "--wait", "-o", "json")
-        assert (done.status, done.json["urgent"], done.json["by"]) == (0, None, "count")
+        outcome = await shardctl("balance", "now", "--wait", "-o", "json")
+        assert (outcome.status, outcome.json["urgent"], outcome.json["by"]) == (0, None, "count")
         assert f'fleet_load_floor{{namespace="{namespace}"' not in await metrics(cluster)
 
 

@@ -45,10 +45,10 @@ def test_policies_are_nested_by_dots_and_typed_by_json():
     ],
 )
 def test_wrong_usage_is_one_line_and_status_2(arguments):
-    wrong = run(*arguments)
-    assert wrong.status == cli_errors.USAGE
-    assert wrong.err.count("\n") == 1
-    assert wrong.out == ""
+    result = run(*arguments)
+    assert result.status == cli_errors.USAGE
+    assert result.err.count("\n") == 1
+    assert result.out == ""
 
 
 def test_a_global_option_may_follow_the_command():

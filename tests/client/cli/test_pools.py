@@ -27,16 +27,16 @@ def executor(cluster, namespace, zone, **options):
 
 async def test_a_shard_waits_for_its_pool_and_says_so(shardctl, cluster, namespace):
     assert (await shardctl("pool", "set", "eu", "--prefix", "eu/", "--zone", "eu")).status == 0
-    why = "no executor of pool 'eu' accepts shards"
+    reason = "no executor of pool 'eu' accepts shards"
     async with executor(cluster, namespace, "us") as us, Operator(cluster.endpoints) as operator:
         await shardctl("shard", "declare", "eu/1", "other")
         await until(lambda: us.owned("other"))
-        assert why in (await shardctl("pool", "list")).err
-        assert why in (await operator.shard(namespace, "eu/1")).why_no_move
+        assert reason in (await shardctl("pool", "list")).err
+        assert reason in (await operator.shard(namespace, "eu/1")).why_no_move
         assert "belongs to pool 'eu'" in (await shardctl("shard", "move", "eu/1", "--to", "us")).err
         async with aiohttp.ClientSession() as http:
             url = f"{cluster.endpoints[0]}/v1/namespaces/{namespace}/shards/eu%2F1/owner"
-            assert why in (await (await http.get(url)).json())["detail"]
+            assert reason in (await (await http.get(url)).json())["detail"]
             pages = [await (await http.get(f"{node}/metrics")).text() for node in cluster.endpoints]
         assert f'shards_waiting{{namespace="{namespace}",reason="pool"}} 1' in "".join(pages)
         assert (await operator.what_if(namespace, executors=2)).unplaced == 0

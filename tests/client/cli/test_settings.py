@@ -96,7 +96,7 @@ def config(tmp_path, monkeypatch):
     return write
 
 
-TWO = """
+TWO_PROFILES = """
 [profiles.prod]
 endpoints = ["http://10.0.0.1:7070", "http://10.0.0.2:7070"]
 namespace = "orders"
@@ -112,7 +112,7 @@ def settings(*arguments):
 
 
 def test_precedence_of_flag_environment_and_profile(config, monkeypatch):
-    config(TWO)
+    config(TWO_PROFILES)
     assert settings()["namespace"] == (None, "default")
     resolved = settings("--profile", "prod")
     assert resolved["endpoints"] == ("http://10.0.0.1:7070,http://10.0.0.2:7070", "profile")
@@ -126,7 +126,7 @@ def test_precedence_of_flag_environment_and_profile(config, monkeypatch):
 
 
 def test_profile_selection_persists(config):
-    config(TWO)
+    config(TWO_PROFILES)
     listed = run("profile", "list")
     assert [line.split() for line in listed.lines] == [
         ["PROFILE", "ENDPOINTS"],
@@ -158,8 +158,8 @@ def test_profile_selection_persists(config):
 )
 def test_invalid_profile_file_gives_a_one_line_error(config, text, message):
     config(text)
-    wrong = run("--profile", "prod", "profile", "show")
-    assert (wrong.status, message in wrong.err, wrong.err.count("\n")) == (
+    result = run("--profile", "prod", "profile", "show")
+    assert (result.status, message in result.err, result.err.count("\n")) == (
         cli_errors.USAGE,
         True,
         1,
@@ -176,7 +176,7 @@ def test_config_directory_follows_xdg(monkeypatch, tmp_path):
     monkeypatch.delenv("SHARDCTL_CONFIG_DIR", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     (tmp_path / "shardctl").mkdir()
-    (tmp_path / "shardctl" / "config.toml").write_text(TWO)
+    (tmp_path / "shardctl" / "config.toml").write_text(TWO_PROFILES)
     assert settings("--profile", "prod")["namespace"] == ("orders", "profile")
     monkeypatch.delenv("XDG_CONFIG_HOME")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
@@ -224,7 +224,7 @@ READS = [
     ("cluster status", None),
 ]
 NAMES = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", "mode": "on"}
-ODD = {  # fields whose type differs between responses
+FIELD_OVERRIDES = {  # fields whose type differs between responses
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
     "events": {"id": 7},
@@ -233,10 +233,14 @@ ODD = {  # fields whose type differs between responses
 
 def response_body(noun, field):
     """Build a response with unusual spacing and a field that the client does not know."""
-    known = {**NAMES, **ODD.get(noun, {}), "new_in_a_later_version": {"ä": [1.50, None]}}
+    values = {
+        **NAMES,
+        **FIELD_OVERRIDES.get(noun, {}),
+        "new_in_a_later_version": {"ä": [1.50, None]},
+    }
     if field is not None:
-        known = {field: [known], "cursor": "c:1"}
-    return (json.dumps(known, ensure_ascii=False, indent=1) + "\n ").encode()
+        values = {field: [values], "cursor": "c:1"}
+    return (json.dumps(values, ensure_ascii=False, indent=1) + "\n ").encode()
 
 
 @pytest.mark.parametrize(("arguments", "field"), READS)
@@ -288,10 +292,10 @@ async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):
 
 
 def test_profile_files_may_have_a_byte_order_mark(config):
-    directory = config("\ufeff" + TWO.replace("\n", "\r\n"))
+    directory = config("\ufeff" + TWO_PROFILES.replace("\n", "\r\n"))
     (directory / "current").write_text("prod\r\n", encoding="utf-8-sig")
     assert settings()["namespace"] == ("orders", "profile")
-    (directory / "config.toml").write_text(TWO, encoding="utf-16")
+    (directory / "config.toml").write_text(TWO_PROFILES, encoding="utf-16")
     assert "save the file as UTF-8" in run("profile", "show").err
 
 

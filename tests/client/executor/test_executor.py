@@ -97,9 +97,9 @@ async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
 
 
 async def test_joining_times_out_with_a_reason(callback_log):
-    nobody = [f"http://127.0.0.1:{free_port()}"]
+    dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
     with pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
-        async with callback_log.executor(nobody, "jobs", "e1", join_timeout_s=0.3):
+        async with callback_log.executor(dead_endpoints, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
 
 

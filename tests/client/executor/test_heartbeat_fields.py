@@ -47,8 +47,10 @@ class Downgradable:
     async def request(self, method, url, *, body, **options):
         if not (self.is_released and url.endswith("/heartbeat")):
             return await self.inner.request(method, url, body=body, **options)
-        known = RELEASED["HeartbeatRequest"]["properties"]
-        sent = {k if k in known else f"unknown_{k}": v for k, v in json.loads(body).items()}
+        released_fields = RELEASED["HeartbeatRequest"]["properties"]
+        sent = {
+            k if k in released_fields else f"unknown_{k}": v for k, v in json.loads(body).items()
+        }
         response = await self.inner.request(method, url, body=json.dumps(sent).encode(), **options)
         self.responses.append((response.status, self.now()))
         fields = json.loads(response.body)

@@ -61,16 +61,16 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
             await asyncio.sleep(10)
 
     is_on = asyncio.Event()
-    living = asyncio.create_task(live())
+    heartbeat_task = asyncio.create_task(live())
     async with asyncio.timeout(5):
         await is_on.wait()
     shard = callback_log.shards["e1", "a"]
     assert shard.may_act()
     for _ in range(20):
-        living.cancel()
+        heartbeat_task.cancel()
         await asyncio.sleep(0)
     with contextlib.suppress(asyncio.CancelledError):
-        await living
+        await heartbeat_task
     # Nothing watches the lease after this, so it would continue forever.
     assert not shard.may_act()
 

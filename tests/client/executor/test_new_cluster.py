@@ -56,14 +56,14 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
         fake.on_heartbeat = lambda: setattr(fake, "cluster", "c2")
         original = fake._poll
 
-        async def of_the_former(url):
+        async def poll_old_cluster(url):
             fake.cluster, fake.poll_error, fake.revision = "c1", None, 99
             try:
                 return await original(url)
             finally:
                 fake.cluster, fake.revision = "c2", 3
 
-        fake._poll = of_the_former
+        fake._poll = poll_old_cluster
         polls = len(fake.polls)
         await until(lambda: len(fake.polls) > polls + 3)
         assert executor.running() == {"a": 5, "b": 6}

@@ -13,7 +13,7 @@ from tests.client.conftest import POLICY
 KEYS = [f"k{number}" for number in range(12)]
 NAMES = ("e1", "e2", "e3")
 SECONDS = 10.0
-LOOK_S = 0.005
+CHECK_INTERVAL_S = 0.005
 
 
 class OwnershipChecker:
@@ -22,7 +22,7 @@ class OwnershipChecker:
     def __init__(self):
         self.handles = {}
         self.looks = 0
-        self.requests = set()
+        self.holders = set()
         self.epochs = {}
 
     def record(self, executor, shard):
@@ -33,11 +33,11 @@ class OwnershipChecker:
     async def watch(self):
         while True:
             for key, handles in self.handles.items():
-                acting = [who for who, shard in handles.items() if shard.may_act()]
+                acting = [holder for holder, shard in handles.items() if shard.may_act()]
                 assert len(acting) <= 1, f"{key}: {acting}"
-                self.requests.update((key, who[0]) for who in acting)
+                self.holders.update((key, holder[0]) for holder in acting)
             self.looks += 1
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
 
 async def disturb(rng, cluster):
@@ -67,11 +67,11 @@ async def disturb(rng, cluster):
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_two_executors_never_act_on_a_shard_at_once(seed):
     rng = random.Random(seed)
-    witness = OwnershipChecker()
+    checker = OwnershipChecker()
 
     def executor(cluster, name):
         async def start(shard):
-            witness.record(name, shard)
+            checker.record(name, shard)
             await asyncio.sleep(rng.choice([0.0, 0.0, 0.05, 0.3]))
 
         async def stop(_):
@@ -86,7 +86,7 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
             executor(cluster, "e2") as e2,
             executor(cluster, "e3") as e3,
         ):
-            watching = asyncio.create_task(witness.watch())
+            watching = asyncio.create_task(checker.watch())
             await disturb(rng, cluster)
             for name in NAMES:
                 cluster.heal(name)
@@ -98,5 +98,5 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
             await cluster.until(everything_runs_once, within_s=15)
             assert not watching.done(), watching.exception()
             watching.cancel()
-    assert witness.looks > SECONDS / LOOK_S / 2
-    assert len(witness.requests) > len(KEYS)  # shards did change hands
+    assert checker.looks > SECONDS / CHECK_INTERVAL_S / 2
+    assert len(checker.holders) > len(KEYS)  # shards did change hands

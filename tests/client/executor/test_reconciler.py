@@ -647,16 +647,16 @@ def test_running_is_thread_safe():
                 reconciler.step(CallbackEnded(action.key), 0.0)
         is_over.set()
 
-    coming = threading.Thread(target=sets)
+    writer = threading.Thread(target=sets)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:
-        coming.start()
+        writer.start()
         while not is_over.is_set():
             assert len(reconciler.running()) <= 400
     finally:
         sys.setswitchinterval(before)
-        coming.join()
+        writer.join()
 
 
 @pytest.mark.parametrize("is_closed", [False, True])

@@ -62,7 +62,7 @@ async def all_placed(operator, namespace):
     """Wait until all shards are assigned, and return their owners and epochs."""
     for _ in range(200):
         placements = await placed(operator, namespace)
-        owners = {who for who, _ in placements.values()}
+        owners = {holder for holder, _ in placements.values()}
         if None not in owners:
             break
         await asyncio.sleep(0.02)
@@ -71,7 +71,7 @@ async def all_placed(operator, namespace):
 
 
 def shards_of(placement, executor):
-    return {key: epoch for key, (who, epoch) in placement.items() if who == executor}
+    return {key: epoch for key, (holder, epoch) in placement.items() if holder == executor}
 
 
 @pytest.fixture
@@ -93,20 +93,20 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_se
         async with executor("e2") as other:
             await operator.declare_shards(namespace, KEYS)
             before = await all_placed(operator, namespace)
-            own, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
+            owned, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
             await until(lambda: other.running() == unmoved)
-            await line_with(crashed, len(own))
+            await line_with(crashed, len(owned))
             crashed.kill()
             await crashed.wait()
             since = time.monotonic()
-            async with executor("e1", lock_dir=tmp_path if is_proven else None) as again:
+            async with executor("e1", lock_dir=tmp_path if is_proven else None) as restarted:
                 if not is_proven:
                     await asyncio.sleep(0.8)
-                    assert again.running() == {}
+                    assert restarted.running() == {}
                     return
-                await until(lambda: again.running().keys() == own.keys(), within_s=3)
+                await until(lambda: restarted.running().keys() == owned.keys(), within_s=3)
                 assert time.monotonic() - since < 1.0
-                assert all(epoch > own[key] for key, epoch in again.running().items())
+                assert all(epoch > owned[key] for key, epoch in restarted.running().items())
                 assert other.running() == unmoved
 
 
@@ -116,10 +116,10 @@ async def test_two_live_processes_under_one_name_never_overlap_whatever_the_lock
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
     async with process(cluster, namespace, tmp_path) as first:
-        own = await line_with(first, 4)
+        owned = await line_with(first, 4)
         async with executor("e1", lock_dir=tmp_path) as second:
             # The first process is superseded, stops its shards and deregisters.
-            await until(lambda: set(second.running()) == own, within_s=LEASE_S / 2)
+            await until(lambda: set(second.running()) == owned, within_s=LEASE_S / 2)
             assert await asyncio.wait_for(first.wait(), 5) != 0
 
 
@@ -134,7 +134,7 @@ async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespac
             before = leaving.running()
         await asyncio.sleep(0.5)
         assert set(other.running()) == set(KEYS[4:])
-        async with executor("e1") as back:
-            await until(lambda: set(back.running()) == set(KEYS[:4]))
-            assert all(back.running()[key] > before[key] for key in KEYS[:4])
+        async with executor("e1") as restarted:
+            await until(lambda: set(restarted.running()) == set(KEYS[:4]))
+            assert all(restarted.running()[key] > before[key] for key in KEYS[:4])
             assert set(other.running()) == set(KEYS[4:])

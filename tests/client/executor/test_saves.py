@@ -213,8 +213,8 @@ async def failed_stops(cluster):
     return (await cluster.operator().events("test", kinds=["stop_failed"], limit=1000)).events
 
 
-@pytest.mark.parametrize("how", ["drain", "pins", "parks", "deletes"])
-async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(how):
+@pytest.mark.parametrize("mode", ["drain", "pins", "parks", "deletes"])
+async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(mode):
     async with (
         service(25) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=2) as a,
@@ -222,13 +222,13 @@ async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(h
         keys, operator = await counters.fill(a, 8), cluster.operator()
         async with counters.executor("b") as b:
             for key in keys:
-                if how == "pins":
+                if mode == "pins":
                     await operator.pin_shard("test", key, "b", reason="test")
-                elif how == "parks":
+                elif mode == "parks":
                     await operator.drain_shard("test", key, reason="test")
-                elif how == "deletes":
+                elif mode == "deletes":
                     await operator.retire_shard("test", key)
-            if how == "drain":
+            if mode == "drain":
                 await operator.drain_executor("test", "a", reason="test")
             await cluster.advance(52)
             await cluster.elect()
@@ -321,16 +321,16 @@ async def failing_save(_shard):
     raise OSError("disk full \udcff" + "!" * 2000)
 
 
-@pytest.mark.parametrize("how", ["park", "finish", "exit"])
-async def test_a_save_that_raises_is_an_event(how, caplog):
+@pytest.mark.parametrize("mode", ["park", "finish", "exit"])
+async def test_a_save_that_raises_is_an_event(mode, caplog):
     caplog.set_level("CRITICAL", "client")  # xdist cannot send a log that has a surrogate
     async with LocalCluster() as cluster, plain_executor(cluster, failing_save) as a:
         await cluster.declare("k")
         await cluster.until(a.running)
         epoch = a.running()["k"]
-        if how == "park":
+        if mode == "park":
             await cluster.operator().drain_shard("test", "k", reason="test")
-        elif how == "finish":
+        elif mode == "finish":
             a.owned("k").finish()
         else:
             await a.leave()

@@ -14,12 +14,14 @@ async def fake(virtual_time):
 
 
 async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log):
-    goodbyes = []
+    announcements = []
 
     def refuse_the_first():
         if fake.heartbeats[-1].get("status") == "leaving":
-            goodbyes.append(fake.heartbeats[-1]["back_within_s"])
-            fake.heartbeat_error = error_response(503, "no_leader") if len(goodbyes) < 3 else None
+            announcements.append(fake.heartbeats[-1]["back_within_s"])
+            fake.heartbeat_error = (
+                error_response(503, "no_leader") if len(announcements) < 3 else None
+            )
 
     fake.on_heartbeat = refuse_the_first
     fake.assign(a=(5, "run"))
@@ -27,7 +29,7 @@ async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log)
         await until(executor.running)
         started_at = fake.clock()
     assert fake.clock() - started_at < 2.0
-    assert goodbyes[:3] == [20.0] * 3  # retried until acknowledged
+    assert announcements[:3] == [20.0] * 3  # retried until acknowledged
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
     assert fake.acks == []  # kept, not released
     assert len(fake.left) == 1

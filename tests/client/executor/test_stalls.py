@@ -22,7 +22,7 @@ class Log:
         self.blocks = asyncio.Event()  # the next callback blocks the loop
         self.woken_at = None
 
-    def told(self, state):
+    def record_lease_state(self, state):
         self.states.append(state)
         self.lines.append(("lease", state.value))
 
@@ -58,7 +58,11 @@ def executor(fake, log, **options):
         log.record("stop", shard)
 
     return fake.executor(
-        leave_timeout_s=0.2, on_start=start, on_stop=stop, on_lease=log.told, **options
+        leave_timeout_s=0.2,
+        on_start=start,
+        on_stop=stop,
+        on_lease=log.record_lease_state,
+        **options,
     )
 
 
@@ -103,8 +107,8 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
     assert len(tries) == 3
 
 
-@pytest.mark.parametrize("what", ["stop", "loads"])
-async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_time, what):
+@pytest.mark.parametrize("callback", ["stop", "loads"])
+async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_time, callback):
     log = Log(virtual_time.skip)
 
     # A plain function could have been passed to its thread before the stall, and run after it.
@@ -114,10 +118,10 @@ async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_t
         asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.block)
         return {}
 
-    async with executor(fake, log, loads=loads if what == "loads" else None) as instance:
+    async with executor(fake, log, loads=loads if callback == "loads" else None) as instance:
         await until(lambda: len(instance.running()) == 2)
         log.blocks.set()
-        if what == "stop":
+        if callback == "stop":
             fake.assign(a=(5, "release"), b=(6, "run"))
             # Stall between the decision to stop and the stop callback.
             runner, act = instance._components.runner, instance._components.runner._perform
@@ -179,70 +183,70 @@ async def test_on_lease_must_be_a_plain_function(fake):
 
 
 async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
-    hangs, begun = asyncio.Event(), []
+    hangs, started = asyncio.Event(), []
 
     async def start(shard):
-        begun.append(shard)
-        if len(begun) == 1:
+        started.append(shard)
+        if len(started) == 1:
             await hangs.wait()
 
     fake.assign(a=(5, "run"))
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
     ) as instance:
-        await until(lambda: begun)
-        assert begun[0].may_act()
+        await until(lambda: started)
+        assert started[0].may_act()
         fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: instance.lease_state is LeaseState.LOST)
         fake.heartbeat_error = None
         fake.assign()
         await until(lambda: instance.lease_state is LeaseState.CONNECTED)
         # The shard may have another owner, even though the executor's lease is valid.
-        assert not begun[0].may_act()
+        assert not started[0].may_act()
         fake.assign(a=(9, "run"))
         await asyncio.sleep(0.1)
-        assert not begun[0].may_act()
+        assert not started[0].may_act()
         hangs.set()
         await until(lambda: instance.running() == {"a": 9})
-        assert begun[1].may_act()
+        assert started[1].may_act()
 
 
 async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fake):
-    hangs, begun = asyncio.Event(), []
+    hangs, started = asyncio.Event(), []
 
     async def start(shard):
-        begun.append(shard)
+        started.append(shard)
         await hangs.wait()
 
     fake.assign(a=(5, "run"))
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
     ) as instance:
-        await until(lambda: begun)
+        await until(lambda: started)
         fake.assign(a=(5, "release"))
         fake.not_renewed = ["a"]
-        await until(lambda: not begun[0].may_act())
+        await until(lambda: not started[0].may_act())
         fake.not_renewed = []  # granted to another executor
         fake.assign()
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
         assert instance.lease_state is LeaseState.CONNECTED
-        assert not begun[0].may_act()
-        await until(lambda: begun[0].lease_left_s == 0.0)  # its own lease is not renewed
+        assert not started[0].may_act()
+        await until(lambda: started[0].lease_left_s == 0.0)  # its own lease is not renewed
         assert instance.lease_state is LeaseState.CONNECTED
         hangs.set()
 
 
 async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(fake, virtual_time):
-    states, tried = [], []
+    states, attempts = [], []
 
     def stand_still():
         virtual_time.skip(3 * LEASE_S)
         raise ZeroDivisionError
 
     async def start(shard):
-        tried.append(shard.key)
-        if len(tried) == 1:
+        attempts.append(shard.key)
+        if len(attempts) == 1:
             stand_still()
 
     async with fake.executor(

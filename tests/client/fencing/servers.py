@@ -53,7 +53,7 @@ def workspace(setup=""):
 
 
 def initialize(folder, command):
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=folder,
         capture_output=True,
@@ -62,7 +62,7 @@ def initialize(folder, command):
         check=False,
         **account(),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @contextlib.contextmanager

@@ -41,24 +41,24 @@ def test_a_shard_is_accepted_as_a_token():
 
 
 def test_admitted_blocks_other_threads():
-    fence, entered, done = MemoryFence(), threading.Event(), []
+    fence, entered, calls = MemoryFence(), threading.Event(), []
 
     def later():
         entered.wait(5)
         with fence.admitted(token(8)):
-            done.append("later")
+            calls.append("later")
 
     thread = threading.Thread(target=later)
     thread.start()
     with fence.admitted(token(7)):
         entered.set()
         thread.join(0.05)
-        done.append("earlier")
+        calls.append("earlier")
     thread.join(5)
-    assert done == ["earlier", "later"]
+    assert calls == ["earlier", "later"]
     with pytest.raises(FencedOut), fence.admitted(token(7)):
-        done.append("never")
-    assert done == ["earlier", "later"]
+        calls.append("never")
+    assert calls == ["earlier", "later"]
 
 
 def test_the_custom_service_example_works():

@@ -149,10 +149,12 @@ class SessionCluster:
         }
 
     def placement(self):
-        return {name: set(one.running()) for name, one in self.executors.items()}
+        return {name: set(member.running()) for name, member in self.executors.items()}
 
     def epochs(self):
-        return [epoch for one in self.executors.values() for epoch in one.running().values()]
+        return [
+            epoch for executor in self.executors.values() for epoch in executor.running().values()
+        ]
 
     def incarnations(self):
         return {name: e.incarnation for name, e in self.state.namespaces[SERVED].executors.items()}

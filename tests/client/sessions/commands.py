@@ -19,7 +19,7 @@ POLICY_VALUES = {
     "max_shards_per_executor": (1, 2, 4, None),
     "max_shards": (5, 100, 200, 300),
 }
-SLIP_CHANCE = 0.1
+MISTAKE_RATIO = 0.1
 
 
 @dataclass
@@ -48,7 +48,7 @@ class Draw:
     def name(self, names, likely=()):
         """Pick a name, preferably a likely one, and sometimes misspell it."""
         name = self.rng.choice(sorted(likely if likely and self.flip(0.8) else names))
-        if self.flip(SLIP_CHANCE / 2):
+        if self.flip(MISTAKE_RATIO / 2):
             self.has_typo = True
             return name + "x"
         return name
@@ -63,7 +63,7 @@ class Draw:
         return self.name(KEYS, self.having(likely))
 
     def file(self, usual, other):
-        return self.rng.choice(other if self.flip(2 * SLIP_CHANCE) else usual)
+        return self.rng.choice(other if self.flip(2 * MISTAKE_RATIO) else usual)
 
     def expiry(self, option="--expires-in"):
         hours = self.rng.choice(("never", 1, 2))
@@ -100,17 +100,17 @@ def evict(draw):
 
 
 def move(draw):
-    key, to = draw.key(), draw.name(ZONES)
+    key, target = draw.key(), draw.name(ZONES)
     return Plan(
-        f"{key} --to {to}",
+        f"{key} --to {target}",
         moves=lambda _, moved: moved == key,
-        is_done=lambda: (to, "start", key) in draw.cluster.callbacks.lines,
+        is_done=lambda: (target, "start", key) in draw.cluster.callbacks.lines,
     )
 
 
 def pin(draw):
-    key, to, (hours, expiry) = draw.key(), draw.name(ZONES), draw.expiry()
-    return Plan(f"{key} --to {to} {expiry}", draw.sets("pin", key, (to, hours)))
+    key, target, (hours, expiry) = draw.key(), draw.name(ZONES), draw.expiry()
+    return Plan(f"{key} --to {target} {expiry}", draw.sets("pin", key, (target, hours)))
 
 
 def park(draw):
@@ -147,10 +147,10 @@ def export(draw):
 def import_(draw):
     """Import an old export, or a file that pins many shards to one executor."""
     if draw.flip(0.4):
-        file, keys, to = "pins.csv", draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONES])
-        draw.cluster.write(file, "key,pinned_to\n" + "".join(f"{key},{to}\n" for key in keys))
+        file, keys, target = "pins.csv", draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONES])
+        draw.cluster.write(file, "key,pinned_to\n" + "".join(f"{key},{target}\n" for key in keys))
         saved = {("shard", key): True for key in keys}
-        saved |= {("pin", key): (to, "never") for key in keys}
+        saved |= {("pin", key): (target, "never") for key in keys}
     else:
         file = draw.file(EXPORTS, BACKUPS)
         source, facts = draw.cluster.files.get(file, (None, {}))
@@ -236,8 +236,8 @@ def raise_floor(draw):
 
 
 def transfer(draw):
-    to = draw.name(draw.cluster.raft)
-    return Plan(f"--to {to}", is_done=lambda: draw.cluster.leader.settings.node.name == to)
+    target = draw.name(draw.cluster.raft)
+    return Plan(f"--to {target}", is_done=lambda: draw.cluster.leader.settings.node.name == target)
 
 
 def place_member(draw):

@@ -103,24 +103,24 @@ class Step:
 
     def check_effect(self):
         status, output = self.result.status, self.result.err
-        done = changes(self.before, self.after)
+        actual = changes(self.before, self.after)
         assert "internal error" not in output
         if status == errors.DONE:
-            wanted = changes(self.before, self.before | self.plan.effect)
-            assert done == wanted, "exit 0 without the expected effect"
+            expected = changes(self.before, self.before | self.plan.effect)
+            assert actual == expected, "exit 0 without the expected effect"
         elif status != errors.INTERRUPTED:
-            assert not done, "a refused command changed something"
+            assert not actual, "a refused command changed something"
         elif self.name in BATCHED:
             counts = re.search(r"applied (\d+)(?:.*possibly (\d+))?", output)
             assert counts, "an interrupted command did not say how much it applied"
-            keys = {(space, key) for space, subject, key in done if subject in {"shard", "pin"}}
+            keys = {(space, key) for space, subject, key in actual if subject in {"shard", "pin"}}
             assert "--replace" in self.plan.arguments or len(keys) <= sum(
                 map(int, counts.groups(0))
             )
-            assert {fact for fact in done if fact[1] != "restore"} <= self.plan.effect.keys()
+            assert {fact for fact in actual if fact[1] != "restore"} <= self.plan.effect.keys()
         else:
             assert "may have been applied" in output
-            assert done in ({}, changes(self.before, self.before | self.plan.effect))
+            assert actual in ({}, changes(self.before, self.before | self.plan.effect))
 
     def check_preview(self, *, had_fault):
         if self.preview is None or self.result.status == errors.INTERRUPTED:
@@ -151,9 +151,9 @@ class Session:
         """Use every command `rounds` times. Then restore the first backup, and run every shard."""
         cluster, rng = self.cluster, self.rng
         # Before format 3 is in use, a repeated drain keeps its expiry while a member is down.
-        nothing = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
+        command = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
         await until(lambda: cluster.leader.consensus.format_for_all >= 3)
-        await cluster.leader.store.execute(nothing)
+        await cluster.leader.store.execute(command)
         for file in ("first", *BACKUPS, *EXPORTS):
             name = "shard export" if file in EXPORTS else "backup save"
             await self.command(name, SERVED, Plan(file, writes=file))
@@ -225,12 +225,14 @@ class Session:
     async def bad_file(self, description):
         """Give every node a bad file and reload. They must report it and serve as before."""
         print(f"# reload with {description}")
-        file, spoil = BAD_FILES[description]
+        file, corrupt = BAD_FILES[description]
         paths = [Path("cluster", node.settings.node.name, file) for node in self.cluster.nodes]
-        good = {path: path.read_text() for path in paths}
-        await self.reload({path: spoil(text) for path, text in good.items()}, is_refused=True)
+        originals = {path: path.read_text() for path in paths}
+        await self.reload(
+            {path: corrupt(text) for path, text in originals.items()}, is_refused=True
+        )
         yield
-        await self.reload(good, is_refused=False)
+        await self.reload(originals, is_refused=False)
 
     async def reload(self, texts, *, is_refused):
         cluster, callbacks = self.cluster, len(self.cluster.callbacks.lines)

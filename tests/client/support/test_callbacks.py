@@ -117,7 +117,7 @@ async def test_a_callback_waits_for_a_free_thread(monkeypatch):
 
     monkeypatch.setattr(threading.Thread, "start", scarce)
     monkeypatch.setattr(callbacks, "THREAD_RETRY_S", 0.01)
-    done = []
+    calls = []
     # Reporting an error instead would release a shard whose stop never ran.
-    assert await try_callback(done.append, "x") is None
-    assert (done, len(tries)) == (["x"], 3)
+    assert await try_callback(calls.append, "x") is None
+    assert (calls, len(tries)) == (["x"], 3)

@@ -68,9 +68,9 @@ def test_a_leader_that_refuses_is_forgotten_until_the_next_hint():
 
 def test_failures_of_another_node_do_not_move_reads():
     nodes = three()
-    here = nodes.pick(needs_leader=False)
-    nodes.observe_failure(next(url for url in (A, B, C) if url != here), 0.0)
-    assert nodes.pick(needs_leader=False) == here
+    chosen = nodes.pick(needs_leader=False)
+    nodes.observe_failure(next(url for url in (A, B, C) if url != chosen), 0.0)
+    assert nodes.pick(needs_leader=False) == chosen
 
 
 def test_a_tls_client_is_not_redirected_to_plain_http():

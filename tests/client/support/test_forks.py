@@ -32,8 +32,8 @@ sys.exit(asyncio.run(main()))
 
 
 def test_a_forked_child_may_act_on_nothing():
-    done = subprocess.run([sys.executable, "-c", FORKS], timeout=30, check=False)
-    assert done.returncode == 0
+    result = subprocess.run([sys.executable, "-c", FORKS], timeout=30, check=False)
+    assert result.returncode == 0
 
 
 class Owner:
@@ -93,5 +93,5 @@ sys.exit(asyncio.run(main()))
 
 
 def test_measuring_load_in_a_forked_child_does_not_deadlock():
-    done = subprocess.run([sys.executable, "-c", MEASURES], timeout=30, check=False)
-    assert done.returncode == 0
+    result = subprocess.run([sys.executable, "-c", MEASURES], timeout=30, check=False)
+    assert result.returncode == 0

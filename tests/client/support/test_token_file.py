@@ -158,7 +158,7 @@ async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(
 
 
 @pytest.mark.parametrize(
-    ("argv", "told"),
+    ("argv", "expected"),
     [
         (("--token-file", "TOKEN"), "unsafe permissions (mode 0666)"),
         (("--key", "k"), "--key requires --certificate"),
@@ -166,12 +166,12 @@ async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(
         (("--certificate", "TOKEN"), "cannot load the TLS files"),
     ],
 )
-def test_shardctl_says_which_file_is_wrong(path, argv, told):
+def test_shardctl_says_which_file_is_wrong(path, argv, expected):
     path.chmod(0o666)
     argv = [str(path) if args == "TOKEN" else args for args in argv]
-    ended = run(*argv, "namespace", "list")
-    assert ended.status == 2
-    assert told in ended.err
+    result = run(*argv, "namespace", "list")
+    assert result.status == 2
+    assert expected in result.err
 
 
 async def test_no_token_is_logged(path, caplog):
@@ -195,16 +195,16 @@ def test_a_byte_order_mark_is_not_part_of_the_token(path):
 def test_the_last_accepted_token_replaces_rejected_ones_until_one_is_accepted(path, status):
     clock = Clock()
     file = TokenFile(path, monotonic=clock)
-    good = file.current()
-    assert not file.should_repeat(good, 200)
+    valid = file.current()
+    assert not file.should_repeat(valid, 200)
     for new in ("<no value>", "not yet listed"):
         write(path, new)
         clock.now += 1.0
         assert file.current() == new
         assert file.should_repeat(new, status)
         assert file.should_repeat(new, status), "a concurrent request is repeated too"
-        assert file.current() == good
-        assert not file.should_repeat(good, 200)
+        assert file.current() == valid
+        assert not file.should_repeat(valid, 200)
     clock.now += 10.0
     assert file.current() == "not yet listed"
     assert not file.should_repeat("not yet listed", 200)

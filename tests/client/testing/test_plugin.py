@@ -22,7 +22,7 @@ def run_user_tests(folder, files, *options):
     """Run pytest, require success and return its output."""
     plugins = ("-p", "shard_coordinator.testing.plugin", *options, "-p", "no:cacheprovider")
     where = ("--rootdir", str(folder), "-c", os.devnull, "--import-mode=importlib")
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-W", "error", *plugins, *where, *files],
         capture_output=True,
         text=True,
@@ -31,8 +31,8 @@ def run_user_tests(folder, files, *options):
         check=False,
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)},
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def test_a_users_tests_need_no_ports_no_sleeps_and_no_other_plugin(tmp_path):

@@ -32,11 +32,11 @@ def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
     async def main(times):
         began_at, times_seen = times.now(), []
 
-        async def tell_after(seconds):
+        async def record_after(seconds):
             await asyncio.sleep(seconds)
             times_seen.append((seconds, round(times.now() - began_at, 6)))
 
-        await asyncio.gather(*map(tell_after, (3600, 1, 60)))
+        await asyncio.gather(*map(record_after, (3600, 1, 60)))
         return times_seen
 
     wall = time.monotonic()
@@ -135,10 +135,10 @@ def test_real_time_resumes_without_going_backwards():
         times = VirtualTime(loop, 1e6)
         times.take()
         await asyncio.sleep(1000)
-        there = loop.time()
+        virtual_now = loop.time()
         times.give_back()
         times.give_back()
-        assert loop.time() >= there
+        assert loop.time() >= virtual_now
         wall = time.monotonic()
         await asyncio.sleep(0.02)
         assert time.monotonic() - wall >= 0.015

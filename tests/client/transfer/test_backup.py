@@ -66,11 +66,11 @@ async def test_frozen_backup_restores():
 
 
 def test_any_changed_or_missing_byte_is_detected(file):
-    good = FROZEN.read_bytes()
-    lines = good.splitlines(keepends=True)
-    damaged = [good + b"x", *(b"".join(lines[:n] + lines[n + 1 :]) for n in range(len(lines)))]
-    for at in range(0, len(good), 7):
-        damaged += [good[:at], good[:at] + bytes([good[at] ^ (1 << at % 8)]) + good[at + 1 :]]
+    valid = FROZEN.read_bytes()
+    lines = valid.splitlines(keepends=True)
+    damaged = [valid + b"x", *(b"".join(lines[:n] + lines[n + 1 :]) for n in range(len(lines)))]
+    for at in range(0, len(valid), 7):
+        damaged += [valid[:at], valid[:at] + bytes([valid[at] ^ (1 << at % 8)]) + valid[at + 1 :]]
     for data in damaged:
         file.write_bytes(data)
         with pytest.raises(BadFile):
@@ -168,14 +168,14 @@ async def test_save_keeps_the_earlier_file(file, monkeypatch):
         await operator.save_backup(file)
         await cluster.declare("a")
         assert (await operator.save_backup(file)).shards == 1
-        good = file.read_bytes()
+        valid = file.read_bytes()
         await lose_everything(cluster)
         with pytest.raises(BadFile, match="may have lost its state"):
             await operator.save_backup(file)
         monkeypatch.setattr(os, "fsync", disk_full)
         with pytest.raises(OSError, match="No space"):
             await operator.save_backup(file, force=True)
-    assert {path: path.read_bytes() for path in file.parent.iterdir()} == {file: good}
+    assert {path: path.read_bytes() for path in file.parent.iterdir()} == {file: valid}
 
 
 @pytest.mark.parametrize("has_election", [False, True])

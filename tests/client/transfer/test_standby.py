@@ -72,8 +72,8 @@ async def test_a_standby_waits_one_lease_from_the_first_arrival(tmp_path, has_el
         if has_election:
             await standby.elect()
         await assert_one_owner(standby, log, 2 * LEASE_S)
-        taker = standby.owners()["c"]
-        assert log.lines[lines:] == [("e3", "stop", "c"), (taker, "start", "c")]
+        target = standby.owners()["c"]
+        assert log.lines[lines:] == [("e3", "stop", "c"), (target, "start", "c")]
         routes["e3"].cluster = standby
 
 

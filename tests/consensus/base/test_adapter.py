@@ -24,7 +24,9 @@ from tests.consensus.harness import Harness
 
 PACKAGE = Path(coordinator.consensus.__file__).parent
 PRIVATE = re.compile(r"_SyncObj__(\w+)")
-USED = sorted({n for path in PACKAGE.rglob("*.py") for n in PRIVATE.findall(path.read_text())})
+USED_PRIVATE_NAMES = sorted(
+    {n for path in PACKAGE.rglob("*.py") for n in PRIVATE.findall(path.read_text())}
+)
 
 METHODS = {
     "applyLogEntries": 0,
@@ -68,17 +70,17 @@ def test_only_the_adapter_and_the_engine_import_pysyncobj():
 
 
 def test_every_private_name_used_is_covered_here():
-    assert set(USED) <= set(METHODS) | set(SHAPES)
-    assert len(USED) >= 20
+    assert set(USED_PRIVATE_NAMES) <= set(METHODS) | set(SHAPES)
+    assert len(USED_PRIVATE_NAMES) >= 20
 
 
-@pytest.mark.parametrize("name", sorted(set(USED) & set(METHODS)))
+@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(METHODS)))
 def test_the_private_method_exists_with_its_arguments(name):
     method = getattr(SyncObj, f"_SyncObj__{name}")
     assert len(inspect.signature(method).parameters) == METHODS[name] + 1
 
 
-@pytest.mark.parametrize("name", sorted(set(USED) & set(SHAPES)))
+@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(SHAPES)))
 def test_the_private_attribute_exists_with_its_shape_and_the_library_uses_it(name):
     harness = Harness()
     harness.lead()

@@ -92,7 +92,7 @@ def test_a_false_length_allocates_no_memory():
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {},
         {"type": 5},
@@ -124,9 +124,9 @@ def test_a_false_length_allocates_no_memory():
     ],
     ids=str,
 )
-def test_a_message_of_another_shape_is_malformed(wrong):
+def test_a_message_of_another_shape_is_malformed(invalid):
     with pytest.raises(Malformed):
-        decode_message(pack(wrong))
+        decode_message(pack(invalid))
 
 
 def test_a_snapshot_round_trips():

@@ -42,9 +42,9 @@ def test_a_restarted_node_gives_no_second_vote_in_a_term():
     harness = Harness(disk=disk)
     request_vote(harness)
     assert votes(harness) == [5]
-    again = Harness(disk=disk)
-    request_vote(again, "n3")
-    assert votes(again) == []
+    restarted = Harness(disk=disk)
+    request_vote(restarted, "n3")
+    assert votes(restarted) == []
 
 
 def test_without_durable_a_restarted_node_votes_twice():
@@ -52,9 +52,9 @@ def test_without_durable_a_restarted_node_votes_twice():
     harness = Harness("durable", disk=disk)
     request_vote(harness)
     assert votes(harness) == [5]
-    again = Harness("durable", disk=disk)
-    request_vote(again, "n3")
-    assert votes(again) == [5]
+    restarted = Harness("durable", disk=disk)
+    request_vote(restarted, "n3")
+    assert votes(restarted) == [5]
 
 
 def test_acknowledged_entries_survive_a_restart():
@@ -64,9 +64,9 @@ def test_acknowledged_entries_survive_a_restart():
     harness.step()
     (ack,) = harness.sent("n2", "next_node_idx")
     assert (ack["success"], ack["next_node_idx"]) == (True, 4)
-    again = Harness(disk=disk)
-    assert again.log() == harness.log() == [(1, 0), (2, 3), (3, 3)]
-    assert (again.engine.term, again.engine.commit_index) == (3, 1)
+    restarted = Harness(disk=disk)
+    assert restarted.log() == harness.log() == [(1, 0), (2, 3), (3, 3)]
+    assert (restarted.engine.term, restarted.engine.commit_index) == (3, 1)
 
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
@@ -79,8 +79,8 @@ def test_a_crash_within_the_step_sends_nothing(fault):
     harness.follow(term=3, entries=[entry(2, 3)])
     with pytest.raises(PowerCut):
         harness.step()
-    again = Harness(disk=disk)
-    assert again.log() == ([(1, 0)] if fault is Fault.CUT_BEFORE else [(1, 0), (2, 3)])
+    restarted = Harness(disk=disk)
+    assert restarted.log() == ([(1, 0)] if fault is Fault.CUT_BEFORE else [(1, 0), (2, 3)])
 
 
 def test_a_conflict_also_truncates_the_log_on_disk():
@@ -182,13 +182,13 @@ def test_state_comes_from_the_snapshot_and_the_rest_from_the_log():
     covered = harness.raft.snapshots.index
     assert covered > 10
     assert harness.log()[0][0] < covered
-    again = Harness(disk=disk)
-    assert again.engine.applied_index == again.engine.commit_index == covered
-    assert again.machine.values == harness.machine.values[: len(again.machine.values)]
-    assert len(again.machine.values) > 5
-    assert again.log()[-1] == harness.log()[-1]
-    again.lead()
-    assert again.machine.values == harness.machine.values
+    restarted = Harness(disk=disk)
+    assert restarted.engine.applied_index == restarted.engine.commit_index == covered
+    assert restarted.machine.values == harness.machine.values[: len(restarted.machine.values)]
+    assert len(restarted.machine.values) > 5
+    assert restarted.log()[-1] == harness.log()[-1]
+    restarted.lead()
+    assert restarted.machine.values == harness.machine.values
 
 
 def test_a_restarted_node_keeps_compacting():
@@ -197,13 +197,13 @@ def test_a_restarted_node_keeps_compacting():
         harness = run_leader(disk, compaction_min_entries=10)
         assert len(harness.machine.values) == 30 * (number + 1)
         assert len(disk.entries) < 40
-        assert len({of for of, _ in disk.chunks}) <= 2
+        assert len({snapshot_id for snapshot_id, _ in disk.chunks}) <= 2
 
 
 def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     disk = SimDisk("n1")
-    giver = run_leader(SimDisk("n2"), compaction_min_entries=10)
-    encoded = bytes(giver.raft.snapshots._encoded)
+    source = run_leader(SimDisk("n2"), compaction_min_entries=10)
+    encoded = bytes(source.raft.snapshots._encoded)
     harness = Harness(disk=disk)
     harness.follow(term=1)
     harness.step()
@@ -225,12 +225,12 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
             break
         assert before is None or acks
     assert disk.snapshot is not None
-    again = Harness(disk=disk)
-    assert again.machine.values == harness.machine.values
-    assert again.machine.values
-    assert again.engine.applied_index == harness.engine.applied_index
-    assert again.log() == harness.log()
-    assert len(again.log()) == 2
+    restarted = Harness(disk=disk)
+    assert restarted.machine.values == harness.machine.values
+    assert restarted.machine.values
+    assert restarted.engine.applied_index == harness.engine.applied_index
+    assert restarted.log() == harness.log()
+    assert len(restarted.log()) == 2
 
 
 def test_a_large_snapshot_is_written_in_batches_before_the_log_is_truncated():
@@ -280,8 +280,8 @@ def test_only_an_empty_journal_needs_quarantine():
     receive_proceed(harness, request["nonce"])
     assert not harness.raft.is_quarantined
     harness.step()
-    again = Harness(disk=disk, admitted=False, seed=2)
-    assert not again.raft.is_quarantined
+    restarted = Harness(disk=disk, admitted=False, seed=2)
+    assert not restarted.raft.is_quarantined
     disk.wipe()
     assert Harness(disk=disk, admitted=False, seed=3).raft.is_quarantined
 
@@ -297,12 +297,12 @@ def test_an_interrupted_bootstrap_resumes_after_a_full_restart():
     harness.step()
     (request, *_) = harness.sent("n2", "rejoin")
     # n2 listed this node as a founder, but all were killed before it was informed.
-    again = Harness(disk=disk, admitted=False, seed=2)
-    again.step()
-    (asked_again, *_) = again.sent("n2", "rejoin")
-    assert asked_again["nonce"] == request["nonce"]
-    receive_proceed(again, request["nonce"])
-    assert not again.raft.is_quarantined
+    restarted = Harness(disk=disk, admitted=False, seed=2)
+    restarted.step()
+    (second_request, *_) = restarted.sent("n2", "rejoin")
+    assert second_request["nonce"] == request["nonce"]
+    receive_proceed(restarted, request["nonce"])
+    assert not restarted.raft.is_quarantined
 
 
 def test_a_restarted_founder_resends_the_founder_list():
@@ -312,10 +312,10 @@ def test_a_restarted_founder_resends_the_founder_list():
     (request, *_) = harness.sent("n2", "rejoin")
     receive_proceed(harness, request["nonce"])
     harness.step()
-    again = Harness(disk=disk, admitted=False, seed=2)
-    again.receive("n3", "rejoin", nonce="b" * 16, views={}, stamp=0)
-    again.step()
-    (passed,) = again.sent("n3", "proceed")
+    restarted = Harness(disk=disk, admitted=False, seed=2)
+    restarted.receive("n3", "rejoin", nonce="b" * 16, views={}, stamp=0)
+    restarted.step()
+    (passed,) = restarted.sent("n3", "proceed")
     assert passed["nonces"]["n1"] == request["nonce"]
 
 
@@ -337,11 +337,11 @@ def test_a_quarantined_journal_stays_quarantined_after_a_restart():
     harness.follow(term=7, entries=[entry(2, 7)])
     harness.step()
     assert disk.term_and_vote[0] == 7
-    again = Harness(disk=disk, admitted=False, seed=2)
-    assert again.raft.is_quarantined
-    assert (again.engine.term, again.log()) == (7, [(1, 0), (2, 7)])
-    request_vote(again, "n3", term=7)
-    assert votes(again) == []
+    restarted = Harness(disk=disk, admitted=False, seed=2)
+    assert restarted.raft.is_quarantined
+    assert (restarted.engine.term, restarted.log()) == (7, [(1, 0), (2, 7)])
+    request_vote(restarted, "n3", term=7)
+    assert votes(restarted) == []
 
 
 def admitted(disk, seed=1):
@@ -483,8 +483,8 @@ class SlowDisk(SimDisk):
             self.harness.now += self.took_s
 
 
-@pytest.mark.parametrize(("took_s", "leads"), [(0.4, True), (5.0, False)])
-def test_a_slow_sync_does_not_cost_the_leadership(took_s, leads):
+@pytest.mark.parametrize(("took_s", "is_leader"), [(0.4, True), (5.0, False)])
+def test_a_slow_sync_does_not_cost_the_leadership(took_s, is_leader):
     disk = SlowDisk("n1")
     harness = Harness(disk=disk)
     harness.lead()
@@ -494,7 +494,7 @@ def test_a_slow_sync_does_not_cost_the_leadership(took_s, leads):
     harness.step()  # half a second after the other peers' last messages
     disk.harness = None
     harness.step()
-    assert harness.engine.is_leader == leads
+    assert harness.engine.is_leader == is_leader
 
 
 # Journals refused at startup.
@@ -543,10 +543,10 @@ async def test_a_single_node_recovers_its_state(tmp_path):
             await node.propose(f"v{number}".encode())
         await nodes.kill("n1")
         await nodes.boot("n1")
-        again = await nodes.elected()
-        assert await again.propose(b"v3") == 4
+        restarted = await nodes.elected()
+        assert await restarted.propose(b"v3") == 4
         assert nodes.machines["n1"].values == ["v0", "v1", "v2", "v3"]
-        assert (again.status().storage, again.status().cluster_id) == ("journal", "c1")
+        assert (restarted.status().storage, restarted.status().cluster_id) == ("journal", "c1")
 
 
 async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_path):

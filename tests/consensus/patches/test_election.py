@@ -9,12 +9,12 @@ from tests.consensus.harness import Harness, entry
 # step-down
 
 
-@pytest.mark.parametrize(("without", "leads"), [((), False), (("step-down",), True)])
-def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, leads):
+@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("step-down",), True)])
+def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, is_leader):
     harness = Harness(*without)
     harness.lead()
     harness.advance(0.5)
-    assert harness.engine.is_leader is leads
+    assert harness.engine.is_leader is is_leader
 
 
 @pytest.mark.parametrize(("without", "expected"), [((), [3]), (("step-down",), [])])
@@ -26,12 +26,12 @@ def test_a_stale_leader_is_sent_the_higher_term_only_with_the_patch(without, exp
     assert [m["term"] for m in harness.sent("n2", "higher_term")] == expected
 
 
-@pytest.mark.parametrize(("without", "leads"), [((), False), (("step-down",), True)])
-def test_a_leader_steps_down_on_a_higher_term_only_with_the_patch(without, leads):
+@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("step-down",), True)])
+def test_a_leader_steps_down_on_a_higher_term_only_with_the_patch(without, is_leader):
     harness = Harness(*without)
     term = harness.lead()
     harness.receive("n2", "higher_term", term=term + 1)
-    assert harness.engine.is_leader is leads
+    assert harness.engine.is_leader is is_leader
 
 
 def test_a_notice_of_a_lower_term_changes_nothing():
@@ -226,7 +226,7 @@ def test_rounds_are_paced_only_under_load():
         assert harness.raft.probe.due_s(harness.now) is None, "the response triggers the next step"
         harness.receive("n2", "probe_ack", id=probe["id"], term=term)
         assert results == [[term]] * callers
-    alone = request_confirmation(harness)
+    first_results = request_confirmation(harness)
     due_s = harness.raft.probe.due_s(harness.now)
     assert due_s == pytest.approx(PACE_S, rel=0.1)
     harness.step()
@@ -235,7 +235,7 @@ def test_rounds_are_paced_only_under_load():
     harness.step()
     (probe,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=probe["id"], term=term)
-    assert alone == [term]
+    assert first_results == [term]
     request_confirmation(harness)
     assert harness.raft.probe.due_s(harness.now) == 0.0, "the stream has ended"
 
@@ -271,8 +271,8 @@ def test_an_urgent_request_or_a_full_round_ends_the_batching_delay():
 def test_a_single_member_never_delays_a_round():
     harness = Harness()
     harness.lead()
-    alone = harness.raft.quorum.latest.without("n2").without("n3")
-    harness.raft.set_members(alone, alone)
+    single_member = harness.raft.quorum.latest.without("n2").without("n3")
+    harness.raft.set_members(single_member, single_member)
     for _ in range(3):
         results = [request_confirmation(harness) for _ in range(BUSY_CALLERS)]
         harness.step()

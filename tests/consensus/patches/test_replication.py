@@ -13,13 +13,13 @@ from tests.consensus.cluster import Register
 from tests.consensus.harness import Harness, entry
 from tests.consensus.snapshots import encode_snapshot
 
-FOUR = [entry(index, 1) for index in (2, 3, 4, 5)]
+FOUR_ENTRIES = [entry(index, 1) for index in (2, 3, 4, 5)]
 
 
 def acknowledged_follower(*without):
     """n1 has acknowledged the entries 2 to 5 of the leader n2."""
     harness = Harness(*without)
-    harness.follow(entries=FOUR)
+    harness.follow(entries=FOUR_ENTRIES)
     (ack,) = harness.sent("n2", "next_node_idx")
     assert (ack["next_node_idx"], ack["success"]) == (6, True)
     return harness
@@ -30,7 +30,7 @@ def acknowledged_follower(*without):
 
 def test_a_late_resend_drops_no_acknowledged_entry():
     harness = acknowledged_follower()
-    harness.follow(entries=FOUR[:2])
+    harness.follow(entries=FOUR_ENTRIES[:2])
     assert harness.engine.last_index == 5
     (ack,) = harness.sent("n2", "next_node_idx")
     assert (ack["next_node_idx"], ack["success"]) == (
@@ -41,7 +41,7 @@ def test_a_late_resend_drops_no_acknowledged_entry():
 
 def test_without_prefix_match_a_late_resend_drops_acknowledged_entries():
     harness = acknowledged_follower("prefix-match")
-    harness.follow(entries=FOUR[:2])
+    harness.follow(entries=FOUR_ENTRIES[:2])
     assert harness.engine.last_index == 3
 
 
@@ -54,7 +54,7 @@ def test_an_old_empty_append_drops_nothing_and_commits_no_further_than_it_proves
 
 def test_a_real_conflict_still_truncates_the_log():
     harness = acknowledged_follower()
-    harness.follow(term=2, leader="n3", entries=[FOUR[0], entry(3, 2)])
+    harness.follow(term=2, leader="n3", entries=[FOUR_ENTRIES[0], entry(3, 2)])
     assert harness.log() == [(1, 0), (2, 1), (3, 2)]
 
 
@@ -93,8 +93,8 @@ def test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch(
     assert harness.engine.commit_index == commit
 
 
-@pytest.mark.parametrize(("without", "leads"), [((), False), (("ack-term",), True)])
-def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, leads):
+@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("ack-term",), True)])
+def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, is_leader):
     names = [f"n{number}" for number in range(1, 6)]
     raft = RaftMember(
         ConsensusConfig(name="n1", peers={name: f"{name}:1" for name in names}, api_url=""),
@@ -110,7 +110,7 @@ def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, leads)
     vote = {"type": "response_vote", "term": raft.engine.term, "stamp": raft.engine.term}
     raft.receive("n2", vote)
     raft.receive("n2", vote)
-    assert raft.engine.is_leader is leads
+    assert raft.engine.is_leader is is_leader
     raft.receive("n3", vote)
     assert raft.engine.is_leader
 

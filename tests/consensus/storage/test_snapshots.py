@@ -21,7 +21,7 @@ class SlicedMachine:
 
     def __init__(self):
         self.values = []
-        self.made = self.read = 0
+        self.written = self.read = 0
 
     def apply(self, _index, payload):
         self.values.append(payload.decode())
@@ -32,7 +32,7 @@ class SlicedMachine:
 
     def _parts(self, values):
         for value in values:
-            self.made += 1
+            self.written += 1
             yield value.encode()
 
     def prepare(self, parts):
@@ -88,19 +88,19 @@ def test_the_log_is_truncated_only_after_the_last_slice():
     while store.is_creating:
         assert harness.engine.first_index == 1
         assert store.size_bytes == 0
-        before = harness.machine.made
+        before = harness.machine.written
         run_one_slice(harness)
-        assert harness.machine.made <= before + 1
+        assert harness.machine.written <= before + 1
     assert harness.engine.first_index == store.index - 1
     assert store.size_bytes > 0
 
 
 def test_slices_wait_for_their_turn():
     harness = leader(12)
-    parts_before = harness.machine.made
+    parts_before = harness.machine.written
     for _ in range(20):
         harness.step()  # no time goes by
-    assert harness.machine.made <= parts_before + 1
+    assert harness.machine.written <= parts_before + 1
 
 
 def test_a_snapshot_holds_the_state_at_its_start():
@@ -124,10 +124,10 @@ def test_an_oversized_log_is_compacted_only_once():
     commit(harness, *["x" * 50] * 4)
     while harness.raft.snapshots.is_creating:
         run_one_slice(harness)
-    parts_before = harness.machine.made
+    parts_before = harness.machine.written
     for _ in range(10):
         run_one_slice(harness)
-    assert harness.machine.made == parts_before == 4
+    assert harness.machine.written == parts_before == 4
 
 
 def test_the_log_stays_until_a_receiver_has_read_what_it_was_sent():

@@ -376,10 +376,10 @@ def test_only_one_process_can_open_a_folder(tmp_path):
             "import sys; from coordinator.consensus.storage.sqlite import open_journal\n"
             f"open_journal({str(tmp_path)!r}, 'n1')"
         )
-        ended = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=30
         )
-        assert "in use by another process" in ended.stderr
+        assert "in use by another process" in result.stderr
     with journal(tmp_path):
         pass
 
@@ -441,11 +441,11 @@ def small_filesystem(folder, kilobytes):
     folder.mkdir()
     mount = ["/bin/mount", "-t", "tmpfs", "-o", f"size={kilobytes}k", "tmpfs", str(folder)]
     try:
-        done = subprocess.run(mount, capture_output=True, check=False, timeout=10)
+        result = subprocess.run(mount, capture_output=True, check=False, timeout=10)
     except OSError as error:
         pytest.skip(f"no mount here: {error}")
-    if done.returncode:
-        pytest.skip(f"mounting is not permitted: {done.stderr.decode().strip()}")
+    if result.returncode:
+        pytest.skip(f"mounting is not permitted: {result.stderr.decode().strip()}")
     try:
         yield folder
     finally:
@@ -483,8 +483,8 @@ def test_a_full_filesystem_loses_no_accepted_commit(tmp_path):
 
 def test_freed_pages_are_reused(fast_dir):
     with journal(fast_dir) as (file, _):
-        for lap in range(20):
-            first = 1 + 2000 * lap
+        for turn in range(20):
+            first = 1 + 2000 * turn
             for at in range(first, first + 2000, 100):
                 file.commit(Batch(entries=entries(at, 100, size=100)))
             file.commit(Batch(delete_before=first + 1990))

@@ -33,8 +33,8 @@ from tests.waiting import until
 TABLE = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 
 
-def address_book(noted=None):
-    return Addresses("n1", TABLE, noted)
+def address_book(stored=None):
+    return Addresses("n1", TABLE, stored)
 
 
 def test_the_configured_address_applies_until_a_newer_revision():
@@ -360,9 +360,9 @@ async def test_the_journal_stores_member_moves(tmp_path):
     await until(lambda: created.nodes["n1"]._raft.engine.log.notes.get("moved"))
     await asyncio.sleep(0.1)
     await created.kill("n1")
-    again = await created.boot("n1")
-    assert json.loads(again._raft.engine.log.notes["moved"]) == {"n3": [7, "127.0.0.1:9"]}
-    assert again._links.addresses.lookup("n3") == "127.0.0.1:9"
+    restarted = await created.boot("n1")
+    assert json.loads(restarted._raft.engine.log.notes["moved"]) == {"n3": [7, "127.0.0.1:9"]}
+    assert restarted._links.addresses.lookup("n3") == "127.0.0.1:9"
     await created.kill("n1")
 
 

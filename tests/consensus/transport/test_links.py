@@ -192,8 +192,8 @@ async def test_a_failing_message_closes_only_its_link(caplog):
         await read_until_closed(reader)
         assert any(r.message.startswith("message_failed") for r in caplog.records)
         writer.close()
-        again, writer = await as_member(nodes)
-        assert decode_hello(await read_frame(again)).name == "n1"
+        new_reader, writer = await as_member(nodes)
+        assert decode_hello(await read_frame(new_reader)).name == "n1"
         writer.close()
 
 
@@ -229,9 +229,9 @@ async def silent_member_stays(node_class, wait_s):
         reader, writer = await as_member(nodes)
         await read_frame(reader)
         await asyncio.sleep(wait_s)
-        stays = any(peer.connected for peer in nodes.nodes["n1"].status().peers)
+        is_connected = any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
-        return stays
+        return is_connected
 
 
 async def test_a_silent_link_is_dead_after_a_second_only_with_own_links():
@@ -344,9 +344,9 @@ def test_only_local_addresses_count_as_loopback(host, expected):
 def test_addresses_have_a_host_and_a_port():
     assert split_address_lenient("127.0.0.1:7071") == ("127.0.0.1", 7071)
     assert split_address_lenient("[::1]:7071") == ("::1", 7071)
-    for wrong in ("", "host", ":7071", "host:", "host:x", "host:70000"):
+    for invalid in ("", "host", ":7071", "host:", "host:x", "host:70000"):
         with pytest.raises(ValueError, match="host:port"):
-            split_address_lenient(wrong)
+            split_address_lenient(invalid)
 
 
 async def test_links_reconnect_after_the_listener_restarts():

@@ -376,9 +376,9 @@ async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
 # Files that cannot be used.
 
 
-def unusable_certificates(certs, what):
+def unusable_certificates(certs, problem):
     own = files_of(certs, "n1")
-    match what:
+    match problem:
         case "readable key":
             Path(own.private_key).chmod(0o640)
         case "no key":
@@ -404,7 +404,7 @@ def unusable_certificates(certs, what):
 
 
 @pytest.mark.parametrize(
-    ("what", "expected"),
+    ("problem", "expected"),
     [
         ("readable key", r"n1\.key can be read by others \(mode 0640\): chmod 600"),
         ("no key", r"n1\.key: No such file"),
@@ -416,13 +416,13 @@ def unusable_certificates(certs, what):
         ("password", r"private key has a password"),
     ],
 )
-async def test_unusable_certificates_prevent_startup(certs, foreign, what, expected):
+async def test_unusable_certificates_prevent_startup(certs, foreign, problem, expected):
     shutil.copy(foreign / "ca.pem", certs.parent / "foreign.pem")
     config = ConsensusConfig(
         name="n1",
         peers={"n1": "127.0.0.1:1"},
         api_url="",
-        certificates=unusable_certificates(certs, what),
+        certificates=unusable_certificates(certs, problem),
     )
     node = ConsensusNode(config, Register(), rng=random.Random(1))
     with pytest.raises(ConsensusError, match=expected):
@@ -454,9 +454,9 @@ def test_an_expiring_certificate_is_logged_daily(certs, caplog):
 
 def test_a_session_without_a_peer_certificate_ends_with_an_alert_after_its_first_bytes(certs):
     certificates = Certificates(files_of(certs, "n1"), "n1")
-    with pytest.raises(Untrusted) as strange:
+    with pytest.raises(Untrusted) as raised:
         certificates.session(is_server=True).receive(b"x" * 100)
-    assert strange.value.response == b""
+    assert raised.value.response == b""
     context = client_context(certs)
     context.load_verify_locations(certs / "ca.pem")
     context.verify_mode = ssl.CERT_REQUIRED

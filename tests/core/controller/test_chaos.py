@@ -33,7 +33,7 @@ pytestmark = pytest.mark.long
 
 SEEDS = 24
 """In every run; two thousand were run once."""
-TROUBLE_S = 60
+FAULTS_S = 60
 KEYS = tuple(map(str, range(8)))
 
 
@@ -153,8 +153,8 @@ def end_faults(world: World) -> None:
         member.hangs_on, member.fails_on, member.is_cut_off = set(), set(), False
         member.status, member.back_within_s, member.version = ExecutorStatus.ACTIVE, 0.0, ""
         # An evicted executor exits when it learns of the eviction.
-        over = world.namespace.closed.get((name, member.incarnation))
-        if not member.is_alive or over is CloseCause.EVICTED:
+        close_cause = world.namespace.closed.get((name, member.incarnation))
+        if not member.is_alive or close_cause is CloseCause.EVICTED:
             revive(member)
         for target, kind in ((name, TargetKind.EXECUTOR), (member.profile.host, TargetKind.HOST)):
             world.state.apply(undrain(target, kind))
@@ -171,7 +171,7 @@ def run_chaos(seed: int) -> World:
     world = World(3 + seed % 4, len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
     world.run(7)
     world.loss_rng = rng if seed % 3 == 0 else None
-    for _ in range(round(TROUBLE_S / 1.5)):
+    for _ in range(round(FAULTS_S / 1.5)):
         inject_fault(world, rng)
         if world.controller is None and rng.random() < 0.5:
             world.elect()

@@ -433,11 +433,11 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
         )
     assert controller.step(state, NOW + WINDOW_S - 0.1, AT_MS).commands == ()
     end = NOW + WINDOW_S + 0.01
-    (back,) = controller.step(state, end, AT_MS).commands
-    assert isinstance(back, c.AdoptClaims)
-    controller.record_outcome(back, None, state, end)
-    assert controller.step(state, end, AT_MS).commands == (back,)
-    controller.record_outcome(back, state.apply(back), state, end)
+    (command,) = controller.step(state, end, AT_MS).commands
+    assert isinstance(command, c.AdoptClaims)
+    controller.record_outcome(command, None, state, end)
+    assert controller.step(state, end, AT_MS).commands == (command,)
+    controller.record_outcome(command, state.apply(command), state, end)
     (last,) = controller.step(state, end, AT_MS).commands
     assert isinstance(last, c.CloseWindow)
     controller.record_outcome(last, state.apply(last), state, end)

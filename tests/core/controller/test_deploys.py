@@ -86,13 +86,13 @@ def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
     for name in sorted(world.members):
         restart(world, name, "v2", back_within_s=20, down_s=4)
         world.run(3)
-    gone: dict[str, float] = {}
+    left_at: dict[str, float] = {}
     for at, key, owner in world.log:
         if at > since and owner is None:
-            gone[key] = at
+            left_at[key] = at
         elif at > since:
-            assert at - gone[key] <= 4 + 3 * TICK_S
-    assert len(gone) == 20
+            assert at - left_at[key] <= 4 + 3 * TICK_S
+    assert len(left_at) == 20
 
 
 def test_simultaneous_announced_restarts_keep_every_shard() -> None:
@@ -504,9 +504,9 @@ def test_heavy_shards_are_placed_first_despite_ramps() -> None:
     world.members["e1"].is_alive = False
     world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     settled(world, 3)
-    for heir in {world.owners["0"] or "", world.owners["5"] or ""}:
+    for new_owner in {world.owners["0"] or "", world.owners["5"] or ""}:
         # The light shards are on other executors.
-        assert world.counts[heir] == before[heir] + 1
+        assert world.counts[new_owner] == before[new_owner] + 1
 
 
 def test_a_new_leader_treats_empty_executors_as_newcomers() -> None:

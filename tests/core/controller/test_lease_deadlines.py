@@ -44,10 +44,10 @@ def test_an_unseen_superseded_incarnation_expires() -> None:
     assert controller.step(state, NOW, AT_MS).commands == ()
     assert soft.leases.deadline("e2", "e2-1") is not None
     later = controller.step(state, NOW + 11, AT_MS).commands
-    over = c.InheritShards(
+    command = c.InheritShards(
         namespace=NS, executor="e2", predecessor="e2-1", at_ms=AT_MS, is_crash=True
     )
-    assert over in later
+    assert command in later
 
 
 def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:

@@ -60,10 +60,10 @@ def restart(world, name):
     world.run(0.2)
 
 
-def take_from(world, giver, taker):
-    key = min(world.namespace.owned(giver))
-    world.apply_command(move(key, taker))
-    world.run_until(lambda w: w.runs(key) == [taker], 5)
+def take_from(world, source, target):
+    key = min(world.namespace.owned(source))
+    world.apply_command(move(key, target))
+    world.run_until(lambda w: w.runs(key) == [target], 5)
     return key
 
 
@@ -160,15 +160,15 @@ def test_an_executor_whose_restart_was_lost_keeps_running(stored, has_started, r
     assert (world.members[name].incarnation, world.members[name].close_cause) == (incarnation, "")
 
 
-@pytest.mark.parametrize("is_heard", [True, False])
-def test_an_earlier_twin_is_still_superseded(is_heard):
+@pytest.mark.parametrize("has_reported", [True, False])
+def test_an_earlier_twin_is_still_superseded(has_reported):
     state = fleet(2, 2)
     applied(state, FORCE)
     soft = new_soft_state(state)
-    if is_heard:
+    if has_reported:
         soft.record_heartbeat(namespace_of(state), build_heartbeat())
     twin = build_heartbeat(
-        incarnation="e1-0", shards={} if is_heard else shard_reports(s1=epoch(state) - 1)
+        incarnation="e1-0", shards={} if has_reported else shard_reports(s1=epoch(state) - 1)
     )
     assert (
         refused(state, join_command(namespace_of(state), soft, twin, AT_MS)).cause == "superseded"

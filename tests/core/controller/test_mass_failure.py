@@ -363,9 +363,9 @@ def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
     cut_off(world, *names(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
-    again = world.state.image()
+    image = world.state.image()
     assert proceed(world) == c.Applied(resource=NS)
-    assert world.state.image() == again
+    assert world.state.image() == image
 
 
 def test_a_second_outage_is_held_again() -> None:
@@ -456,7 +456,7 @@ def test_a_proceed_command_outlives_its_leader() -> None:
 
 def test_a_given_up_executor_that_responds_again_keeps_its_shards() -> None:
     world = fleet()
-    hers = {key for key, owner in world.owners.items() if owner == "e1"}
+    owned = {key for key, owner in world.owners.items() if owner == "e1"}
     cut_off(world, *names(1, 9))
     world.run(2 * LEASE_S)
     proceed(world)
@@ -466,7 +466,7 @@ def test_a_given_up_executor_that_responds_again_keeps_its_shards() -> None:
     cut_off(world, "e1", "e10", "e11")
     world.run(LATE_S)
     assert sorted(world.namespace.executors) == sorted(["e1", *names(10, 12)])
-    assert {key for key, owner in world.owners.items() if owner == "e1"} >= hers
+    assert {key for key, owner in world.owners.items() if owner == "e1"} >= owned
     assert is_holding(world)
     heal(world, "e1", "e10", "e11")
     world.run(4)

@@ -68,8 +68,8 @@ class LargeNamespace:
         # The first one has twice as many.
         owner_names = [f"e{max(1, n % (self.executors + 1))}" for n in range(self.shards)]
         for first in range(0, self.shards, 1000):
-            some = range(first, min(self.shards, first + 1000))
-            placements = tuple(Placement(str(n), owner_names[n]) for n in some)
+            chunk = range(first, min(self.shards, first + 1000))
+            placements = tuple(Placement(str(n), owner_names[n]) for n in chunk)
             applied(
                 self.state,
                 c.AssignShards(
@@ -170,8 +170,8 @@ def test_slice_size_is_bounded() -> None:
     for budget in (0, 8, 200):
         options = PlanOptions(start_gap=0.01, stop_gap=0.005, budget=budget)
         slices.append(plan_incrementally(snapshot.executors, snapshot.holdings, options))
-    for some in slices:
-        assert max(some) <= 5 * SLICE_WORK  # the list of an executor with half of the shards
+    for chunk in slices:
+        assert max(chunk) <= 5 * SLICE_WORK  # the list of an executor with half of the shards
 
 
 @pytest.mark.parametrize("after", [0, 1, 2, 3, 4])
@@ -179,12 +179,12 @@ def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(after: 
     large = LargeNamespace()
     for _ in range(after):
         large.step()
-    gone = set(large.namespace.owned("e1"))
+    lost_keys = set(large.namespace.owned("e1"))
     end(large.state, "e1")
     # A pass that had already planned to move them has nothing left of it.
     for _ in range(200):
         step = large.step()
-        assert not {key for key, _ in moves_of(step)} & gone
+        assert not {key for key, _ in moves_of(step)} & lost_keys
         for command in step.commands:
             applied(large.state, command)
         if large.soft.balancer.last_pass is not None and not large.namespace.placeable:
@@ -219,13 +219,13 @@ def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
 
 def test_an_executor_that_changes_during_collection_is_reread() -> None:
     large = LargeNamespace()
-    taking = build_planner_input(large.namespace, large.soft, NOW + 20)
+    collecting = build_planner_input(large.namespace, large.soft, NOW + 20)
     for _ in range(3):
-        next(taking)
+        next(collecting)
     start(large.state, "1", "e3")
     applied(large.state, join("e4"))
     end(large.state, "e2")
-    snapshot = run_to_completion(taking)
+    snapshot = run_to_completion(collecting)
     keys = [key for stack in snapshot.holdings.by_executor.values() for key in stack.keys]
     owned = [
         key
@@ -242,14 +242,14 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     large = LargeNamespace()
     _, step = large.until_commands()
     key, target = moves_of(step)[0]
-    again = LargeNamespace()
-    record = again.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
-    again.soft.failures.record_failure(record, ["e1", "e2", "e3"], NOW + 20)
-    again.soft.failures.record_running("e1", {key: record.epoch + 1})
-    _, other = again.until_commands()
+    second = LargeNamespace()
+    record = second.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
+    second.soft.failures.record_failure(record, ["e1", "e2", "e3"], NOW + 20)
+    second.soft.failures.record_running("e1", {key: record.epoch + 1})
+    _, other = second.until_commands()
     assert moves_of(other)
     assert (key, target) not in moves_of(other)
-    snapshot = run_to_completion(build_planner_input(again.namespace, again.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(second.namespace, second.soft, NOW + 20))
     assert snapshot.holdings.bans == {key: frozenset({target})}
     assert snapshot.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
@@ -308,10 +308,10 @@ def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
     large = LargeNamespace()
     for key in ("1", "2"):
         large.soft.loads.forget(key)
-    taking = build_planner_input(large.namespace, large.soft, NOW + 20)
-    next(taking)
+    collecting = build_planner_input(large.namespace, large.soft, NOW + 20)
+    next(collecting)
     end(large.state, "e1")
-    snapshot = run_to_completion(taking)
+    snapshot = run_to_completion(collecting)
     assert "e1" not in snapshot.holdings.by_executor
     assert [executor.name for executor in snapshot.executors] == ["e2", "e3"]
     loads = dict(

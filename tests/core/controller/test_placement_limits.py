@@ -15,9 +15,9 @@ from tests.core.builders import NS, applied, bootstrapped, close_window, join, n
 
 pytestmark = pytest.mark.long
 
-EACH = 2_600
+SHARDS_PER_EXECUTOR = 2_600
 LEASE_S = 10.0
-KEYS = [f"k{number}" for number in range(6 * EACH)]
+KEYS = [f"k{number}" for number in range(6 * SHARDS_PER_EXECUTOR)]
 
 
 def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
@@ -61,15 +61,15 @@ def test_many_expiries_are_spread_over_steps() -> None:
     run_step(state, controller, 0.0)
     soft = controller.soft_state(namespace_of(state), 0.0)
     soft.leases.renew("e5", namespace_of(state).executors["e5"].incarnation, LEASE_S, 9.0)
-    ended = 0
+    closed_count = 0
     passed_on: list[int] = []
     revision = namespace_of(state).revision
     while commands := run_step(state, controller, 10.2):
-        ended += sum(isinstance(command, c.CloseIncarnation) for command in commands)
+        closed_count += sum(isinstance(command, c.CloseIncarnation) for command in commands)
         changed = changes_after(namespace_of(state), revision)
         passed_on.append(len(changed.owners) + len(changed.removed))
         revision = namespace_of(state).revision
-    assert ended == 5
+    assert closed_count == 5
     assert max(passed_on) <= PLANNED_MAX
     assert not namespace_of(state).placeable
     assert [*namespace_of(state).executors] == ["e5"]

@@ -199,8 +199,8 @@ def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
 
 def test_a_new_strike_restarts_the_forgetting_period() -> None:
     def crash(at_ms: int) -> None:
-        ended = close("e1", incarnation=f"e1-{at_ms - 1}")
-        applied(state, replace(ended, is_crash=True, at_ms=at_ms))
+        command = close("e1", incarnation=f"e1-{at_ms - 1}")
+        applied(state, replace(command, is_crash=True, at_ms=at_ms))
         applied(state, join("e1", f"e1-{at_ms}"))
         applied(state, move("0", "e1"))
 
@@ -258,14 +258,16 @@ def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> No
 
 
 @pytest.mark.parametrize(
-    ("executors", "bad"), [(2, 1), (5, 1), (6, 2), pytest.param(12, 3, marks=pytest.mark.slow)]
+    ("executors", "crashing"), [(2, 1), (5, 1), (6, 2), pytest.param(12, 3, marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("every", [17, 40])
-def test_executors_that_always_crash_park_no_shard(executors: int, bad: int, every: int) -> None:
+def test_executors_that_always_crash_park_no_shard(
+    executors: int, crashing: int, every: int
+) -> None:
     world = supervised_world(executors, 12 * executors)
     started_at = world.now
     while world.now - started_at < 85:
-        for at in range(bad):
+        for at in range(crashing):
             name = f"e{at + 1}"
             if world.members[name].is_alive and round(world.now * 10) % every == 5 * at:
                 crash(world, name)

@@ -186,8 +186,8 @@ def test_crash_suspects_are_spread_within_the_limits():
 
 def test_an_imported_owner_is_only_a_preference():
     world = pooled_world("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
-    wanted = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
-    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in wanted.items())
+    expected = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
+    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in expected.items())
     until_ms = WALL_MS + round(world.now + 5) * 1000
     world.apply_command(
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
@@ -275,13 +275,13 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     assert world.run(4).counts["e1"] == 0
 
 
-@pytest.mark.parametrize("how", ["restart", "replace"])
-def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(how):
+@pytest.mark.parametrize("mode", ["restart", "replace"])
+def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
     world = pooled_world("e1", 2, max_memory_per_executor=100)
     world.memory = {"0": 150, "1": 10}
     assert "misplaced" in holds(world.run(5))
     world.memory = {"0": 5, "1": 10}
-    if how == "restart":
+    if mode == "restart":
         world.members["e1"].restart(is_proven_dead=True)
     else:
         world.leave("e1")

@@ -144,10 +144,10 @@ def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch)
     assert newest is not None
     result.samples.sampled_at = 0.0
     take_sample(busy.namespace, result, busy.now, newest.at_ms + 1)
-    again = result.samples.recent.newest
-    assert again is not None
-    assert again.hottest == result.balancer.last_pass.plan.before.hottest_utilisation
-    assert again.best_possible == result.balancer.last_pass.plan.bound.max
+    repeated = result.samples.recent.newest
+    assert repeated is not None
+    assert repeated.hottest == result.balancer.last_pass.plan.before.hottest_utilisation
+    assert repeated.best_possible == result.balancer.last_pass.plan.bound.max
 
 
 def test_a_medium_namespace_takes_its_bound_only_from_a_pass(

@@ -65,15 +65,15 @@ def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong
     assert world.sent(c.StartHandoffs) == []
 
 
-@pytest.mark.parametrize("says_goodbye", [False, True])
-def test_a_restart_loop_cannot_prolong_the_initial_hold(says_goodbye):
+@pytest.mark.parametrize("leaves_gracefully", [False, True])
+def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
     world = World(3, 12, policy=OFF)
     crashing = world.add("e4")
     hold_s, started_at = OFF.initial_hold_s, world.now
     while not world.namespace.has_owners:
         world.run(hold_s - 2)
         assert world.now - started_at < (HOLDS_MAX + 1) * hold_s
-        if says_goodbye:
+        if leaves_gracefully:
             world.leave("e4")
             crashing.come_back()
         else:

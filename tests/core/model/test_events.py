@@ -74,10 +74,10 @@ def all_events(state: ClusterState) -> list[Event]:
 
 def emitted_by(state: ClusterState, *entries: c.Entry) -> list[Event]:
     """Apply the commands and return their events."""
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     for entry in entries:
         applied(state, entry)
-    return list(namespace_of(state).events.after(seen))
+    return list(namespace_of(state).events.after(position))
 
 
 def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
@@ -129,8 +129,8 @@ def test_leaving_is_emitted_once() -> None:
         (K.EXECUTOR_LEAVING, None, "e1", None, "", 2)
     ]
     assert emitted_by(state, leaving("e1")) == []
-    stays = update("e1")
-    assert summary_of(emitted_by(state, stays, stays)) == [
+    command = update("e1")
+    assert summary_of(emitted_by(state, command, command)) == [
         (K.EXECUTOR_STAYING, None, "e1", None, "", 2)
     ]
 
@@ -190,7 +190,7 @@ def test_placements_share_one_event() -> None:
 
 def test_handoff_emits_start_and_finish() -> None:
     state = fleet(2, 2)
-    begun = emitted_by(
+    started = emitted_by(
         state,
         c.StartHandoffs(
             namespace=NS,
@@ -198,18 +198,18 @@ def test_handoff_emits_start_and_finish() -> None:
             at_ms=AT_MS,
         ),
     )
-    assert summary_of(begun) == [(K.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
-    done = emitted_by(state, ack("e1", released=[("0", epoch(state))]))
-    assert summary_of(done) == [(K.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
-    assert done[0].epoch == epoch(state)
+    assert summary_of(started) == [(K.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
+    finished = emitted_by(state, ack("e1", released=[("0", epoch(state))]))
+    assert summary_of(finished) == [(K.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
+    assert finished[0].epoch == epoch(state)
 
 
 def test_abort_event_has_reason() -> None:
     state = fleet(2, 2, policy=WARM)
     start(state, "0", "e2")
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     abort(state, "0")
-    (event,) = namespace_of(state).events.after(seen)
+    (event,) = namespace_of(state).events.after(position)
     assert (event.kind, event.executor, event.target) == (K.HANDOFF_ABORTED, "e1", "e2")
     assert event.detail
 
@@ -234,11 +234,11 @@ def test_failed_start_event_names_executor() -> None:
 def test_overdue_release_emits_events() -> None:
     state = fleet(2, 2)
     start(state, "0", "e2")
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     overdue(state)
     overdue(state)
     finish(state)
-    assert summary_of(list(namespace_of(state).events.after(seen))) == [
+    assert summary_of(list(namespace_of(state).events.after(position))) == [
         (K.HANDOFF_OVERDUE, "0", "e1", "e2", "balance", 1),
         (K.HANDOFF_FINISHED, "0", "e1", "e2", "balance", 1),
     ]
@@ -272,9 +272,9 @@ def test_park_emits_request_and_completion() -> None:
         5,
     )
     assert emitted_by(state, parked) == []
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     release(state)
-    (stopped,) = namespace_of(state).events.after(seen)
+    (stopped,) = namespace_of(state).events.after(position)
     assert (stopped.kind, stopped.target, stopped.detail) == (K.HANDOFF_FINISHED, None, "parked")
     (event,) = emitted_by(state, replace(unpark("0"), by="ops", reason="fixed"))
     assert (event.kind, event.by, event.reason) == (K.SHARD_UNPARKED, "ops", "fixed")
@@ -286,10 +286,10 @@ def test_retirement_is_emitted_once() -> None:
     (event,) = emitted_by(state, replace(retire("0"), by="ops"))
     assert (event.kind, event.shard, event.by) == (K.SHARD_RETIRED, "0", "ops")
     assert emitted_by(state, retire("0")) == []
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     release(state)
-    (gone,) = namespace_of(state).events.after(seen)
-    assert (gone.kind, gone.shard, gone.detail) == (K.HANDOFF_FINISHED, "0", "retired")
+    (entry,) = namespace_of(state).events.after(position)
+    assert (entry.kind, entry.shard, entry.detail) == (K.HANDOFF_FINISHED, "0", "retired")
 
 
 def test_pin_events_have_operator_and_reason() -> None:
@@ -328,8 +328,8 @@ def test_drain_and_cordon_events_name_target(begin, end, kinds) -> None:
         "ops",
         2,
     )
-    over = replace(end("e1"), by="ops", reason="done", at_ms=9)
-    (event,) = emitted_by(state, over, over)
+    command = replace(end("e1"), by="ops", reason="done", at_ms=9)
+    (event,) = emitted_by(state, command, command)
     assert (event.kind, event.by, event.reason, event.at_ms) == (kinds[1], "ops", "done", 9)
     (event,) = emitted_by(state, begin("h2", TargetKind.HOST))
     assert (event.executor, event.host, event.count) == (None, "h2", 2)
@@ -399,11 +399,11 @@ def build_event(kind: EventKind, number: int, **changes: object) -> Event:
 
 
 def test_oversized_group_is_merged() -> None:
-    some = [build_event(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
-    assert summarize(some) == some
+    events = [build_event(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
+    assert summarize(events) == events
     one_more = build_event(K.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
     other = build_event(K.START_FAILED, 1)
-    assert summarize([*some, other, one_more]) == [
+    assert summarize([*events, other, one_more]) == [
         Event(at_ms=AT_MS, kind=K.HANDOFF_STARTED, executor="e1", count=EVENTS_PER_KIND_MAX + 1),
         other,
     ]

@@ -26,8 +26,8 @@ def facts(namespace: NamespaceState) -> dict[object, object]:
         pin = (shard.pin, shard.pin_note, shard.pin_until_ms)
         snapshot["shard", key] = (*location, *pin, shard.fate, shard.strikes)
     for name, record in namespace.executors.items():
-        standing = (record.evicted, record.predecessor, record.given_up, record.profile.status)
-        snapshot["executor", name] = (record.incarnation, *standing)
+        status = (record.evicted, record.predecessor, record.given_up, record.profile.status)
+        snapshot["executor", name] = (record.incarnation, *status)
     snapshot |= {
         ("drain", target): (drain.id, drain.finished_ms, drain.until_ms)
         for target, drain in namespace.drains.items()
@@ -78,7 +78,9 @@ def test_every_new_owner_appears_in_an_event() -> None:
                 if shard.executor != owners.get(key)
             }
             events = list(namespace_of(state).events.after(position_at(at)))
-            named = {event.shard for event in events}
+            event_keys = {event.shard for event in events}
             counted = sum(event.count for event in events if event.shard is None)
-            untold = moved - named
-            assert len(untold) <= counted, f"walk {seed}: {command} moved {untold} untold: {events}"
+            unreported = moved - event_keys
+            assert len(unreported) <= counted, (
+                f"walk {seed}: {command} moved {unreported} untold: {events}"
+            )

@@ -142,8 +142,8 @@ def test_unowned_shard_is_known_from_history_start(
     state = fleet(2, 3, are_placed=False)
     for number in (0, 1):
         give(state, str(number), "e1", AT_MS + 10 + number)
-    nobody = owner_at(state, AT_MS + 10, "2")
-    assert (nobody.is_known, nobody.executor, nobody.since_ms) == (True, None, AT_MS + 10)
+    result = owner_at(state, AT_MS + 10, "2")
+    assert (result.is_known, result.executor, result.since_ms) == (True, None, AT_MS + 10)
     assert owner_at(state, AT_MS + 9, "2") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
 
 

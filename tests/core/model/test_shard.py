@@ -19,7 +19,7 @@ from coordinator.core.model.shard import (
 from coordinator.core.state.transaction import Transaction
 from tests.core.builders import fleet, namespace_of
 
-SAID = Marks(
+MARKS = Marks(
     note="n",
     pin="e2",
     pin_note="p",
@@ -36,7 +36,7 @@ FULL = Shard(
     previous="e3",
     since_ms=6,
     claimed_epoch=4,
-    marks=replace(SAID, target="e2", is_warm=True, overdue=True, next_cause=Cause.DRAIN),
+    marks=replace(MARKS, target="e2", is_warm=True, overdue=True, next_cause=Cause.DRAIN),
 )
 
 
@@ -53,8 +53,8 @@ def test_values_and_replace_keep_every_field() -> None:
 
 
 def test_replace_applies_mark_fields_to_the_given_marks() -> None:
-    changed = FULL.replace(marks=SAID, note="other", epoch=8)
-    assert (changed.epoch, changed.marks) == (8, replace(SAID, note="other"))
+    changed = FULL.replace(marks=MARKS, note="other", epoch=8)
+    assert (changed.epoch, changed.marks) == (8, replace(MARKS, note="other"))
 
 
 def written_shard(txn: Transaction) -> Shard:
@@ -86,7 +86,7 @@ def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str
         txn.grant(FULL, "e2", Cause.DRAIN, at_ms=9)
     else:
         txn.free(FULL, Cause.DRAIN)
-    assert written_shard(txn) == FULL.replace(cause=Cause.DRAIN, marks=SAID, **changed)
+    assert written_shard(txn) == FULL.replace(cause=Cause.DRAIN, marks=MARKS, **changed)
 
 
 def test_key_must_be_encodable_as_utf8() -> None:

@@ -48,8 +48,8 @@ def test_ties_go_to_fewer_shards_and_then_by_name() -> None:
 def test_ties_go_to_each_zone_in_turn() -> None:
     zones = {"a1": "x", "a2": "x", "a3": "x", "b1": "y", "b2": "y", "c1": "z"}
     executors = [PlanExecutor(name, zone=zone) for name, zone in zones.items()]
-    some = list(placed(place(unassigned(5, 4, 3), executors[::-1], {}, {})).values())
-    assert some == ["a1", "b1", "c1"]
+    targets = list(placed(place(unassigned(5, 4, 3), executors[::-1], {}, {})).values())
+    assert targets == ["a1", "b1", "c1"]
     every = list(placed(place(unassigned(6, 5, 4, 3, 2, 1), executors, {}, {})).values())
     assert every == ["a1", "b1", "c1", "a2", "b2", "a3"]
     busy = place(unassigned(1), executors, {"a1": 1.0, "b1": 1.0, "c1": 2.0}, {})
@@ -77,9 +77,9 @@ def test_a_larger_executor_is_sent_more() -> None:
 def test_closed_executors_are_sent_nothing() -> None:
     executors = [PlanExecutor("a", is_open=False), PlanExecutor("b")]
     assert placed(place(unassigned(1), executors, {"b": 9.0}, {})) == {"s0": "b"}
-    nowhere = place(unassigned(2, 1), executors[:1], {}, {})
-    assert nowhere.placed == ()
-    assert nowhere.unplaced == ("s0", "s1")
+    result = place(unassigned(2, 1), executors[:1], {}, {})
+    assert result.placed == ()
+    assert result.unplaced == ("s0", "s1")
 
 
 def test_a_ban_applies_only_to_its_shard() -> None:
@@ -98,10 +98,10 @@ def test_a_ramp_limits_what_a_newly_joined_executor_is_sent() -> None:
     assert list(placed(by_count).values()).count("c") == 2
     by_load = place(unassigned(3, 2, 1), ABC, loads, {}, {"c": RampAllowance(load=4.0)})
     assert [key for key, target in placed(by_load).items() if target == "c"] == ["s0", "s2"]
-    over = place(unassigned(5, 0), ABC, loads, {}, {"c": RampAllowance(load=3.0, at_least=1)})
-    assert [key for key, target in placed(over).items() if target == "c"] == ["s0"]
-    alone = place(unassigned(1, 1), ABC[2:], {}, {}, {"c": RampAllowance(count=1)})
-    assert (len(alone.placed), alone.unplaced) == (1, ("s1",))
+    result = place(unassigned(5, 0), ABC, loads, {}, {"c": RampAllowance(load=3.0, at_least=1)})
+    assert [key for key, target in placed(result).items() if target == "c"] == ["s0"]
+    outcome = place(unassigned(1, 1), ABC[2:], {}, {}, {"c": RampAllowance(count=1)})
+    assert (len(outcome.placed), outcome.unplaced) == (1, ("s1",))
 
 
 def test_full_executors_are_not_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,9 +143,9 @@ def counts(layout: Fleet, **options: object) -> list[int]:
 
 
 def test_excess_idle_shards_are_reduced_to_the_band() -> None:
-    piled = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    assert max(counts(piled)) == 26
-    assert counts(piled, budget=3) == [57, 3, 3] or counts(piled, budget=3)[0] == 57
+    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    assert max(counts(unbalanced)) == 26
+    assert counts(unbalanced, budget=3) == [57, 3, 3] or counts(unbalanced, budget=3)[0] == 57
 
 
 @pytest.mark.parametrize("pile", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
@@ -173,18 +173,18 @@ def test_an_executor_that_is_no_source_keeps_its_idle_shards() -> None:
 
 
 def test_idle_levelling_obeys_the_handoff_limit() -> None:
-    piled = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    assert counts(piled, per_executor=3)[0] == 57
+    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    assert counts(unbalanced, per_executor=3)[0] == 57
     busy = Fleet(
         (PlanExecutor("a"), PlanExecutor("b", in_flight=1), PlanExecutor("c", in_flight=1)),
-        piled.shards,
+        unbalanced.shards,
     )
     assert counts(busy, per_executor=1) == [60, 1, 1]
 
 
 def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
-    piled = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    slow = counts(piled, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)})
+    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    slow = counts(unbalanced, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)})
     assert slow == [55, 4, 3]
 
 
@@ -224,7 +224,7 @@ def test_an_empty_fleet_has_empty_figures() -> None:
     assert figures.max_over_mean == 1.0
 
 
-NOTHING = ImbalanceBound(spread=0.0, max=0.0, level=0.0, dominant=())
+ZERO_BOUND = ImbalanceBound(spread=0.0, max=0.0, level=0.0, dominant=())
 
 
 def test_light_shards_can_be_balanced_exactly() -> None:
@@ -256,13 +256,13 @@ def test_as_many_equal_shards_as_executors_are_not_dominant(load: float) -> None
 
 @pytest.mark.parametrize("executors", [-1, 0])
 def test_no_executors_have_no_bound(executors: int) -> None:
-    assert waterfill({"x": 1.0}, executors) == NOTHING
-    assert waterfill({}, 3) == NOTHING
+    assert waterfill({"x": 1.0}, executors) == ZERO_BOUND
+    assert waterfill({}, 3) == ZERO_BOUND
 
 
 def test_shards_without_load_have_a_zero_bound() -> None:
-    assert waterfill({"x": 0.0}, 3) == NOTHING
-    assert best_possible({"x": 0.0}, [1.0, 2.0]) == NOTHING
+    assert waterfill({"x": 0.0}, 3) == ZERO_BOUND
+    assert best_possible({"x": 0.0}, [1.0, 2.0]) == ZERO_BOUND
 
 
 def test_equal_capacities_scale_the_water_fill_bound() -> None:
@@ -294,8 +294,8 @@ def test_under_mixed_capacities_a_single_shard_leaves_the_rest_empty() -> None:
     assert [item.key for item in bound.dominant] == ["x"]
 
 
-def budget(ratio: float = 0.01, window_s: float = 60.0, **rest: float) -> MoveBudget:
-    return MoveBudget(ratio, window_s, 0.0, **rest)
+def budget(ratio: float = 0.01, window_s: float = 60.0, **options: float) -> MoveBudget:
+    return MoveBudget(ratio, window_s, 0.0, **options)
 
 
 @pytest.mark.parametrize(

@@ -34,10 +34,10 @@ LIMITS = st.sampled_from([None, None, 1, 2, 4])
 ROUNDING = 1e-9
 
 # Enough examples to detect each deliberately injected bug.
-SOME = settings(max_examples=50, deadline=None)
+HYPOTHESIS_SETTINGS = settings(max_examples=50, deadline=None)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, BUDGETS, LIMITS)
 def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_range(
     any_fleet: Fleet, gaps: tuple[float, float], budget: int, limit: int | None
@@ -71,7 +71,7 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
         assert min(after) >= min(heat) - ROUNDING * scale
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, BUDGETS, LIMITS)
 def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
     any_fleet: Fleet, gaps: tuple[float, float], budget: int, limit: int | None
@@ -85,25 +85,29 @@ def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
         per_executor=limit,
     )
     executors = {spec.name: spec for spec in any_fleet.executors}
-    home = {shard.key: (name, shard) for name, own in any_fleet.shards.items() for shard in own}
+    placement = {
+        shard.key: (name, shard) for name, owned in any_fleet.shards.items() for shard in owned
+    }
     assert len(plan.moves) <= budget
     assert len({move.key for move in plan.moves}) == len(plan.moves)
-    hands = {name: spec.in_flight for name, spec in executors.items()}
+    in_flight = {name: spec.in_flight for name, spec in executors.items()}
     for move in plan.moves:
-        executor, shard = home[move.key]
+        executor, shard = placement[move.key]
         assert move.source == executor
         assert move.load == shard.load
         assert shard.hold is None
         assert move.target not in shard.banned
         assert executors[move.source].is_source
         assert executors[move.target].is_open
-        hands[move.source] += 1
-        hands[move.target] += 1
+        in_flight[move.source] += 1
+        in_flight[move.target] += 1
     if limit is not None:
-        assert all(hands[name] <= max(limit, spec.in_flight) for name, spec in executors.items())
+        assert all(
+            in_flight[name] <= max(limit, spec.in_flight) for name, spec in executors.items()
+        )
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, st.sampled_from([3, 100]), LIMITS, st.randoms(use_true_random=False))
 def test_equal_inputs_in_any_order_give_equal_plans(
     any_fleet: Fleet, gaps: tuple[float, float], budget: int, limit: int | None, shuffler: object
@@ -123,7 +127,7 @@ def test_equal_inputs_in_any_order_give_equal_plans(
     )
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), st.sampled_from([(0.2, 0.1), (0.05, 0.05)]))
 def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(
     any_fleet: Fleet, gaps: tuple[float, float]
@@ -135,7 +139,7 @@ def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(
     assert tune(any_fleet.executors, shards, **options).moves == ()
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), st.sampled_from([(0.2, 0.1), (0.05, 0.05)]), st.sampled_from([2, 1000]))
 def test_passes_without_cooldown_converge(
     any_fleet: Fleet, gaps: tuple[float, float], budget: int
@@ -151,19 +155,21 @@ def test_passes_without_cooldown_converge(
     assert plan.stop is not StopReason.BUDGET
 
 
-_DUST = st.lists(st.sampled_from([0.0, 2e-5, 5e-5, 9e-5, 2e-4]), max_size=12)
+_TINY_LOADS = st.lists(st.sampled_from([0.0, 2e-5, 5e-5, 9e-5, 2e-4]), max_size=12)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(
-    st.lists(st.tuples(st.sampled_from([0.0, 0.3, 1.0, 2.5]), _DUST), min_size=2, max_size=5),
+    st.lists(st.tuples(st.sampled_from([0.0, 0.3, 1.0, 2.5]), _TINY_LOADS), min_size=2, max_size=5),
     st.sampled_from([0.1, 0.006]),
 )
 @example([(1.0, [5e-5] * 12), (0.3, [5e-5]), (2.5, [])], 0.006)
 def test_levelling_by_load_and_by_count_converge_together(
     executors: list[tuple[float, list[float]]], gap: float
 ) -> None:
-    layout = fleet(**{f"e{at}": [heavy, *dust] for at, (heavy, dust) in enumerate(executors)})
+    layout = fleet(
+        **{f"e{at}": [heavy, *tiny_loads] for at, (heavy, tiny_loads) in enumerate(executors)}
+    )
     shards = layout.shards
     for _ in range(60):
         moves = tune(layout.executors, shards, start_gap=gap, stop_gap=gap, budget=50).moves
@@ -175,7 +181,7 @@ def test_levelling_by_load_and_by_count_converge_together(
         raise AssertionError("still moving after 60 passes")
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, LIMITS)
 def test_figures_and_gains_agree_with_the_moves(
     any_fleet: Fleet, gaps: tuple[float, float], limit: int | None
@@ -206,7 +212,7 @@ def test_figures_and_gains_agree_with_the_moves(
         assert abs(sum(move.gain for move in plan.moves) * unit - fall) <= ROUNDING * scale**2
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS)
 def test_no_placement_beats_the_bound(any_fleet: Fleet, gaps: tuple[float, float]) -> None:
     plan = tune(
@@ -217,7 +223,7 @@ def test_no_placement_beats_the_bound(any_fleet: Fleet, gaps: tuple[float, float
         assert plan.bound.max <= figures.hottest_utilisation * (1.0 + ROUNDING)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(
     st.lists(st.floats(0.0, 1e6), max_size=30),
     st.lists(st.sampled_from([0.25, 1.0, 1.0, 2.0, 5.0]), min_size=1, max_size=6),
@@ -239,7 +245,7 @@ def test_no_random_placement_beats_the_bound_under_any_capacities(
     assert len(bound.dominant) < len(rooms)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), st.lists(st.sampled_from([0.0, 1.0, 2.0, 2.0, 7.5]), max_size=12))
 def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_unplaced(
     any_fleet: Fleet, loads: list[float]
@@ -249,7 +255,7 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
         PlanShard(f"new{at}", load, banned=frozenset(names[: at % 3]))
         for at, load in enumerate(loads)
     ]
-    counts = {name: len(own) for name, own in any_fleet.shards.items()}
+    counts = {name: len(owned) for name, owned in any_fleet.shards.items()}
     ramps = {names[0]: RampAllowance(load=3.0, count=2)}
     result = place(unassigned, any_fleet.executors, any_fleet.loads, counts, ramps)
     is_open = {spec.name for spec in any_fleet.executors if spec.is_open}
@@ -263,11 +269,11 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
     for key in result.unplaced:
         unrestricted = is_open - banned[key] - {names[0]}
         assert not unrestricted
-    again = place(unassigned[::-1], any_fleet.executors[::-1], any_fleet.loads, counts, ramps)
-    assert again == result
+    repeated = place(unassigned[::-1], any_fleet.executors[::-1], any_fleet.loads, counts, ramps)
+    assert repeated == result
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(st.lists(st.floats(0.1, 10.0), min_size=1, max_size=40), st.integers(1, 6))
 def test_placing_from_nothing_keeps_every_executor_within_one_shard_of_the_best(
     loads: list[float], count: int
@@ -286,7 +292,7 @@ def test_placing_from_nothing_keeps_every_executor_within_one_shard_of_the_best(
     assert max(on.values()) <= floor * 4 / 3 + ROUNDING
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), st.integers(0, 30), LIMITS)
 @example(fleet(a=[0.0] * 9, b=[1.0], c=[]), 3, None)
 def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
@@ -296,7 +302,7 @@ def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
     moves = level_idle(executors, shards, stop_gap=0.1, budget=budget, per_executor=limit)
     assert len(moves) <= budget
     open_seats = [spec for spec in executors if spec.is_open]
-    held = {shard.key for own in shards.values() for shard in own if shard.hold is not None}
+    held = {shard.key for owned in shards.values() for shard in owned if shard.hold is not None}
     assert not held & {move.key for move in moves}
     total = sum(load_of(shards, spec.name) for spec in executors)
     assert all(move.load <= total * 1e-4 for move in moves)

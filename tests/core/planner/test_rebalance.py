@@ -36,8 +36,8 @@ def with_executor(layout: Fleet, executor: str, **changes: object) -> Fleet:
 
 def with_shards(layout: Fleet, executor: str, **changes: object) -> Fleet:
     """Change all shards of one executor."""
-    own = [replace(shard, **changes) for shard in layout.shards[executor]]  # type: ignore[arg-type]
-    return Fleet(layout.executors, {**layout.shards, executor: own})
+    owned = [replace(shard, **changes) for shard in layout.shards[executor]]  # type: ignore[arg-type]
+    return Fleet(layout.executors, {**layout.shards, executor: owned})
 
 
 def test_the_shard_that_balances_two_executors_is_moved() -> None:
@@ -126,13 +126,13 @@ def test_big_shards_are_swapped_where_no_single_move_helps() -> None:
     big = fleet(a=[6, 5], b=[4, 3])
     plan = plan_tuning(big)
     assert {move.reason for move in plan.moves} == {MoveReason.SWAP}
-    there, back = plan.moves
-    assert there.swap_with == back.key
-    assert back.swap_with == there.key
-    assert there.load - back.load == 2.0
-    assert (there.source_after, there.target_after) == (9.0, 9.0)
-    assert (back.source_before, back.source_after) == (7.0, 9.0)
-    assert back.gain == 0.0
+    outbound, inbound = plan.moves
+    assert outbound.swap_with == inbound.key
+    assert inbound.swap_with == outbound.key
+    assert outbound.load - inbound.load == 2.0
+    assert (outbound.source_after, outbound.target_after) == (9.0, 9.0)
+    assert (inbound.source_before, inbound.source_after) == (7.0, 9.0)
+    assert inbound.gain == 0.0
     assert plan.after.spread == 0.0
 
 
@@ -240,9 +240,9 @@ def test_a_single_hot_shard_is_reported_as_the_floor() -> None:
 
 
 def test_of_two_blocking_rules_the_temporary_one_is_reported() -> None:
-    own = [PlanShard("a0", 6.0, ShardHold.PINNED), PlanShard("a1", 5.0, ShardHold.COOLDOWN)]
+    owned = [PlanShard("a0", 6.0, ShardHold.PINNED), PlanShard("a1", 5.0, ShardHold.COOLDOWN)]
     layout = Fleet(
-        fleet(a=[], b=[]).executors, {"a": own, "b": [PlanShard("b0", 4.0), PlanShard("b1", 3.0)]}
+        fleet(a=[], b=[]).executors, {"a": owned, "b": [PlanShard("b0", 4.0), PlanShard("b1", 3.0)]}
     )
     assert plan_tuning(layout).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
@@ -259,13 +259,15 @@ def test_a_swap_blocked_on_both_sides_reports_the_source() -> None:
 
 
 def test_a_held_shard_that_would_help_is_reported() -> None:
-    own = [
+    owned = [
         PlanShard("big", 9.0),
         PlanShard("fit", 3.0, ShardHold.PINNED),
         PlanShard("small", 0.01, ShardHold.COOLDOWN),
     ]
     plan = plan_tuning(
-        Fleet(fleet(a=[], b=[]).executors, {"a": own, "b": [PlanShard("x", 4.0, ShardHold.PINNED)]})
+        Fleet(
+            fleet(a=[], b=[]).executors, {"a": owned, "b": [PlanShard("x", 4.0, ShardHold.PINNED)]}
+        )
     )
     assert plan.blocked == BlockedExecutor("a", BlockedReason.PINNED)
 
@@ -280,8 +282,8 @@ def test_banned_executors_are_never_targets() -> None:
 
 def test_the_search_skips_a_banned_candidate() -> None:
     layout = fleet(a=[5, 4, 3, 2, 1], b=[8])
-    own = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in layout.shards["a"]]
-    assert moves_of(plan_tuning(Fleet(layout.executors, {**layout.shards, "a": own}))) == [
+    owned = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in layout.shards["a"]]
+    assert moves_of(plan_tuning(Fleet(layout.executors, {**layout.shards, "a": owned}))) == [
         ("a2", "a", "b")
     ]
 
@@ -289,8 +291,8 @@ def test_the_search_skips_a_banned_candidate() -> None:
 def test_the_search_skips_a_bounded_number_of_banned_candidates() -> None:
     free, layout = PlanShard("free", 1.0), fleet(a=[], b=[])
     banned = [PlanShard(f"a{at:02d}", 2.0 + at, banned=frozenset("b")) for at in range(40)]
-    few = Fleet(layout.executors, {"a": [free, *banned[:12]], "b": []})
-    assert moves_of(plan_tuning(few)) == [("free", "a", "b")]
+    small = Fleet(layout.executors, {"a": [free, *banned[:12]], "b": []})
+    assert moves_of(plan_tuning(small)) == [("free", "a", "b")]
     assert plan_tuning(Fleet(layout.executors, {"a": [free, *banned], "b": []})).moves == ()
 
 
@@ -329,9 +331,9 @@ def test_a_plan_reports_that_no_executor_is_open() -> None:
     plan = plan_tuning(shut)
     assert plan.stop is StopReason.NO_EXECUTORS
     assert plan.blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
-    nobody = plan_tuning(Fleet((), {}))
-    assert nobody.stop is StopReason.NO_EXECUTORS
-    assert nobody.blocked is None
+    result = plan_tuning(Fleet((), {}))
+    assert result.stop is StopReason.NO_EXECUTORS
+    assert result.blocked is None
 
 
 def test_nothing_is_blocked_without_a_source() -> None:
@@ -377,8 +379,8 @@ def test_a_dominant_shard_is_moved_away_from_many_where_that_takes_fewer_moves()
     plan = plan_tuning(many)
     assert moves_of(plan)[0] == ("a0", "a", "d")
     assert len(plan.moves) <= 4
-    few = fleet(a=[18.0, 3.4, 1.5], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
-    assert moves_of(plan_tuning(few)) == [("a1", "a", "d"), ("a2", "a", "d")]
+    small = fleet(a=[18.0, 3.4, 1.5], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
+    assert moves_of(plan_tuning(small)) == [("a1", "a", "d"), ("a2", "a", "d")]
 
 
 def test_a_heavy_shard_is_moved_if_all_the_lighter_ones_together_gain_less() -> None:
@@ -408,7 +410,9 @@ def test_a_shard_too_big_for_a_small_executor_stays_even_if_the_potential_would_
 
 def test_equal_loads_are_ordered_by_key() -> None:
     layout = fleet(a=[1] * 9, b=[])
-    turned = Fleet(layout.executors[::-1], {name: own[::-1] for name, own in layout.shards.items()})
+    turned = Fleet(
+        layout.executors[::-1], {name: owned[::-1] for name, owned in layout.shards.items()}
+    )
     assert plan_tuning(turned) == plan_tuning(layout)
     assert len(plan_tuning(layout).moves) == 4
 
@@ -416,8 +420,8 @@ def test_equal_loads_are_ordered_by_key() -> None:
 def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
     # Between 10 and 4, moving 2 gains exactly as much as moving 4.
     pair = fleet(a=[2, 4, 4], b=[4])
-    dear = with_shards(pair, "b", hold=ShardHold.PINNED)
-    assert plan_tuning(dear).moves[0].load == 2.0
+    pinned = with_shards(pair, "b", hold=ShardHold.PINNED)
+    assert plan_tuning(pinned).moves[0].load == 2.0
 
 
 def test_without_a_load_cost_the_larger_gain_wins() -> None:
@@ -434,8 +438,8 @@ def test_the_handoff_limit_defers_a_move_without_changing_the_plan() -> None:
     everything = sorted((move.key, move.target) for move in (*limited.moves, *limited.held_back))
     assert everything == sorted((move.key, move.target) for move in free.moves)
     assert limited.held_back
-    hands = [name for move in limited.moves for name in (move.source, move.target)]
-    assert len(hands) == len(set(hands))
+    participants = [name for move in limited.moves for name in (move.source, move.target)]
+    assert len(participants) == len(set(participants))
 
 
 def test_handoffs_in_flight_count_towards_the_limit() -> None:
@@ -455,11 +459,11 @@ def test_a_swap_needs_two_free_handoff_slots_on_both_sides() -> None:
 def test_a_swap_takes_two_handoff_slots_of_both_sides() -> None:
     big = fleet(a=[7, 7, 7], b=[5, 5, 5], c=[5, 5, 5])
     free = plan_tuning(big)
-    hands = [name for move in free.moves for name in (move.source, move.target)]
-    assert hands.count("a") == 4
+    participants = [name for move in free.moves for name in (move.source, move.target)]
+    assert participants.count("a") == 4
     limited = plan_tuning(big, per_executor=3)
-    hands = [name for move in limited.moves for name in (move.source, move.target)]
-    assert hands.count("a") == 2
+    participants = [name for move in limited.moves for name in (move.source, move.target)]
+    assert participants.count("a") == 2
 
 
 def test_a_step_that_depends_on_a_deferred_one_is_deferred_too() -> None:
@@ -495,8 +499,8 @@ def test_planning_ends_when_all_steps_are_deferred() -> None:
 def test_a_stuck_executor_is_retried_after_the_cold_ones_change() -> None:
     # `a` may not use any of the first `cold` targets; once they are warm, others are coldest.
     layout = fleet(a=[5, 2, 2, 2], b=[4, 2, 2, 2], c=[1], d=[2])
-    own = [replace(shard, banned=frozenset("c")) for shard in layout.shards["a"]]
-    plan = plan_tuning(Fleet(layout.executors, {**layout.shards, "a": own}), cold=1)
+    owned = [replace(shard, banned=frozenset("c")) for shard in layout.shards["a"]]
+    plan = plan_tuning(Fleet(layout.executors, {**layout.shards, "a": owned}), cold=1)
     assert plan.moves[0].source == "b"
     assert "a" in {move.source for move in plan.moves}
 

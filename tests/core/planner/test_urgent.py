@@ -17,7 +17,7 @@ from coordinator.core.planner import (
 )
 from tests.core.planner.fleets import Fleet, apply_moves, fleet, fleets, steps_of, utilisations
 
-SOME = settings(max_examples=100, deadline=None)
+HYPOTHESIS_SETTINGS = settings(max_examples=100, deadline=None)
 GAPS = st.sampled_from([0.0, 0.1])
 LIMITS = st.sampled_from([None, 1, 2, 4])
 
@@ -50,7 +50,7 @@ def with_shards(start, name, **changes):
     return Fleet(start.executors, start.shards | {name: changed})
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, st.sampled_from([0, 1, 3, 100]), LIMITS)
 def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budget, limit):
     ramps = {"d": RampAllowance(count=1)}
@@ -58,7 +58,7 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
         start, start_gap=gap, stop_gap=gap, budget=budget, per_executor=limit, ramps=ramps
     ).moves
     executors = {executor.name: executor for executor in start.executors}
-    by_key = {shard.key: shard for own in start.shards.values() for shard in own}
+    by_key = {shard.key: shard for owned in start.shards.values() for shard in owned}
     assert len({move.key for move in moves}) == len(moves) <= budget
     assert sum(move.target == "d" for move in moves) <= 1
     for name, count in Counter(end for m in moves for end in (m.source, m.target)).items():
@@ -75,7 +75,7 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
         assert max(utilisations(shards, start.executors)) <= hottest * (1 + 1e-9)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS, st.sampled_from([2, 100]), LIMITS)
 def test_repeated_plans_converge(start, gap, budget, limit):
     start = with_executors(start, start.shards, in_flight=0)  # handoffs complete between plans
@@ -84,7 +84,7 @@ def test_repeated_plans_converge(start, gap, budget, limit):
     assert after <= before * (1 + 1e-9)
 
 
-@SOME
+@HYPOTHESIS_SETTINGS
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=6), LIMITS)
 def test_equal_shards_end_within_one_of_each_other(counts, limit):
     start = fleet(**{f"e{at}-": [1] * count for at, count in enumerate(counts)})

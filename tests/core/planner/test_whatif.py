@@ -50,8 +50,10 @@ def keys_of(scenario: Scenario) -> list[str]:
 
 
 @given(fleets(), st.integers(1, 9))
-def test_resizing_a_fleet_neither_loses_nor_duplicates_shards(one: Fleet, executors: int) -> None:
-    scenario = scenario_of(one)
+def test_resizing_a_fleet_neither_loses_nor_duplicates_shards(
+    layout: Fleet, executors: int
+) -> None:
+    scenario = scenario_of(layout)
     changed = resized(scenario, executors)
     assert len(changed.executors) == executors
     if not changed.unplaced:
@@ -68,8 +70,8 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
         "c": 9.0,
     }
     assert [spec.name for spec in changed.executors] == ["b", "c"]
-    nobody = without_executors(changed, {"b", "c"})
-    assert (nobody.unplaced, nobody.shards) == (4, 0)
+    result = without_executors(changed, {"b", "c"})
+    assert (result.unplaced, result.shards) == (4, 0)
 
 
 def test_shrinking_removes_leaving_and_least_loaded_executors() -> None:
@@ -130,13 +132,15 @@ def test_the_capacity_table_covers_each_fleet_size() -> None:
 
 @given(st.lists(st.floats(0.01, 10.0), min_size=1, max_size=30), st.floats(0.5, 30.0))
 def test_the_needed_executor_count_is_minimal(loads: list[float], mark: float) -> None:
-    named = {f"s{at}": load for at, load in enumerate(loads)}
-    scenario = Scenario((PlanExecutor("a"),), Holdings({"a": ShardLoads.of(list(named), loads)}))
+    loads_by_key = {f"s{at}": load for at, load in enumerate(loads)}
+    scenario = Scenario(
+        (PlanExecutor("a"),), Holdings({"a": ShardLoads.of(list(loads_by_key), loads)})
+    )
     needed = executors_needed(scenario, mark)
     if needed is None:
         assert max(loads) > mark
     else:
-        assert waterfill(named, needed).max <= mark * (1 + 1e-6)
+        assert waterfill(loads_by_key, needed).max <= mark * (1 + 1e-6)
         assert needed == 1 or sum(loads) / (needed - 1) > mark * (1 - 1e-6)
 
 
@@ -271,11 +275,11 @@ def test_a_single_hot_executor_has_no_target() -> None:
 
 
 @given(fleets())
-def test_rejections_are_bounded_and_exclude_moved_shards(one: Fleet) -> None:
-    holdings = Holdings.of(one.shards)
+def test_rejections_are_bounded_and_exclude_moved_shards(layout: Fleet) -> None:
+    holdings = Holdings.of(layout.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=3, per_executor=1)
-    plan = plan_pass(one.executors, holdings, options)
-    rejections = list_rejections(one.executors, holdings, options, plan)
+    plan = plan_pass(layout.executors, holdings, options)
+    rejections = list_rejections(layout.executors, holdings, options, plan)
     assert len(rejections) <= REJECTED_MAX
     assert not {move.key for move in plan.moves} & {verdict.key for verdict in rejections}
     for verdict in rejections:

@@ -185,8 +185,8 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     world.members["e1"].die(world.now)
     world.run_until(lambda w: not w.namespace.owned("e1"), 30.0)
     for key in owned:
-        heir = world.namespace.shards[key].executor or ""
-        target = next(name for name in ("e2", "e3") if name != heir)
+        new_owner = world.namespace.shards[key].executor or ""
+        target = next(name for name in ("e2", "e3") if name != new_owner)
         world.apply_command(move(key, target))
         world.run_until(lambda w, key=key, to=target: w.namespace.shards[key].executor == to, 10.0)
         (end,) = (
@@ -194,7 +194,7 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
             for event in explanation_of(world, key).events
             if event.kind is EventKind.EXECUTOR_LOST
         )
-        assert (end.shard, end.executor, end.target) == (key, "e1", heir)
+        assert (end.shard, end.executor, end.target) == (key, "e1", new_owner)
         assert end.detail == "e1 was lost: its lease expired"
     other = next(key for key in world.namespace.shards if key not in owned)
     assert EventKind.EXECUTOR_LOST not in {

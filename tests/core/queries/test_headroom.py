@@ -36,10 +36,10 @@ def soft_state_of(state: ClusterState, **loads: float) -> SoftState:
     return soft
 
 
-def headroom_of(state: ClusterState, *gone: str, **loads: float) -> Headroom:
+def headroom_of(state: ClusterState, *removed: str, **loads: float) -> Headroom:
     soft = soft_state_of(state, **loads)
     soft.reports.declared_capacity.update(namespace_of(state).executors)
-    return headroom_without(namespace_of(state), soft, set(gone), NOW)
+    return headroom_without(namespace_of(state), soft, set(removed), NOW)
 
 
 def test_an_undeclared_capacity_gives_no_verdict() -> None:
@@ -79,12 +79,12 @@ def test_loads_in_another_unit_have_no_limit_without_a_mark() -> None:
 
 
 def test_the_last_executor_can_be_drained_only_if_empty() -> None:
-    alone = headroom_of(fleet(1, 2), "e1")
-    assert (alone.executors, alone.mean_after) == (0, 0.0)
-    assert alone.overload == "no other executor can take its 2 shards"
+    result = headroom_of(fleet(1, 2), "e1")
+    assert (result.executors, result.mean_after) == (0, 0.0)
+    assert result.overload == "no other executor can take its 2 shards"
     assert headroom_of(fleet(2, 0), "e1", "e2").overload == ""
-    nobody = headroom_of(empty(2), "e1")
-    assert (nobody.shards, nobody.mean_before, nobody.overload) == (0, 0.0, "")
+    outcome = headroom_of(empty(2), "e1")
+    assert (outcome.shards, outcome.mean_before, outcome.overload) == (0, 0.0, "")
 
 
 def test_unavailable_executors_add_no_capacity() -> None:

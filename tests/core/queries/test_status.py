@@ -33,8 +33,8 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     start(state, "0", "e2")
     status = all_executor_stats(namespace_of(state), soft, NOW + 3)
-    for name, known in status.items():
-        assert executor_stats(namespace_of(state), soft, name, NOW + 3) == known
+    for name, expected in status.items():
+        assert executor_stats(namespace_of(state), soft, name, NOW + 3) == expected
     assert (status["e1"].shard_count, status["e2"].incoming_count) == (2, 1)
     assert (status["e1"].load, status["e2"].load) == pytest.approx((1.0, 3.0))
     assert status["e1"].heartbeat_age_s == 3.0
@@ -89,10 +89,10 @@ def test_balance_status_reports_stale_loads() -> None:
 def test_an_executor_removed_during_collection_is_omitted() -> None:
     state = fleet(3, 6)
     soft = new_soft_state(state)
-    taking = build_planner_input(namespace_of(state), soft, NOW)
-    next(taking)
+    collecting = build_planner_input(namespace_of(state), soft, NOW)
+    next(collecting)
     applied(state, close("e3"))
-    assert {executor.name for executor in run_to_completion(taking).executors} == {"e1", "e2"}
+    assert {executor.name for executor in run_to_completion(collecting).executors} == {"e1", "e2"}
 
 
 def test_a_query_does_not_hash_a_large_namespace(

@@ -93,8 +93,8 @@ def test_second_drain_keeps_first_id() -> None:
 def test_undrain_reports_whether_drain_existed() -> None:
     state = fleet(1, 0)
     applied(state, drain("e1"))
-    ended = applied(state, undrain("e1"))
-    assert (ended.resource, ended.count) == ("drain-e1", 1)
+    result = applied(state, undrain("e1"))
+    assert (result.resource, result.count) == ("drain-e1", 1)
     assert applied(state, undrain("e1")).count == 0
 
 

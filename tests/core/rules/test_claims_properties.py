@@ -66,7 +66,7 @@ class RecoveryModel:
 
     def holds(self, holder: Holder) -> dict[str, int]:
         acting = self.ownership.acting.items()
-        return {key: max(of[holder]) for key, of in acting if holder in of}
+        return {key: max(epochs[holder]) for key, epochs in acting if holder in epochs}
 
     def survivors(self) -> list[Holder]:
         return sorted({holder for holders in self.ownership.acting.values() for holder in holders})
@@ -115,10 +115,10 @@ class RecoveryModel:
                 return self.expire_lease(self.rng.choice(holders))
             case _:
                 command = resolve_placeholders(any_command(self.rng.choice), self.state)
-                is_said_here = isinstance(command, _NOT_IN_A_WINDOW) or (
+                is_excluded = isinstance(command, _NOT_IN_A_WINDOW) or (
                     isinstance(command, c.JoinExecutor) and command.claimed is not None
                 )
-                if not isinstance(command, c.NamespaceCommand) or is_said_here:
+                if not isinstance(command, c.NamespaceCommand) or is_excluded:
                     return None
                 self.ownership.before(command, self.state)
                 self.state.apply(command)
@@ -195,8 +195,8 @@ def test_model_detects_wrong_claim_priority(
 ) -> None:
     original = claim_rules.resolve_claim
 
-    def first_come(*args: object, **how: object) -> ClaimResult:
-        result = original(*args, **how)  # type: ignore[arg-type]
+    def first_come(*args: object, **options: object) -> ClaimResult:
+        result = original(*args, **options)  # type: ignore[arg-type]
         shard = args[1]
         is_taken = shard is not None and shard.executor not in (None, args[2])  # type: ignore[attr-defined]
         return ClaimResult.LOST if is_taken else result

@@ -29,7 +29,7 @@ from tests.core.builders import (
     undrain,
 )
 
-ENDS = AT_MS + 1_000
+EXPIRES_MS = AT_MS + 1_000
 HOST = TargetKind.HOST
 
 
@@ -94,12 +94,14 @@ def test_finish_skips_busy_targets() -> None:
 
 def test_actions_expire_on_time() -> None:
     state = fleet(2, 2)
-    applied(state, replace(drain("e1"), until_ms=ENDS))
-    applied(state, replace(cordon("h2", HOST), until_ms=ENDS))
-    applied(state, replace(pin("0", "e1", "cache"), until_ms=ENDS))
-    applied(state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS, until_ms=ENDS))
-    assert step(state, ENDS - 1) == []
-    by_kind = {event.kind: event for event in step(state, ENDS)}
+    applied(state, replace(drain("e1"), until_ms=EXPIRES_MS))
+    applied(state, replace(cordon("h2", HOST), until_ms=EXPIRES_MS))
+    applied(state, replace(pin("0", "e1", "cache"), until_ms=EXPIRES_MS))
+    applied(
+        state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS, until_ms=EXPIRES_MS)
+    )
+    assert step(state, EXPIRES_MS - 1) == []
+    by_kind = {event.kind: event for event in step(state, EXPIRES_MS)}
     assert list(by_kind) == [
         EventKind.DRAIN_ENDED,
         EventKind.CORDON_ENDED,
@@ -132,9 +134,9 @@ def test_actions_without_expiry_remain() -> None:
 
 def test_replaced_pin_uses_new_expiry() -> None:
     state = fleet(2, 2)
-    applied(state, replace(pin("0", "e1"), until_ms=ENDS))
+    applied(state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
     applied(state, pin("0", "e1"))
-    assert step(state, ENDS) == []
+    assert step(state, EXPIRES_MS) == []
     assert shard(state).pin == "e1"
 
 
@@ -154,26 +156,26 @@ def test_expiry_is_batched() -> None:
     applied(state, join("e1"))
     assign(state, *((key, "e1") for key in keys))
     for key in keys:
-        state.apply(replace(pin(key, "e1"), until_ms=ENDS))
-    expire = c.ExpireActions(namespace=NS, at_ms=ENDS)
+        state.apply(replace(pin(key, "e1"), until_ms=EXPIRES_MS))
+    expire = c.ExpireActions(namespace=NS, at_ms=EXPIRES_MS)
     assert [applied(state, expire).count for _ in range(3)] == [EXPIRED_MAX, 1, 0]
 
 
 def test_only_named_pins_that_have_expired_are_removed() -> None:
     state = fleet(2, 5)
-    for key, until_ms in {"0": ENDS, "1": ENDS, "2": ENDS + 1, "3": None}.items():
+    for key, until_ms in {"0": EXPIRES_MS, "1": EXPIRES_MS, "2": EXPIRES_MS + 1, "3": None}.items():
         applied(state, replace(pin(key, "e1"), until_ms=until_ms))
-    named = ("1", "1", "2", "3", "4", "missing")
-    assert applied(state, c.ExpireActions(namespace=NS, at_ms=ENDS, pins=named)).count == 1
+    keys = ("1", "1", "2", "3", "4", "missing")
+    assert applied(state, c.ExpireActions(namespace=NS, at_ms=EXPIRES_MS, pins=keys)).count == 1
     assert sorted(namespace_of(state).pinned) == ["0", "2", "3"]
 
 
 def test_planned_expiry_gives_the_same_state_after_a_snapshot() -> None:
     state = fleet(2, 8)
     for key in sorted(namespace_of(state).shards):
-        applied(state, replace(pin(key, "e1"), until_ms=ENDS))
+        applied(state, replace(pin(key, "e1"), until_ms=EXPIRES_MS))
     reloaded = ClusterState.from_image(state.image())
-    for command in plan_action_expiry(namespace_of(state), ENDS):
+    for command in plan_action_expiry(namespace_of(state), EXPIRES_MS):
         assert applied(state, command) == applied(reloaded, command)
     assert not namespace_of(state).pinned
     assert state.image() == reloaded.image()

@@ -84,9 +84,9 @@ def test_open_window_keeps_longest_lease() -> None:
 
 def test_move_by_lost_members_is_adopted() -> None:
     state = forced_state()
-    known = epoch(state, "0")
+    old_epoch = epoch(state, "0")
     (owner, other) = ("e1", "e2") if "0" in namespace_of(state).owned("e1") else ("e2", "e1")
-    applied(state, claim(other, "0", known + 7))
+    applied(state, claim(other, "0", old_epoch + 7))
     shard = namespace_of(state).shards["0"]
     assert (shard.executor, shard.cause, shard.previous) == (other, Cause.CLAIM, owner)
     assert shard.epoch >= BASE

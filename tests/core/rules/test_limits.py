@@ -13,7 +13,7 @@ from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapsho
 from tests.core import builders as b
 from tests.core.builders import applied, namespace_of, owners, refused
 
-TWO = Policy(max_shards_per_executor=2)
+TWO_PER_EXECUTOR = Policy(max_shards_per_executor=2)
 EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
 MEMORY = Policy(max_memory_per_executor=100, default_shard_memory=10)
 
@@ -23,14 +23,14 @@ def sizes(*pairs):
 
 
 def test_one_command_cannot_overfill_an_executor():
-    state = b.fleet(2, 4, policy=TWO, are_placed=False)
+    state = b.fleet(2, 4, policy=TWO_PER_EXECUTOR, are_placed=False)
     assert b.assign(state, ("0", "e1"), ("1", "e1"), ("2", "e1"), ("3", "e2")).count == 3
     applied(state, b.close("e1", ("0", "e2"), ("1", "e2")))
     assert owners(state) == {"0": "e2", "1": None, "2": None, "3": "e2"}
 
 
 def test_a_shard_in_a_handoff_counts_at_both_ends():
-    state = b.fleet(3, 4, policy=TWO)
+    state = b.fleet(3, 4, policy=TWO_PER_EXECUTOR)
     assert b.start(state, "0", "e2") == 1
     assert b.start(state, "2", "e2") == b.start(state, "2", "e1") == 0
     b.release(state, "0")
@@ -47,7 +47,7 @@ def import_pin(key, executor):
 @pytest.mark.parametrize(
     ("policy", "error"),
     [
-        (TWO, "'e2' is at its ceiling of 2 shards"),
+        (TWO_PER_EXECUTOR, "'e2' is at its ceiling of 2 shards"),
         (EU, "belongs to pool 'eu', but executor 'e2' to pool 'default'"),
         (MEMORY, "needs 81 of memory, but executor 'e2' already uses 20 of 100"),
     ],
@@ -70,11 +70,11 @@ def test_a_policy_that_contradicts_a_pin_is_refused():
     assert dict(
         pin_conflicts(namespace_of(state), replace(EU, max_shards_per_executor=1))
     ).keys() == {"0"}
-    applied(state, b.set_policy(TWO))
+    applied(state, b.set_policy(TWO_PER_EXECUTOR))
 
 
 def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
-    state = b.fleet(2, 4, policy=TWO)
+    state = b.fleet(2, 4, policy=TWO_PER_EXECUTOR)
     for executor in ("e1", "e1", "late"):
         applied(state, import_pin("0", executor))
         assert namespace_of(state).shards["0"].pin == executor
@@ -133,7 +133,12 @@ def test_memory_follows_a_shard_and_survives_a_snapshot():
 
 
 @pytest.mark.parametrize(
-    "command", [*map(b.set_policy, (TWO, EU, MEMORY)), b.join("e1", max_memory=1), sizes(("0", 1))]
+    "command",
+    [
+        *map(b.set_policy, (TWO_PER_EXECUTOR, EU, MEMORY)),
+        b.join("e1", max_memory=1),
+        sizes(("0", 1)),
+    ],
 )
 def test_limits_need_format_2(command):
     assert FORMATS.decode(FORMATS.encode(command, 2)) == (2, command)

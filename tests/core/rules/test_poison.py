@@ -29,8 +29,8 @@ from tests.core.builders import (
 def crash(state: ClusterState, name: str, *placements: tuple[str, str], **fields: Any) -> None:
     """The executor's incarnation ends as a crash."""
     record = namespace_of(state).executors[name]
-    ended = close(name, *placements, incarnation=record.incarnation)
-    applied(state, replace(ended, **{"is_crash": True, **fields}))
+    command = close(name, *placements, incarnation=record.incarnation)
+    applied(state, replace(command, **{"is_crash": True, **fields}))
 
 
 def give(state: ClusterState, key: str, executor: str) -> None:
@@ -55,12 +55,12 @@ def kinds(state: ClusterState) -> list[EventKind]:
 
 def test_crash_strikes_only_owned_shards() -> None:
     state = fleet(2, 4)
-    there = [key for key, owner in owners(state).items() if owner == "e1"]
+    owned = [key for key, owner in owners(state).items() if owner == "e1"]
     crash(state, "e1")
     assert {key: strikes(state, key) for key in owners(state)} == {
-        key: ["e1"] if key in there else [] for key in owners(state)
+        key: ["e1"] if key in owned else [] for key in owners(state)
     }
-    assert sorted(namespace_of(state).strikes) == there
+    assert sorted(namespace_of(state).strikes) == owned
 
 
 def test_clean_close_adds_no_strike() -> None:

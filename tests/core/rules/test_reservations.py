@@ -37,7 +37,7 @@ from tests.core.builders import (
     update,
 )
 
-MINE = ("0", "2")
+E1_KEYS = ("0", "2")
 """Of two executors and four shards, these are e1's."""
 
 
@@ -57,10 +57,10 @@ def reserved_keys(state: ClusterState) -> list[str]:
 
 def test_announced_restart_reserves_shards() -> None:
     state = reserved_state()
-    assert reserved_keys(state) == list(MINE)
+    assert reserved_keys(state) == list(E1_KEYS)
     assert owners(state) == {"0": None, "1": "e2", "2": None, "3": "e2"}
     assert not namespace_of(state).placeable
-    assert {shard(state, key).state for key in MINE} == {ShardState.VACANT}
+    assert {shard(state, key).state for key in E1_KEYS} == {ShardState.VACANT}
     reservation = namespace_of(state).reservations["e1"]
     assert (reservation.incarnation, reservation.window_s) == ("e1-1", 30.0)
 
@@ -101,7 +101,7 @@ def test_unannounced_leave_reserves_nothing() -> None:
     applied(state, leaving("e1"))
     applied(state, close("e1", cause=CloseCause.LEFT, reserve_s=30.0))
     assert not namespace_of(state).reservations
-    assert sorted(namespace_of(state).placeable) == list(MINE)
+    assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_drained_or_evicted_executor_reserves_nothing() -> None:
@@ -112,7 +112,7 @@ def test_drained_or_evicted_executor_reserves_nothing() -> None:
         cause = CloseCause.EVICTED if action == evict("e1") else CloseCause.LEFT
         applied(state, close("e1", cause=cause, reserve_s=30.0))
         assert not namespace_of(state).reservations
-        assert sorted(namespace_of(state).placeable) == list(MINE)
+        assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_empty_executor_reserves_nothing() -> None:
@@ -128,7 +128,7 @@ def test_handoffs_and_placements_override_reservation() -> None:
     applied(state, leaving("e1", 30))
     applied(state, close("e1", ("2", "e2"), cause=CloseCause.LEFT, reserve_s=30.0))
     assert reserved_keys(state) == ["4"]
-    assert {shard(state, key).executor for key in MINE} == {"e2"}
+    assert {shard(state, key).executor for key in E1_KEYS} == {"e2"}
 
 
 def test_parked_or_pinned_elsewhere_shard_is_not_reserved() -> None:
@@ -157,7 +157,7 @@ def test_return_grants_shards_under_new_epochs() -> None:
     state = reserved_state()
     before = epoch(state)
     applied(state, join("e1", "e1-2"))
-    assert held(state, "e1", "e1-2") == dict.fromkeys(MINE, "run")
+    assert held(state, "e1", "e1-2") == dict.fromkeys(E1_KEYS, "run")
     assert epoch(state) > before
     assert shard(state).cause is Cause.RESTART
     assert shard(state).previous is None
@@ -167,14 +167,14 @@ def test_return_grants_shards_under_new_epochs() -> None:
 def test_old_incarnation_cannot_return() -> None:
     state = reserved_state()
     assert refused(state, join("e1", "e1-1")).cause == CloseCause.LEFT
-    assert reserved_keys(state) == list(MINE)
+    assert reserved_keys(state) == list(E1_KEYS)
 
 
 def test_cordon_does_not_block_return() -> None:
     state = reserved_state()
     applied(state, cordon("h1", TargetKind.HOST))
     applied(state, join("e1", "e1-2"))
-    assert held(state, "e1", "e1-2") == dict.fromkeys(MINE, "run")
+    assert held(state, "e1", "e1-2") == dict.fromkeys(E1_KEYS, "run")
 
 
 def test_return_on_drained_host_gets_nothing() -> None:
@@ -182,7 +182,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
     applied(state, drain("h9", TargetKind.HOST))
     applied(state, join("e1", "e1-2", host="h9"))
     assert held(state, "e1", "e1-2") == {}
-    assert sorted(namespace_of(state).placeable) == list(MINE)
+    assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
     assert not namespace_of(state).reservations
 
 
@@ -192,7 +192,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
 def test_expiry_frees_shards() -> None:
     state = reserved_state()
     assert applied(state, end_reservation("e1")).count == 2
-    assert sorted(namespace_of(state).placeable) == list(MINE)
+    assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
     assert shard(state).previous == "e1"
     assign(state, ("0", "e2"))
     assert shard(state).executor == "e2"
@@ -209,7 +209,7 @@ def test_expiry_checks_incarnation() -> None:
 def test_placement_skips_reserved_shard() -> None:
     state = reserved_state()
     assert assign(state, ("0", "e2")).count == 0
-    assert reserved_keys(state) == list(MINE)
+    assert reserved_keys(state) == list(E1_KEYS)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_executor_action_cancels_reservation(action: c.Command) -> None:
     leave_for_restart(state, "e2")
     applied(state, action)
     assert list(namespace_of(state).reservations) == ["e2"]
-    assert sorted(namespace_of(state).placeable) == list(MINE)
+    assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_drain_during_restart_applies_after_return() -> None:
@@ -256,7 +256,7 @@ def test_park_and_retire_unreserve_shard() -> None:
 def test_pin_to_restarting_executor_keeps_reservation() -> None:
     state = reserved_state()
     applied(state, pin("0", "e1"))
-    assert reserved_keys(state) == list(MINE)
+    assert reserved_keys(state) == list(E1_KEYS)
     applied(state, join("e1", "e1-2"))
     assert shard(state).executor == "e1"
 

@@ -195,11 +195,11 @@ def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
     state = open_state("b", "a")
     b.applied(state, end(state, "a"))
     reader = read_snapshot(encode_snapshot(state.view()))
-    with pytest.raises(StopIteration) as done:  # noqa: PT012
+    with pytest.raises(StopIteration) as raised:  # noqa: PT012
         while True:
             next(reader)
-    assert [*b.namespace_of(done.value.value).temporary] == ["b", "a"]
-    assert b.shard(done.value.value, "a").is_ending
+    assert [*b.namespace_of(raised.value.value).temporary] == ["b", "a"]
+    assert b.shard(raised.value.value, "a").is_ending
 
 
 def test_retirement_commands_wait_for_upgraded_nodes():

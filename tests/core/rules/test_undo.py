@@ -81,8 +81,12 @@ def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> N
     assert (entry.kind, entry.reason) == (kind, "wrong host")
     assert not namespace_of(state).drains
     assert not namespace_of(state).cordons
-    again = apply_undo(state, entry)
-    assert (again.executor, again.host, again.reason) == (event.executor, event.host, event.reason)
+    redone = apply_undo(state, entry)
+    assert (redone.executor, redone.host, redone.reason) == (
+        event.executor,
+        event.host,
+        event.reason,
+    )
     for before, now in zip(
         stood, (namespace_of(state).drains, namespace_of(state).cordons), strict=True
     ):
@@ -94,9 +98,9 @@ def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> N
 def test_undo_undrain_restores_id() -> None:
     state = fleet(2, 2)
     first = apply_action(state, drain("e1"))
-    ended = apply_action(state, undrain("e1"))
-    assert first.detail == ended.detail
-    apply_undo(state, ended)
+    event = apply_action(state, undrain("e1"))
+    assert first.detail == event.detail
+    apply_undo(state, event)
     assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id == first.detail
 
 
@@ -104,8 +108,8 @@ def test_undo_undrain_restores_id() -> None:
 def test_expired_action_is_not_restored(begin, end) -> None:
     state = fleet(2, 2)
     applied(state, replace(begin("e1"), until_ms=LATER))
-    ended = apply_action(state, end("e1"))
-    outcome = refused(state, undo(ended))
+    event = apply_action(state, end("e1"))
+    outcome = refused(state, undo(event))
     assert outcome.reason is Reason.CONFLICT
     assert "over by now" in outcome.detail
 
@@ -117,8 +121,8 @@ def test_undo_and_redo_park() -> None:
     entry = apply_undo(state, event)
     assert entry.kind is EventKind.SHARD_UNPARKED
     assert shard(state).state is ShardState.VACANT
-    again = apply_undo(state, entry)
-    assert (again.kind, shard(state).note) == (EventKind.SHARD_PARKED, "poison")
+    redone = apply_undo(state, entry)
+    assert (redone.kind, shard(state).note) == (EventKind.SHARD_PARKED, "poison")
 
 
 def test_undo_pin_restores_previous_pin() -> None:
@@ -133,8 +137,8 @@ def test_undo_pin_restores_previous_pin() -> None:
     off = apply_action(state, unpin("0"))
     assert apply_undo(state, off).kind is EventKind.SHARD_PINNED
     assert shard(state).pin == "e2"
-    alone = apply_action(state, pin("1", "e1"))
-    assert apply_undo(state, alone).kind is EventKind.SHARD_UNPINNED
+    entry = apply_action(state, pin("1", "e1"))
+    assert apply_undo(state, entry).kind is EventKind.SHARD_UNPINNED
     assert shard(state, "1").pin is None
 
 

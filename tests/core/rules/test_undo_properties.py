@@ -49,7 +49,7 @@ def restored(actions: dict, event: Event) -> dict:
 
 def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
     """Apply a log entry and return its event if it can be undone."""
-    seen = position_at(namespace_of(state).revision)
+    position = position_at(namespace_of(state).revision)
     outcome = state.apply(decode_entry(encode_entry(entry)))
     is_undo = isinstance(entry, c.UndoAction)
     assert not is_undo or check_invariants(state) == []
@@ -58,7 +58,7 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
         assert not is_undo or outcome.reason in {c.Reason.CONFLICT, c.Reason.EXECUTOR_NOT_FOUND}
         return None
     actions = [
-        event for event in namespace_of(state).events.after(seen) if event.former is not None
+        event for event in namespace_of(state).events.after(position) if event.former is not None
     ]
     return actions[0] if actions else None
 
@@ -74,9 +74,9 @@ def undo(event: Event) -> c.UndoAction:
 
 
 def test_immediate_undo_restores_state() -> None:
-    done: dict[EventKind, int] = {}
+    counts: dict[EventKind, int] = {}
     for seed in range(10 * len(SEEDS)):
-        if seed not in SEEDS and len(done) == 12:  # the rarest kinds may need more histories
+        if seed not in SEEDS and len(counts) == 12:  # the rarest kinds may need more histories
             break
         state, rng = initial_state(), random.Random(seed)
         for command in mixed_commands(seed, state):
@@ -94,13 +94,13 @@ def test_immediate_undo_restores_state() -> None:
             assert active_actions(namespace_of(state)) == restored(before, event), (
                 f"walk {seed}: {command}"
             )
-            done[event.kind] = done.get(event.kind, 0) + 1
+            counts[event.kind] = counts.get(event.kind, 0) + 1
     # Every kind of reversible action was undone at least once.
-    assert len(done) == 12, sorted(done)
+    assert len(counts) == 12, sorted(counts)
 
 
 def test_undo_can_be_undone() -> None:
-    again = 0
+    redone_count = 0
     for seed in SEEDS[:20]:
         state = initial_state()
         for command in mixed_commands(seed, state):
@@ -113,5 +113,5 @@ def test_undo_can_be_undone() -> None:
                 assert active_actions(namespace_of(state)) == restored(before, redone), (
                     f"walk {seed}: {command}"
                 )
-                again += 1
-    assert again > 50
+                redone_count += 1
+    assert redone_count > 50

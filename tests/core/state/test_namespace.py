@@ -208,10 +208,10 @@ def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
 def test_invariants_detect_invalid_reservation() -> None:
     state = fleet(2, 2)
     leave_for_restart(state, "e1")
-    here = namespace_of(state)
-    here.executors["e1"] = replace(here.executors["e2"], id="e1", incarnation="e1-2")
-    here.info = replace(here.info, window=ClaimWindow(lease_s=10.0, epoch_floor=1))
-    assert check_namespace(here) == [
+    namespace = namespace_of(state)
+    namespace.executors["e1"] = replace(namespace.executors["e2"], id="e1", incarnation="e1-2")
+    namespace.info = replace(namespace.info, window=ClaimWindow(lease_s=10.0, epoch_floor=1))
+    assert check_namespace(namespace) == [
         "shards are reserved during a claim window",
         "executor 'e1': is registered but still has a reservation",
     ]

@@ -67,7 +67,7 @@ def test_only_shard_in_every_crash_is_poison() -> None:
 
 
 @pytest.mark.parametrize(
-    ("suspect", "peers", "context", "why"),
+    ("suspect", "peers", "context", "reason"),
     [
         (crashed("a", "b"), 0, CONTEXT, ParkExemption.BELOW_THRESHOLD),
         (crashed("a", "b", "c"), 1, CONTEXT, ParkExemption.NOT_ALONE),
@@ -93,9 +93,9 @@ def test_only_shard_in_every_crash_is_poison() -> None:
     ],
 )
 def test_crash_exemptions(
-    suspect: Shard, peers: int, context: PoisonContext, why: ParkExemption
+    suspect: Shard, peers: int, context: PoisonContext, reason: ParkExemption
 ) -> None:
-    assert crash_exemption(suspect, peers, context) is why
+    assert crash_exemption(suspect, peers, context) is reason
 
 
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
@@ -134,7 +134,7 @@ def test_a_shard_that_failed_on_eight_executors_is_not_tried_on_fifty() -> None:
 
 
 @pytest.mark.parametrize(
-    ("suspect", "context", "why"),
+    ("suspect", "context", "reason"),
     [
         (failed("a", "b"), CONTEXT, ParkExemption.BELOW_THRESHOLD),
         (failed("a", "a", "b"), CONTEXT, ParkExemption.ONE_PLACE),
@@ -149,9 +149,9 @@ def test_a_shard_that_failed_on_eight_executors_is_not_tried_on_fifty() -> None:
     ],
 )
 def test_failed_start_exemptions(
-    suspect: Shard, context: PoisonContext, why: ParkExemption
+    suspect: Shard, context: PoisonContext, reason: ParkExemption
 ) -> None:
-    assert failed_start_exemption(suspect, context) is why
+    assert failed_start_exemption(suspect, context) is reason
 
 
 @pytest.mark.parametrize(

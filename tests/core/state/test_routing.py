@@ -147,5 +147,5 @@ def test_slices_ignore_later_changes() -> None:
     slices = snapshot_slices(namespace_of(state), 4)
     applied(state, park("3"))
     owner_slices = [rows.owners for rows in slices]
-    assert [len(some) for some in owner_slices] == [4, 4, 2]
+    assert [len(chunk) for chunk in owner_slices] == [4, 4, 2]
     assert owner_slices[0] | owner_slices[1] | owner_slices[2] == full.owners

@@ -41,8 +41,8 @@ records = st.builds(
 )
 
 
-def scan_shards(there: list[Shard]) -> dict[str, object]:
-    struck = [shard for shard in there if shard.strikes]
+def scan_shards(shards: list[Shard]) -> dict[str, object]:
+    struck = [shard for shard in shards if shard.strikes]
     waiting = [s for s in struck if s.state is ShardState.VACANT and s.reserved is None]
     runs = [shard for shard in struck if shard.fate is None]
     crashes = {
@@ -89,22 +89,22 @@ def counted(struck: StrikeIndex) -> dict[str, object]:
 
 @given(st.lists(records, max_size=30))
 def test_counts_follow_every_change(changes: list[Shard]) -> None:
-    struck, there = StrikeIndex(), dict[str, Shard]()
+    struck, shards = StrikeIndex(), dict[str, Shard]()
     for record in changes:
-        if record.key in there:
-            struck.update([there[record.key]], -1)
-        there[record.key] = record
+        if record.key in shards:
+            struck.update([shards[record.key]], -1)
+        shards[record.key] = record
         struck.update([record], 1)
-        assert counted(struck) == scan_shards(list(there.values()))
-    assert len(struck) == sum(bool(shard.strikes) for shard in there.values())
-    assert all(("s" in struck) == bool(there["s"].strikes) for _ in there if "s" in there)
+        assert counted(struck) == scan_shards(list(shards.values()))
+    assert len(struck) == sum(bool(shard.strikes) for shard in shards.values())
+    assert all(("s" in struck) == bool(shards["s"].strikes) for _ in shards if "s" in shards)
     fresh = StrikeIndex()
-    fresh.update(there.values(), 1)
+    fresh.update(shards.values(), 1)
     assert fresh == struck
-    struck.update(there.values(), -1)
+    struck.update(shards.values(), -1)
     assert struck == StrikeIndex()
     assert not any(struck.tables())
-    assert struck != there
+    assert struck != shards
 
 
 def steps_after_a_loss(shards: int) -> int:
@@ -116,8 +116,10 @@ def steps_after_a_loss(shards: int) -> int:
         keys = tuple(f"{number}" for number in range(first, first + 1_000))
         applied(state, c.DeclareShards(namespace=NS, keys=keys))
         # One shard keeps its owner, so that the initial hold does not apply.
-        homes = tuple(Placement(key, "e2" if key == "0" else "e1") for key in keys)
-        applied(state, c.AssignShards(namespace=NS, placements=homes, cause=Cause.PLACED, at_ms=0))
+        placements = tuple(Placement(key, "e2" if key == "0" else "e1") for key in keys)
+        applied(
+            state, c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
+        )
     close = c.CloseIncarnation(
         namespace=NS,
         executor="e1",

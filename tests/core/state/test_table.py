@@ -51,10 +51,10 @@ def test_table_behaves_like_dict(changes, name):
 @given(changes)
 def test_copy_preserves_order(changes):
     table, _ = table_after(changes)
-    again = Table()
+    rebuilt = Table()
     for name, record in table.items():
-        again[name] = record
-    assert [*again.items()] == [*table.items()]
+        rebuilt[name] = record
+    assert [*rebuilt.items()] == [*table.items()]
 
 
 def test_the_order_is_the_same_in_every_process():

@@ -82,17 +82,17 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
     sweep = list(checkpoint._chunk_keys(namespace_of(state)))
     assert [is_last for _, is_last in sweep] == [False, True]
-    assert 0 < sum(len(some) for some, _ in sweep) < len(keys)
+    assert 0 < sum(len(chunk) for chunk, _ in sweep) < len(keys)
 
 
 def test_a_new_leader_restores_loads_and_tunes_early() -> None:
     warm = world().run(SAMPLE_S + 2 * PERIOD_S)
-    known = leader_loads(warm)
+    saved_loads = leader_loads(warm)
     warm.elect()
     warm.run(1.0)
-    assert set(leader_loads(warm)) == set(known)
+    assert set(leader_loads(warm)) == set(saved_loads)
     for key, load in leader_loads(warm).items():
-        assert abs(load - known[key]) < 0.01 * known[key]
+        assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
     soft = warm.controller.soft_state(warm.namespace, warm.now) if warm.controller else None
     assert soft is not None
     assert soft.balancer.tuning_from <= soft.began_at + warm.namespace.info.policy.lease_ttl_s
@@ -117,21 +117,17 @@ def test_a_newcomer_is_filled_soon_after_an_election() -> None:
 
 
 def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
-    troubled = world().run(20.0)
-    assert troubled.controller is not None
-    soft = troubled.controller.soft_state(troubled.namespace, troubled.now)
+    lossy = world().run(20.0)
+    assert lossy.controller is not None
+    soft = lossy.controller.soft_state(lossy.namespace, lossy.now)
     at_ms = 1
-    assert (
-        soft.checkpoint.write(troubled.namespace, soft.loads, troubled.now + PERIOD_S, at_ms) == []
-    )
-    assert soft.checkpoint.next_at <= troubled.now + PERIOD_S  # at once, in the next step
-    (command,) = soft.checkpoint.write(
-        troubled.namespace, soft.loads, troubled.now + PERIOD_S, at_ms
-    )
-    troubled.controller.record_outcome(command, None, troubled.state, troubled.now + PERIOD_S)
+    assert soft.checkpoint.write(lossy.namespace, soft.loads, lossy.now + PERIOD_S, at_ms) == []
+    assert soft.checkpoint.next_at <= lossy.now + PERIOD_S  # at once, in the next step
+    (command,) = soft.checkpoint.write(lossy.namespace, soft.loads, lossy.now + PERIOD_S, at_ms)
+    lossy.controller.record_outcome(command, None, lossy.state, lossy.now + PERIOD_S)
     assert soft.checkpoint.writing is None
-    troubled.run(3 * PERIOD_S)
-    assert troubled.namespace.saved_loads.complete is not None
+    lossy.run(3 * PERIOD_S)
+    assert lossy.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:

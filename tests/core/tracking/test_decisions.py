@@ -91,8 +91,8 @@ def test_simulation_ignores_removed_executors() -> None:
     weights = {move.key: 1.0 for move in plan.moves}
     both = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
     assert both.hottest_utilisation == 7.0 - len(plan.moves)
-    alone = simulate_plan({"a": 7.0}, {}, plan, weights)
-    assert alone.hottest_utilisation == 7.0
+    result = simulate_plan({"a": 7.0}, {}, plan, weights)
+    assert result.hottest_utilisation == 7.0
 
 
 def test_lookup_by_shard_ignores_dropped_decisions() -> None:
@@ -173,9 +173,9 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
 def test_a_move_event_names_its_prediction_and_decision() -> None:
     world = skewed_world().run(60)
     ids = {decision.id for decision in soft_state_of(world).balancer.decisions.all()}
-    begun = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
-    assert begun
-    for event in begun:
+    started = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
+    assert started
+    for event in started:
         response, _, number = event.detail.partition(" (decision ")
         assert number.removesuffix(")") in ids
         assert response.startswith(f"it takes {event.executor} from")

@@ -267,5 +267,5 @@ def test_the_silent_set_matches_individual_checks() -> None:
                     ttl_s = rng.choice([2.0, 10.0, 60.0])
                     tracker.renew(executor, incarnation, ttl_s, now - rng.choice([0.0, 2.0]))
             for ttl_s in (2.0, 10.0, 60.0):
-                alone = {name for name in "abcde" if tracker.is_silent(name, ttl_s, now)}
-                assert tracker.silent(ttl_s, now) == alone
+                silent = {name for name in "abcde" if tracker.is_silent(name, ttl_s, now)}
+                assert tracker.silent(ttl_s, now) == silent

@@ -22,24 +22,24 @@ change = st.one_of(
 @given(st.lists(change, max_size=60))
 def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     table, model = LoadTable(), {}
-    for action, of, value in changes:
+    for action, subject, value in changes:
         match action:
             case "put":
-                table.put(of, (value, 1.0, value))
-                model[of] = (value, 1.0, value)
+                table.put(subject, (value, 1.0, value))
+                model[subject] = (value, 1.0, value)
             case "remove":
-                table.remove(of)
-                model.pop(of, None)
+                table.remove(subject)
+                model.pop(subject, None)
             case _:
-                table.put_block(tuple(of), [value] * len(of), [2.0] * len(of), value)
-                model.update(dict.fromkeys(of, (value, 2.0, value)))
+                table.put_block(tuple(subject), [value] * len(subject), [2.0] * len(subject), value)
+                model.update(dict.fromkeys(subject, (value, 2.0, value)))
     assert {key: table.get(key) for key in table} == model
     assert len(table) == len(model)
     assert table.slots <= 2 * len(model) + SPARSE * len(model)
     known = sorted(model)
     assert table.means_of(known) == [model[key][0] / model[key][1] for key in known]
     for oldest in (0.0, 50.0, 101.0):
-        fresh = sum(ended >= oldest for _, _, ended in model.values())
+        fresh = sum(reported_at >= oldest for _, _, reported_at in model.values())
         assert table.count_fresh(KEYS, oldest) == fresh
         assert table.look_up(known, oldest) == (table.means_of(known), fresh)
 
@@ -52,15 +52,15 @@ work = st.one_of(
 @given(st.lists(work, max_size=40))
 def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
     table = LoadTable()
-    for action, of, value in changes:
+    for action, subject, value in changes:
         match action:
             case "put":
-                table.put(of, (value, 0.5, value))
+                table.put(subject, (value, 0.5, value))
             case "remove":
-                table.remove(of)
+                table.remove(subject)
             case "lay":
-                weights = [0.5 if key < "s2" else value / 100.0 for key in of]
-                table.put_block(tuple(of), [value] * len(of), weights, value)
+                weights = [0.5 if key < "s2" else value / 100.0 for key in subject]
+                table.put_block(tuple(subject), [value] * len(subject), weights, value)
             case "fold":
                 for run in table.blocks():
                     run.update([value] * len(run.keys), 0.9, 0.1, value)
@@ -75,13 +75,13 @@ def test_a_sparse_block_is_compacted() -> None:
     keys = tuple(f"k{number}" for number in range(1_000))
     run = table.put_block(keys, [1.0] * 1_000, [1.0] * 1_000, 5.0)
     assert run.has_keys(keys)
-    for gone in keys[:501]:
-        table.remove(gone)
+    for removed in keys[:501]:
+        table.remove(removed)
     assert table.slots == 499
     assert not run.has_keys(keys)
     assert table.get(keys[999]) == (1.0, 1.0, 5.0)
-    for gone in keys[501:]:
-        table.remove(gone)
+    for removed in keys[501:]:
+        table.remove(removed)
     assert table.slots == 0
 
 
@@ -99,16 +99,16 @@ def test_single_shards_share_bounded_blocks() -> None:
 
 def test_the_collector_does_not_track_keys_of_full_blocks() -> None:
     table = LoadTable()
-    laid = table.put_block(
+    block = table.put_block(
         tuple(f"a{number}" for number in range(100)), [1.0] * 100, [1.0] * 100, 5.0
     )
     for number in range(LOOSE_MAX + 1):
         table.put(f"k{number}", (1.0, 1.0, 0.0))
     gc.collect()
     full = [run for run in table.blocks() if len(run.keys) == LOOSE_MAX]
-    assert [gc.is_tracked(run.keys) for run in (laid, *full)] == [False, False]
-    for gone in laid.keys[:51]:
-        table.remove(gone)
+    assert [gc.is_tracked(run.keys) for run in (block, *full)] == [False, False]
+    for removed in block.keys[:51]:
+        table.remove(removed)
     gc.collect()
     packed = [run for run in table.blocks() if len(run.keys) == 49]
     assert [gc.is_tracked(run.keys) for run in packed] == [False]

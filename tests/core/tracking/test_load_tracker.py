@@ -41,21 +41,21 @@ def test_a_step_reaches_63_percent_after_one_horizon() -> None:
 
 
 def test_a_report_is_weighted_by_the_time_it_covers() -> None:
-    often, seldom = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
-    for tracker, beat_s in ((often, 1.0), (seldom, 10.0)):
+    frequent, infrequent = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
+    for tracker, beat_s in ((frequent, 1.0), (infrequent, 10.0)):
         tracker.record_loads("a", {"s": 1.0}, ["s"], 0.0)
         for turn in range(1, round(100 / beat_s) + 1):
             tracker.record_loads("a", {"s": 4.0}, ["s"], turn * beat_s)
-    assert often.smoothed("s") == pytest.approx(seldom.smoothed("s"))
-    assert often.measured_s("s") == pytest.approx(seldom.measured_s("s"))
+    assert frequent.smoothed("s") == pytest.approx(infrequent.smoothed("s"))
+    assert frequent.measured_s("s") == pytest.approx(infrequent.measured_s("s"))
 
 
 def test_the_next_report_covers_a_missing_one() -> None:
-    steady, gappy = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
-    for tracker, times in ((steady, (0, 2, 4, 6, 8)), (gappy, (0, 2, 6, 8))):
+    steady, with_gaps = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
+    for tracker, times in ((steady, (0, 2, 4, 6, 8)), (with_gaps, (0, 2, 6, 8))):
         for at in times:
             tracker.record_loads("a", {"s": 2.0 if at else 1.0}, ["s"], float(at))
-    assert gappy.smoothed("s") == pytest.approx(steady.smoothed("s"))
+    assert with_gaps.smoothed("s") == pytest.approx(steady.smoothed("s"))
 
 
 def test_a_listed_shard_without_a_load_is_ignored() -> None:
@@ -168,10 +168,10 @@ def test_a_retired_shard_is_forgotten() -> None:
 )
 def test_unmeasured_shards_default_to_the_mean(loads: list[float], mean: float) -> None:
     tracker = LoadTracker(60.0, 2.0)
-    named = {f"s{at}": load for at, load in enumerate(loads)}
-    tracker.record_loads("a", named, named.keys(), 0.0)
+    loads_by_key = {f"s{at}": load for at, load in enumerate(loads)}
+    tracker.record_loads("a", loads_by_key, loads_by_key.keys(), 0.0)
     assert tracker.mean() == pytest.approx(mean)
-    assert tracker.means() == pytest.approx(named)
+    assert tracker.means() == pytest.approx(loads_by_key)
 
 
 def test_shards_are_stale_when_unmeasured_or_not_reported_in_time() -> None:
@@ -243,11 +243,11 @@ REPORTS = st.one_of(st.none(), st.floats(0.0, 1e9), st.just("absent"))
 
 @given(st.lists(st.tuples(st.floats(0.001, 1e6), REPORTS), min_size=1, max_size=40))
 def test_means_stay_within_reported_loads_and_weights_within_one(
-    beats: list[tuple[float, float | str | None]],
+    heartbeats: list[tuple[float, float | str | None]],
 ) -> None:
     tracker = LoadTracker(3600.0, 2.0)
     now, seen = 0.0, []
-    for gap_s, report in beats:
+    for gap_s, report in heartbeats:
         now += gap_s
         listed = {} if isinstance(report, str) else {"s": report}
         tracker.record_loads("a", listed, ("s",), now)
@@ -296,12 +296,12 @@ def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
             signals = ProcessSignals(event_loop_lag_s=lag_s, backlog=waiting)
             tracker.observe_process(name, signals)
     assert peaks == {"calm": 1.0, "swamped": 1.0}
-    calm, swamped = tracker.smoothed("calm"), tracker.smoothed("swamped")
+    calm, saturated = tracker.smoothed("calm"), tracker.smoothed("swamped")
     assert calm is not None
-    assert swamped is not None
+    assert saturated is not None
     assert calm == pytest.approx(0.5, rel=0.05)
     # The mean is clipped too, so only the saturation signals show the missing capacity.
-    assert swamped == pytest.approx(1.0, rel=0.05)
+    assert saturated == pytest.approx(1.0, rel=0.05)
     assert (tracker.is_saturated("calm"), tracker.is_saturated("swamped")) == (False, True)
 
 

@@ -165,13 +165,13 @@ def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
 def test_reported_keys_are_stored_once() -> None:
     state = fleet(1, 1)
     soft = new_soft_state(state)
-    (own,) = namespace_of(state).owned("e1")
-    response = "".join([*own])
-    assert response is not own
+    (own_key,) = namespace_of(state).owned("e1")
+    response = "".join([*own_key])
+    assert response is not own_key
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{response: 1.0})))
     last_report = soft.loads.last_report("e1")
     assert last_report is not None
-    assert last_report.keys[0] is own
+    assert last_report.keys[0] is own_key
     assert soft.reports.keys["e1"] is last_report.keys
 
 

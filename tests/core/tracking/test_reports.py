@@ -60,10 +60,10 @@ def test_an_omitted_list_does_not_complete_a_start():
 
 
 def test_one_report_for_five_intervals_counts_like_five_reports():
-    often, seldom = LoadTracker(3600.0, 2.0), LoadTracker(3600.0, 2.0)
-    for tracker, times in ((often, (2, 4, 6, 8, 10)), (seldom, (10,))):
+    frequent, infrequent = LoadTracker(3600.0, 2.0), LoadTracker(3600.0, 2.0)
+    for tracker, times in ((frequent, (2, 4, 6, 8, 10)), (infrequent, (10,))):
         tracker.record_loads("e1", {"0": 1.0}, ["0"], 0.0)
         for now in times:
             tracker.record_loads("e1", {"0": 3.0}, ["0"], now)
-    assert seldom.recent("e1") == pytest.approx(often.recent("e1"))
-    assert seldom.smoothed("0") == pytest.approx(often.smoothed("0"))
+    assert infrequent.recent("e1") == pytest.approx(frequent.recent("e1"))
+    assert infrequent.smoothed("0") == pytest.approx(frequent.smoothed("0"))

@@ -50,10 +50,10 @@ def test_the_cached_roster_matches_a_fresh_one() -> None:
     assert [looked()[name][3] for name in ("e1", "e2", "e3")] == [1, 1, 0]
     abort(state, key)
     assert looked() == usual
-    for begin, back in ((cordon, uncordon), (drain, undrain)):
+    for begin, end in ((cordon, uncordon), (drain, undrain)):
         applied(state, begin("e1"))
         assert not looked()["e1"][0]
-        applied(state, back("e1"))
+        applied(state, end("e1"))
         assert looked() == usual
     applied(state, update("e2", capacity=2.0))
     assert looked()["e2"][2] == 2.0

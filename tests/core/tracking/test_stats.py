@@ -114,8 +114,8 @@ def test_passes_are_counted_by_their_end_and_blocks_by_their_reason() -> None:
 def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off() -> None:
     stats = LeaderStats()
     stats.record_pass_end("nothing_worth_it", STUCK, 1.0)
-    for trouble in ("suspect_executor", "stale_data", "mixed_versions", "mass_failure"):
-        stats.record_pass_end(trouble, None, 2.0)
+    for reason in ("suspect_executor", "stale_data", "mixed_versions", "mass_failure"):
+        stats.record_pass_end(reason, None, 2.0)
         assert stats.plan is STUCK
     for rest in LASTING_SKIPS:
         stats.plan = STUCK

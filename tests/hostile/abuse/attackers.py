@@ -21,13 +21,13 @@ import uvloop
 
 from tests.rig.cpu import lower_priority
 
-GIVE_WAY: Final = 10
+NICENESS: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.
 The outcomes in `became` show that they still get enough CPU."""
-PIECE: Final = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
-PIECES: Final = 32
+CHUNK: Final = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
+CHUNKS: Final = 32
 """2 MiB, against a limit of 64 KiB."""
-REST_S: Final = 1.0
+PAUSE_S: Final = 1.0
 RAMP_S: Final = 2.0
 """Each kind connects over this period, to avoid overflowing the kernel's SYN queue."""
 
@@ -86,7 +86,7 @@ class Attackers:
                 except TimeoutError:
                     outcome = "until_the_end"
                 self.became[f"{name}_{outcome}"] += 1
-                await asyncio.sleep(min(REST_S, self._left_s()))
+                await asyncio.sleep(min(PAUSE_S, self._left_s()))
 
         await asyncio.gather(*[again_and_again(number) for number in range(count)])
 
@@ -141,8 +141,8 @@ class Attackers:
         )
         reading = asyncio.ensure_future(reader.readline())
         try:
-            for _ in range(PIECES):
-                writer.write(PIECE)
+            for _ in range(CHUNKS):
+                writer.write(CHUNK)
                 await writer.drain()
                 if reading.done():
                     break
@@ -179,7 +179,7 @@ def _status(line: bytes) -> str:
 
 
 def main(path: str) -> int:
-    lower_priority(GIVE_WAY)
+    lower_priority(NICENESS)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     attackers = Attackers(msgspec.json.decode(Path(path).read_bytes(), type=AttackConfig))

@@ -11,9 +11,9 @@ import aiohttp
 EXECUTORS: Final = 40
 SHARDS: Final = 20_000
 """In total; enough to make the routing table expensive to serve."""
-BEAT_EVERY_S: Final = 0.25
+HEARTBEAT_INTERVAL_S: Final = 0.25
 LEASE_S: Final = 10.0
-ANSWER_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(slots=True)
@@ -37,9 +37,9 @@ class Fleet:
         self.log = HeartbeatLog()
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
-            timeout=aiohttp.ClientTimeout(total=ANSWER_S),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
         )
-        self._beating: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Create the namespace, register the executors and wait until every shard is owned."""
@@ -48,7 +48,7 @@ class Fleet:
         async with self._session.put(self._at, json=body) as response:
             response.raise_for_status()
         for number in range(EXECUTORS):
-            self._beating.append(asyncio.create_task(self._beat(number)))
+            self._tasks.append(asyncio.create_task(self._send_heartbeats(number)))
         ends_at = time.monotonic() + 6 * LEASE_S
         while len(await self.owners()) < SHARDS:
             if time.monotonic() > ends_at:
@@ -66,15 +66,15 @@ class Fleet:
         async with self._session.get(url) as response:
             return len((await response.json())["events"])
 
-    async def _beat(self, number: int) -> None:
-        await asyncio.sleep(BEAT_EVERY_S * number / EXECUTORS)
-        is_in, sequence, due = False, 0, time.monotonic()
+    async def _send_heartbeats(self, number: int) -> None:
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S * number / EXECUTORS)
+        has_joined, sequence, due = False, 0, time.monotonic()
         while True:
             sequence += 1
             body = {
                 "incarnation": f"i-{number}",
                 "sequence": sequence,
-                "joining": not is_in,
+                "joining": not has_joined,
                 "host": f"h{number}",
                 "address": f"10.0.0.{number}:80",
             }
@@ -84,7 +84,7 @@ class Fleet:
                 async with self._session.post(url, json=body) as response:
                     content = await response.read()
                 if response.status == 200:
-                    is_in = True
+                    has_joined = True
                 else:
                     self.log.failed.append(f"{response.status} {content[:200]!r}")
             except (aiohttp.ClientError, TimeoutError, OSError) as fault:
@@ -92,11 +92,11 @@ class Fleet:
             self.log.waited_s.append(time.monotonic() - sent_at)
             # Keep each executor's phase, or one stall would synchronize all later heartbeats.
             late_s = time.monotonic() - due
-            due += BEAT_EVERY_S * (1 + max(0, int(late_s / BEAT_EVERY_S)))
+            due += HEARTBEAT_INTERVAL_S * (1 + max(0, int(late_s / HEARTBEAT_INTERVAL_S)))
             await asyncio.sleep(due - time.monotonic())
 
     async def stop(self) -> None:
-        for task in self._beating:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._beating, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._session.close()

@@ -63,7 +63,7 @@ class OperatorActions:
 
     def of(self, event: Event) -> Action:
         """Return a script line's action, on one of its executors or a shard chosen by `share`."""
-        name, to = event.names or ("", "")
+        name, target = event.names or ("", "")
         key, span_s = self._keys[int(event.share * len(self._keys))], event.span_s
         if event.kind in ("pin", "brief_pin", "park"):
             self._marked[key] = None
@@ -77,11 +77,11 @@ class OperatorActions:
             "uncordon": lambda o: o.uncordon_executor(NAMESPACE, name),
             "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=REASON, force=True),
             "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
-            "move": lambda o: o.move_shard(NAMESPACE, key, to, reason=REASON),
+            "move": lambda o: o.move_shard(NAMESPACE, key, target, reason=REASON),
             "move_many": lambda o: self._move_many(o, event),
-            "pin": lambda o: o.pin_shard(NAMESPACE, key, to, reason=REASON),
+            "pin": lambda o: o.pin_shard(NAMESPACE, key, target, reason=REASON),
             "brief_pin": lambda o: o.pin_shard(
-                NAMESPACE, key, to, reason=REASON, expires_in_s=max(1.0, span_s)
+                NAMESPACE, key, target, reason=REASON, expires_in_s=max(1.0, span_s)
             ),
             "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
             "park": lambda o: o.drain_shard(NAMESPACE, key, reason=REASON),

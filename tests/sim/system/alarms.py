@@ -6,7 +6,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.state.namespace import NamespaceState
 
 ALARMS = (EventKind.SHARD_DOUBLE_OWNED, EventKind.SHARD_HELD_ASTRAY)
-HOLD_ON = ("hang", "slow", "block")
+STOP_DELAYING_FAULTS = ("hang", "slow", "block")
 """Faults that delay a stop, so that an executor runs a shard after its lease has expired."""
 
 
@@ -14,7 +14,7 @@ def false_alarm(
     namespace: NamespaceState, faults: Iterable[str], late_stops: Container[str]
 ) -> str | None:
     """Return an alarm that neither a fault nor a slow save of its shard explains, if any."""
-    if any(fault in HOLD_ON for fault in faults):
+    if any(fault in STOP_DELAYING_FAULTS for fault in faults):
         return None
     alarms = (
         event

@@ -154,8 +154,8 @@ class Counters:
         if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
         if not process.is_alive:  # no node may have been reachable until the exit
-            named = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
-            if any(map(named.search, self._errors[process.loop])):
+            pattern = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
+            if any(map(pattern.search, self._errors[process.loop])):
                 return True
         since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
         return any(

@@ -116,9 +116,11 @@ class Injector:
     def _cut(self, pairs: list[tuple[str, str]], span_s: float) -> None:
         self.partitions += 1
         network = self.targets.network
-        for here, there in pairs:
-            network.block(here, there)
-            self._later(span_s, lambda here=here, there=there: network.unblock(here, there))
+        for source, target in pairs:
+            network.block(source, target)
+            self._later(
+                span_s, lambda source=source, target=target: network.unblock(source, target)
+            )
 
     def _block_pair(self, event: Event) -> None:
         first, other = event.names
@@ -128,10 +130,11 @@ class Injector:
         first, other = event.names
         self._cut([(first, other)], event.span_s)
 
-    def _isolate(self, alone: str, span_s: float) -> None:
-        others = [name for name in self.targets.nodes if name != alone]
+    def _isolate(self, isolated: str, span_s: float) -> None:
+        others = [name for name in self.targets.nodes if name != isolated]
         self._cut(
-            [(alone, other) for other in others] + [(other, alone) for other in others], span_s
+            [(isolated, other) for other in others] + [(other, isolated) for other in others],
+            span_s,
         )
 
     def _isolate_node(self, event: Event) -> None:

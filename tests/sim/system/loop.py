@@ -55,7 +55,7 @@ class Network(Protocol):
     """The network interface that a loop uses."""
 
     def listen(
-        self, process: "Process", host: str, port: int, came: Callable[[Any], None]
+        self, process: "Process", host: str, port: int, on_connection: Callable[[Any], None]
     ) -> asyncio.AbstractServer:
         """Start accepting connections. Raises OSError if the address is in use."""
 
@@ -296,9 +296,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.AbstractServer:
         return self.listen(host, port, lambda end: end.begin(protocol_factory()))
 
-    def listen(self, host: str, port: int, came: Callable[[Any], None]) -> asyncio.AbstractServer:
+    def listen(
+        self, host: str, port: int, on_connection: Callable[[Any], None]
+    ) -> asyncio.AbstractServer:
         """Listen for a server with its own acceptor. Each `End` acts as an accepted socket."""
-        return self._process.network.listen(self._process, host, port, came)
+        return self._process.network.listen(self._process, host, port, on_connection)
 
     async def connect_accepted_socket(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], sock: Any, **_: Any
@@ -329,14 +331,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         transport.begin(protocol)
         return transport, protocol
 
-    def close_all(self, farewells: Sequence[Coroutine[Any, Any, Any]] = ()) -> None:
+    def close_all(self, cleanups: Sequence[Coroutine[Any, Any, Any]] = ()) -> None:
         """End all tasks after a run, so that none triggers a pending-task warning."""
         self._process.is_alive = False
         self._process.after_iteration = lambda: None
         asyncio._set_running_loop(self)
         try:
-            for farewell in farewells:
-                self.create_task(farewell)
+            for cleanup in cleanups:
+                self.create_task(cleanup)
             self._drain()
             for _ in range(ENDINGS_MAX):
                 if not self.tasks:

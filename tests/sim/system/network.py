@@ -181,13 +181,13 @@ class SimNetwork:
     # The interface used by event loops.
 
     def listen(
-        self, process: Process, host: str, port: int, came: Callable[[Any], None]
+        self, process: Process, host: str, port: int, on_connection: Callable[[Any], None]
     ) -> asyncio.AbstractServer:
         """Accept connections and pass each endpoint to the callback."""
         if (host, port) in self.listening:
             raise OSError(98, "address already in use")
         server = _Listening(self, (host, port), process)
-        self.listening[host, port] = (server, came)
+        self.listening[host, port] = (server, on_connection)
         process.on_exit.append(server.close)
         return server
 
@@ -202,12 +202,14 @@ class SimNetwork:
     ) -> None:
         if future.done() or not process.is_alive:
             return
-        here, there = process.machine.name, self.hosts[address[0]].name
-        is_cut = (here, there) in self.blocked or (there, here) in self.blocked
+        source, target = process.machine.name, self.hosts[address[0]].name
+        is_cut = (source, target) in self.blocked or (target, source) in self.blocked
         if is_cut or address in self.closed_ports:
             self.world.after(SYN_AGAIN_S, self._send_syn, process, address, future)
         else:
-            self.world.after(self._transit_s(here, there), self._on_syn, process, address, future)
+            self.world.after(
+                self._transit_s(source, target), self._on_syn, process, address, future
+            )
 
     def _on_syn(
         self, process: Process, address: tuple[str, int], future: "asyncio.Future[Any]"
@@ -219,18 +221,18 @@ class SimNetwork:
             error = ConnectionRefusedError(111, "connection refused")
             self.world.after(back_s, process.receive, _settle, future, None, error)
             return
-        server, came = stored
-        mine, theirs = End(self, process, machine), End(self, server.process, process.machine)
-        mine.other, theirs.other = theirs, mine
-        theirs.address = address
-        for end in (mine, theirs):
+        server, on_connection = stored
+        local, remote = End(self, process, machine), End(self, server.process, process.machine)
+        local.other, remote.other = remote, local
+        remote.address = address
+        for end in (local, remote):
             if end.process not in self._ends:
                 self._ends[end.process] = {}
                 end.process.on_exit.append(lambda gone=end.process: self._process_gone(gone))
             self._ends[end.process][end] = None
-        theirs.last_s = self.world.now + back_s
-        server.process.receive(came, theirs, is_io=True)
-        self.world.at(theirs.last_s, self._connected, mine, future)
+        remote.last_s = self.world.now + back_s
+        server.process.receive(on_connection, remote, is_io=True)
+        self.world.at(remote.last_s, self._connected, local, future)
 
     def _connected(self, end: End, future: "asyncio.Future[Any]") -> None:
         if future.done():
@@ -241,12 +243,12 @@ class SimNetwork:
 
     # Data in flight.
 
-    def _transit_s(self, here: str, there: str) -> float:
+    def _transit_s(self, source: str, target: str) -> float:
         rng = self.world.rng
         delay_s = rng.uniform(*self.delay_s)
-        if (slow_s := self.slow.get((here, there))) is not None:
+        if (slow_s := self.slow.get((source, target))) is not None:
             delay_s += rng.uniform(0.0, slow_s)
-        if (ratio := self.losses.get((here, there))) is not None:
+        if (ratio := self.losses.get((source, target))) is not None:
             wait_s = RETRANSMIT_S
             for _ in range(RETRANSMITS_MAX):
                 if rng.random() >= ratio:
@@ -259,17 +261,17 @@ class SimNetwork:
         """Send an item after everything that this side sent earlier."""
         if end.is_broken:
             return
-        here, there = end.process.machine.name, end.peer_machine.name
-        end.last_s = max(self.world.now + self._transit_s(here, there), end.last_s)
+        source, target = end.process.machine.name, end.peer_machine.name
+        end.last_s = max(self.world.now + self._transit_s(source, target), end.last_s)
         self.world.at(end.last_s, self._arrive, end, item)
 
     def _arrive(self, end: End, item: Any) -> None:
-        here, there = end.process.machine.name, end.peer_machine.name
+        source, target = end.process.machine.name, end.peer_machine.name
         if end.is_broken:
             return
-        if end.stuck or (here, there) in self.blocked:
+        if end.stuck or (source, target) in self.blocked:
             end.stuck.append(item)
-        elif (here, there) in self.swallowed and isinstance(item, bytes):
+        elif (source, target) in self.swallowed and isinstance(item, bytes):
             self.sever(end)
         else:
             self._hand_over(end.other, item)
@@ -321,20 +323,20 @@ class SimNetwork:
         for end in [end for ends in self._ends.values() for end in ends if end.address == address]:
             self.sever(end)
 
-    def block(self, here: str, there: str) -> None:
+    def block(self, source: str, target: str) -> None:
         """Hold back all data from one machine to the other, as TCP does during a partition."""
-        self.blocked[here, there] = self.blocked.get((here, there), 0) + 1
+        self.blocked[source, target] = self.blocked.get((source, target), 0) + 1
 
-    def unblock(self, here: str, there: str) -> None:
+    def unblock(self, source: str, target: str) -> None:
         """Remove one block. Removing the last one delivers the held data."""
-        cuts = self.blocked.pop((here, there), 0)
+        cuts = self.blocked.pop((source, target), 0)
         if cuts > 1:
-            self.blocked[here, there] = cuts - 1
+            self.blocked[source, target] = cuts - 1
             return
         for ends in list(self._ends.values()):
             for end in list(ends):
                 for side in (end, end.other):
-                    if (side.process.machine.name, side.peer_machine.name) == (here, there):
+                    if (side.process.machine.name, side.peer_machine.name) == (source, target):
                         self._release(side)
 
     def _release(self, end: End) -> None:
@@ -343,9 +345,9 @@ class SimNetwork:
 
     def heal(self) -> None:
         """Clear all network faults."""
-        for here, there in list(self.blocked):
-            self.blocked[here, there] = 1
-            self.unblock(here, there)
+        for source, target in list(self.blocked):
+            self.blocked[source, target] = 1
+            self.unblock(source, target)
         self.losses.clear()
         self.slow.clear()
         self.swallowed.clear()

@@ -83,13 +83,13 @@ def consensus_of(
             rng: random.Random,
             monotonic: Callable[[], float],
         ) -> None:
-            eased = replace(
+            relaxed = replace(
                 config,
                 compaction_min_entries=compaction_entries,
                 tick_interval_s=TICK_S,
                 ping_interval_s=PING_S,
             )
-            super().__init__(eased, machine, rng=rng, monotonic=monotonic)
+            super().__init__(relaxed, machine, rng=rng, monotonic=monotonic)
 
     return OnSimDisk
 

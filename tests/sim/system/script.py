@@ -142,7 +142,7 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
     while at_s < BOOT_S + config.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         node, other = rng.sample(nodes, 2)
-        executor, to = rng.sample(executors, 2)
+        executor, target = rng.sample(executors, 2)
         # The remote end is equally likely to be a node or an executor.
         far = rng.choice([other, executor])
         near_names = (node, far) if rng.random() < 0.5 else (far, node)
@@ -151,7 +151,7 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
         if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
             span_s = max(LEASES) * config.lease_s
         if about_executor:
-            names: tuple[str, ...] = (executor, to)
+            names: tuple[str, ...] = (executor, target)
         elif kind in NETWORK_FAULTS and kind != "isolate_node":
             names = near_names
         else:

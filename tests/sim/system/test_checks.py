@@ -16,7 +16,7 @@ pytestmark = pytest.mark.long
 def test_a_follower_that_answers_without_asking_the_leader_is_detected(monkeypatch):
     ask = ConsensusNode.when_current
 
-    def answer_at_once(node, callback):
+    def respond_at_once(node, callback):
         if read := ask(node, lambda _: None):
             asyncio.get_running_loop().call_soon(callback, True)
         return read
@@ -24,7 +24,7 @@ def test_a_follower_that_answers_without_asking_the_leader_is_detected(monkeypat
     slow = [line(5.5, "slow_one_way", f"n1 {name}", 6.0, 0.1) for name in ("n2", "n3")]
     moves = [line(6.0 + n / 2, "move_many", f"e3 e{1 + n % 2}", share=n / 10) for n in range(8)]
     case = RuleCase([line(5.0, "transfer", "n1"), *slow, *moves], config={"has_reads": True})
-    monkeypatch.setattr(ConsensusNode, "when_current", answer_at_once)
+    monkeypatch.setattr(ConsensusNode, "when_current", respond_at_once)
     assert any("linearizable lookup" in (play(case, seed) or "") for seed in range(1, 9))
 
 

@@ -32,9 +32,9 @@ def test_a_successor_keeps_what_it_got_in_lost_entries():
     assert not times(scenario, "stops", since=15.0, until=23.0)
 
 
-@pytest.mark.parametrize("order", ["drain", "park"])
-def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(order):
+@pytest.mark.parametrize("command", ["drain", "park"])
+def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(command):
     hangs = [line(7.0, "hang", f"{name} e1", 2.0, 1.0) for name in ("e1", "e2", "e3")]
-    actions = [line(7.1, order, "e1 e2", share=n / 4) for n in range(4)]
+    actions = [line(7.1, command, "e1 e2", share=n / 4) for n in range(4)]
     scenario = run(*hangs, *actions, line(12.0, "crash_all", span_s=0.1), has_disks=True)
     assert recoveries(scenario) == 0
