@@ -64,7 +64,7 @@ browser: setup ## test the dashboard and write screenshots/ (needs chromium; acc
 	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
-bench: setup ## run the benchmarks (up to two hours), write bench/results/ and update docs/benchmarks.md (ARGS=--quick: small sizes)
+bench: setup ## run the benchmarks (about half an hour) and update docs/benchmarks.md (ARGS=--quick: small sizes)
 	@$(INSTALL) '.[bench]'
 	@$(BIN)/python -m bench all $(ARGS)
 

@@ -7,21 +7,17 @@ from importlib import import_module
 from typing import Final
 
 COMMANDS: Final = {
-    "all": ("bench.suite", "run the benchmarks that need no data, and update docs/benchmarks.md"),
-    "balance": ("bench.balance.command", "balance quality on load snapshots"),
-    "capacity": ("bench.capacity.command", "CPU use at rest, and the largest fleet"),
-    "ceilings": ("bench.ceilings", "balance quality under a memory ceiling"),
-    "failover": ("bench.failover", "the write outage when the leader is lost"),
-    "fanout": ("bench.fanout.command", "the time until all routers see a change"),
-    "fleet": ("bench.fleet.command", "recovery with default settings, in virtual time"),
-    "mergify": ("bench.mergify", "balance quality with single-core processes"),
-    "moves": ("bench.moves", "how long a moving shard is unavailable"),
-    "peers": ("bench.peers.command", "heartbeats, notifications and moves beside etcd and Redis"),
-    "replay": ("bench.replay.command", "balance quality under changing load"),
-    "scale": ("bench.scale.command", "time, memory and stalls with up to a million shards"),
-    "soak": ("bench.soak.command", "memory growth under churn"),
+    "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
+    "balance": ("bench.balance.command", "balance on real loads, beside other rules and a solver"),
+    "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
+    "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
+    "handoff": ("bench.handoff", "a planned move, beside etcd"),
+    "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, beside etcd and Redis"),
+    "writes": ("bench.writes", "replicated writes, beside etcd"),
+    "routers": ("bench.routers", "the time until all routers know of a change, beside etcd"),
+    "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
+    "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
     "web": ("bench.web.command", "the README's counter beside the same application on Redis"),
-    "writes": ("bench.writes", "HTTP writes beside etcd"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""
 
@@ -31,7 +27,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m bench",
         description=__doc__,
-        epilog="\n".join(f"{name:10} {summary}" for name, (_, summary) in COMMANDS.items()),
+        epilog="\n".join(f"{name:11} {summary}" for name, (_, summary) in COMMANDS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("name", choices=COMMANDS, metavar="NAME", help="listed below")

@@ -1,32 +1,31 @@
 """The options, scratch folder and output that the benchmarks share."""
 
 import argparse
-import asyncio
+import resource
 import tempfile
-import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.rig.results import Row, Spread, Table, machine, progress, publish
+import msgspec
+import uvloop
+
+from tests.rig.results import Table, progress
 
 LOG_LINES: Final = 15
-FAILURES_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
     """The output of one benchmark."""
 
-    rows: Sequence[Row] = ()
-    details: Mapping[str, object] = field(default_factory=dict)
-    """The conditions of the run."""
+    tables: Mapping[str, Table]
+    """By the name of their section in docs/benchmarks.md."""
     failures: Sequence[str] = ()
     """Wrong behaviour, such as a lost write. A slow result is not a failure."""
-    spreads: Sequence[Spread] = ()
-    tables: Mapping[str, Table] = field(default_factory=dict)
-    """By the name of their section in docs/benchmarks.md."""
+    notes: Sequence[str] = ()
+    """Sentences for the tables' caption, such as the version of a compared system."""
 
 
 def make_parser(name: str, description: str | None) -> argparse.ArgumentParser:
@@ -36,42 +35,54 @@ def make_parser(name: str, description: str | None) -> argparse.ArgumentParser:
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--json", action="store_true", help="print JSON lines, summary last")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     return parser
 
 
+def add_rounds(parser: argparse.ArgumentParser, default: int = 3) -> None:
+    """Add the `--rounds` option."""
+    parser.add_argument("--rounds", type=positive, default=default, help=f"default {default}")
+
+
+def positive(text: str) -> int:
+    """Parse an option's value."""
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"expected a whole number above 0, got {text!r}")
+    return int(text)
+
+
+def new_folder(root: Path) -> Path:
+    """Create a folder for the files of one round."""
+    return Path(tempfile.mkdtemp(dir=root))
+
+
 def run_benchmark(
-    measure: Callable[[Path], Coroutine[None, None, Result]],
-    *,
-    as_json: bool,
-    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
+    measure: Callable[[Path], Coroutine[None, None, Result]], *, as_json: bool
 ) -> int:
     """Measure in a scratch folder, print the result and return the exit status."""
-    began = time.monotonic()
-    with (
-        tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder,
-        asyncio.Runner(loop_factory=loop_factory) as runner,
-    ):
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # thousands of connections
+    with tempfile.TemporaryDirectory(prefix="shard-coordinator-bench-") as folder:
         try:
-            result = runner.run(measure(Path(folder)))
+            result = uvloop.run(measure(Path(folder)))
         except Exception:
-            print_log_tails(Path(folder))
+            _print_log_tails(Path(folder))
             raise
-    summary = {
-        "ok": not result.failures,
-        **result.details,
-        **machine(),
-        "failures": result.failures[:FAILURES_MAX],
-        "seconds": round(time.monotonic() - began, 1),
-    }
-    for table in result.tables.values():
-        progress(table.markdown())
-    publish(result.rows, summary, as_json=as_json, spreads=result.spreads)
+    return print_result(result, as_json=as_json)
+
+
+def print_result(result: Result, *, as_json: bool) -> int:
+    """Print the result to stdout and return the exit status."""
+    if as_json:
+        print(msgspec.json.encode(result).decode())
+    else:
+        tables = [f"{table.markdown()}\n" for table in result.tables.values()]
+        failures = [f"FAILED: {failure}" for failure in result.failures]
+        print(*tables, *result.notes, *failures, sep="\n", flush=True)
     return 1 if result.failures else 0
 
 
-def print_log_tails(folder: Path) -> None:
-    """Print the end of each process's log to stderr."""
-    for path in sorted(folder.rglob("*.log")):
+def _print_log_tails(folder: Path) -> None:
+    for path in sorted(folder.rglob("*.log"), key=lambda log: log.stat().st_mtime):
         for line in path.read_text(errors="replace").splitlines()[-LOG_LINES:]:
             progress(f"{path.stem}: {line}")

@@ -1,84 +1,75 @@
-"""Runs the benchmarks that need no external data, in turn.
+"""Runs the benchmarks in turn, and writes their tables into docs/benchmarks.md.
 
-Stores each run's output in `bench/results/RUN.jsonl` and updates docs/benchmarks.md. Exits with 1
-if a run fails or sees wrong behaviour.
+A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 """
 
 import argparse
-import os
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from bench.report import PAGE, RESULTS, read_runs, store_run, update_page
+import msgspec
+
+from bench.cli import Result, print_result
+from bench.page import PAGE, with_result
 from tests.rig.results import progress
 
-RUNS: Final[dict[str, tuple[str, ...]]] = {
-    "writes": (),
-    "peers": (),
-    "fanout": (),
-    "fanout-1000": ("--routers", "1000"),
-    "fanout-10000": ("--routers", "10000"),
-    "capacity": (),
-    "failover": (),
-    "failover-silent": ("--silent",),
-    "moves": (),
-    "fleet": ("--compare", "--patience", "900"),
-    "web": (),
-    "scale": (),
-    "scale-recovery": ("--recovery",),
-    "scale-fixed": ("--kind", "fixed"),
-    "soak": ("--minutes", "30"),
+
+class Options(NamedTuple):
+    """A benchmark's command-line options for the page, and for `--quick`."""
+
+    full: str
+    quick: str
+
+
+RUNS: Final = {
+    "balance": Options("", "--solver-seconds 0"),
+    "fleet": Options(
+        "scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",
+        "scale_out --size 4 --seeds 0",
+    ),
+    "failover": Options("", "--rounds 1"),
+    "handoff": Options("", "--rounds 1 --moves 20"),
+    "heartbeats": Options("", "--rounds 1 --seconds 1"),
+    "writes": Options("", "--rounds 1 --seconds 1"),
+    "routers": Options("", "--rounds 1 --routers 200"),
+    "scale": Options("", "--rounds 1 --shards 2000 --executors 50"),
+    "capacity": Options("", "--quick"),
+    "web": Options("", "--quick"),
 }
-"""Arguments by run. A suffix after a dash names a variant of a benchmark."""
-
-QUICK: Final[dict[str, tuple[str, ...]]] = {
-    "writes": ("--rounds", "1"),
-    "peers": ("--rounds", "1", "--seconds", "1"),
-    "fanout": ("--routers", "1000", "--changes", "2"),
-    "capacity": ("--quick",),
-    "failover": ("--kills", "2"),
-    "moves": ("--moves", "20"),
-    "fleet": ("scale_out", "--size", "4", "--patience", "0"),
-    "scale": ("--shards", "2000", "--executors", "50", "--quick"),
-    "web": ("--quick",),
-    "soak": ("--minutes", "1"),
-}
-"""Overrides for `--quick`, by benchmark."""
 
 
-def run(name: str, folder: Path, *, is_quick: bool) -> bool:
-    """Run one benchmark in its own process and store its results. Return whether it succeeded."""
-    began, benchmark = time.monotonic(), name.partition("-")[0]
-    arguments = [benchmark, *RUNS[name], *(QUICK[benchmark] if is_quick else ())]
-    progress(f"== {' '.join(arguments)}")
+def run(name: str, *, is_quick: bool) -> bool:
+    """Run one benchmark in its own process, and return whether it succeeded."""
+    arguments = [name, *(RUNS[name].quick if is_quick else RUNS[name].full).split()]
+    command, began = " ".join(["python -m bench", *arguments]), time.monotonic()
+    progress(f"== {command}")
     argv = [sys.executable, "-m", "bench", *arguments, "--json"]
-    result = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=False)
-    if result.stdout.strip():
-        store_run(folder, name, arguments, result.stdout)
-    else:
-        (folder / f"{name}.jsonl").unlink(missing_ok=True)  # or it would pass for this run's result
-    progress(f"== {name} ended with {result.returncode} in {time.monotonic() - began:.0f} s")
-    return result.returncode == 0
+    process = subprocess.run(argv, stdout=subprocess.PIPE, check=False)
+    progress(f"== {name} ended with {process.returncode} in {time.monotonic() - began:.0f} s")
+    if not process.stdout:
+        return False
+    result = msgspec.json.decode(process.stdout, type=Result)
+    print_result(result, as_json=False)
+    if process.returncode != 0:
+        return False
+    # A quick run does not write the page, but it too raises if a table has no section there.
+    page = with_result(PAGE.read_text(encoding="utf-8"), result, command)
+    if not is_quick:
+        PAGE.write_text(page, encoding="utf-8")
+    return True
 
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench all", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="RUN", help=f"any of {', '.join(RUNS)}")
-    parser.add_argument("--quick", action="store_true", help="small sizes; implies --keep")
-    parser.add_argument("--keep", action="store_true", help="do not update docs/benchmarks.md")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(RUNS)}")
+    parser.add_argument("--quick", action="store_true", help="small sizes; keeps the page as it is")
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if name not in RUNS]:
-        parser.error(f"unknown run: {', '.join(unknown)}")
-    folder = RESULTS / "quick" if args.quick else RESULTS
-    failed = [name for name in args.names or RUNS if not run(name, folder, is_quick=args.quick)]
-    progress(f"Results are in {os.path.relpath(folder)}")
-    if not args.keep and not args.quick:
-        updated = update_page(PAGE, read_runs(RESULTS))
-        progress(f"Tables updated in {os.path.relpath(PAGE)}: {', '.join(updated) or 'none'}")
+        parser.error(f"unknown benchmark: {', '.join(unknown)}")
+    failed = [name for name in args.names or RUNS if not run(name, is_quick=args.quick)]
     if failed:
         progress(f"Failed: {', '.join(failed)}")
     return 1 if failed else 0

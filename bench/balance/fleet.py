@@ -1,47 +1,33 @@
-"""The fleet model that the compared rules work on: shard placement and move counts.
+"""The fleet model that the compared rules work on: a placement and the cost of its moves.
 
 Executors are numbered. Their shards are sorted by load, so rules can find a shard by bisection.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from math import fsum
 
-from coordinator.core.planner import FleetStats, fleet_stats
-
-ShardLoads = list[tuple[float, str]]
-"""Load and key of one executor's shards, lightest first."""
-
-
-@dataclass(slots=True)
-class MoveCounts:
-    """The cost of a method so far."""
-
-    moves: int = 0
-    load: float = 0.0
-    cycles: int = 0
-    seconds: float = 0.0
-    mark: float = 0.0
-    """The target load for the hottest executor."""
-    moves_to_mark: int | None = None
-    """Moves needed to reach `mark`, or None if it has not been reached."""
+from coordinator.core.planner import hash_place
 
 
 class Fleet:
     """Executors 0 to n - 1 of equal capacity."""
 
-    def __init__(self, loads: Mapping[str, float], where: Mapping[str, int], count: int) -> None:
-        """`where` maps each shard to its executor."""
+    def __init__(self, loads: Mapping[str, float], owners: Mapping[str, int], size: int) -> None:
         self.loads = loads
-        self.where = dict(where)
-        self.shard_loads: list[ShardLoads] = [[] for _ in range(count)]
-        for key, at in self.where.items():
-            self.shard_loads[at].append((loads[key], key))
-        for shards_there in self.shard_loads:
-            shards_there.sort()
-        self.totals = [fsum(load for load, _ in shards_there) for shards_there in self.shard_loads]
-        self.move_counts = MoveCounts()
+        self.owners = dict(owners)
+        self.shards: list[list[tuple[float, str]]] = [[] for _ in range(size)]
+        """The load and key of each executor's shards, lightest first."""
+        for key in sorted(owners, key=lambda key: (loads[key], key)):
+            self.shards[owners[key]].append((loads[key], key))
+        self.totals = [fsum(load for load, _ in shards) for shards in self.shards]
+        self.moves = 0
+
+    @classmethod
+    def hashed(cls, loads: Mapping[str, float], size: int) -> "Fleet":
+        """Place by blake2s(key) modulo the number of executors, as without a coordinator."""
+        placed = hash_place(loads, [executor_name(number) for number in range(size)])
+        return cls(loads, {key: int(name) for key, name in placed.items()}, size)
 
     def __len__(self) -> int:
         return len(self.totals)
@@ -51,50 +37,34 @@ class Fleet:
         """The mean executor load."""
         return fsum(self.totals) / len(self.totals)
 
+    @property
+    def hottest(self) -> float:
+        """The highest executor load."""
+        return max(self.totals)
+
     def move(self, key: str, target: int) -> None:
         """Move a shard to another executor."""
-        source, load = self.where[key], self.loads[key]
-        del self.shard_loads[source][bisect_left(self.shard_loads[source], (load, key))]
-        insort(self.shard_loads[target], (load, key))
+        source, load = self.owners[key], self.loads[key]
+        del self.shards[source][bisect_left(self.shards[source], (load, key))]
+        insort(self.shards[target], (load, key))
         self.totals[source] -= load
         self.totals[target] += load
-        self.where[key] = target
-        move_counts = self.move_counts
-        move_counts.moves += 1
-        move_counts.load += load
-        if move_counts.moves_to_mark is None and max(self.totals) <= move_counts.mark:
-            move_counts.moves_to_mark = move_counts.moves
+        self.owners[key] = target
+        self.moves += 1
 
     def nearest(
-        self, source: int, ideal: float, held: Collection[str]
+        self, source: int, ideal: float, in_cooldown: Collection[str]
     ) -> Iterator[tuple[float, str]]:
-        """Return the heaviest movable shard up to `ideal` and the lightest above it, if any."""
-        shards_there = self.shard_loads[source]
-        middle = bisect_left(shards_there, (ideal, "\U0010ffff"))
-        for side in (range(middle - 1, -1, -1), range(middle, len(shards_there))):
-            for at in side:
-                if shards_there[at][1] not in held:
-                    yield shards_there[at]
+        """Yield the heaviest movable shard up to the load `ideal` and the lightest above it."""
+        shards = self.shards[source]
+        middle = bisect_left(shards, (ideal, "\U0010ffff"))
+        for side in (range(middle - 1, -1, -1), range(middle, len(shards))):
+            for index in side:
+                if shards[index][1] not in in_cooldown:
+                    yield shards[index]
                     break
 
-    def figures(self) -> FleetStats:
-        """Recompute the balance statistics."""
-        exact = {
-            executor_name(at): fsum(load for load, _ in shards_there)
-            for at, shards_there in enumerate(self.shard_loads)
-        }
-        return fleet_stats(exact, {})
 
-    def copy(self) -> "Fleet":
-        """Return a copy with the move counts reset."""
-        return Fleet(self.loads, self.where, len(self.totals))
-
-
-def executor_name(at: int) -> str:
-    """Return an executor name that sorts in numeric order."""
-    return f"e{at:06d}"
-
-
-def executor_number(name: str) -> int:
-    """Return the number in an executor name."""
-    return int(name[1:])
+def executor_name(number: int) -> str:
+    """Return a name that sorts in numeric order, and that `int` turns back into the number."""
+    return f"{number:06}"

@@ -1,17 +1,14 @@
-"""Adapts our planner to the `Rule` interface.
-
-One cycle is one balancing pass, with the same move budget as the other rules.
-"""
+"""Adapts our planner to the `Rule` interface."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from math import ceil
 from typing import Final
 
-from bench.balance.fleet import Fleet, executor_name, executor_number
-from bench.balance.rules import budget_of
+from bench.balance.fleet import Fleet, executor_name
+from coordinator.core.model.policy import Policy
 from coordinator.core.planner import (
     Holdings,
-    Plan,
     PlanExecutor,
     PlanOptions,
     ShardHold,
@@ -20,47 +17,37 @@ from coordinator.core.planner import (
     plan_pass,
 )
 
-LEVELS: Final = {
-    "default": (0.20, 0.10),
-    "level": (0.20, 0.05),
-    "tight": (0.006325, 0.006325),
-    "calm": (0.45, 0.14),
-}
-"""Start and stop gaps: the policy default and alternatives. `tight` corresponds to a move price of
-2e-5 with no start threshold, and shows the best reachable balance. `calm` is for unpredictable
-loads (close to `configs/policies/bursty-functions.toml`)."""
+DEFAULTS: Final = Policy().balancer
+TIGHT_GAP: Final = 0.006
+"""Both gaps of the preview level `tight`, which disregards the cost of moves."""
 
 
 @dataclass(slots=True)
 class Ours:
-    """Runs one planner pass per cycle."""
+    """Runs one planner pass per cycle, which moves up to 1 % of the shards, like Uber's rule."""
 
-    start_gap: float
-    stop_gap: float
+    start_gap: float = DEFAULTS.start_gap
+    stop_gap: float = DEFAULTS.stop_gap
     quiet_mark: float | None = None
-    is_descending: bool = False
-    last: Plan | None = None
+    is_unfinished: bool = False
+    """Whether the last pass ran out of moves. The next then continues down to `stop_gap`."""
 
-    def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
-        executors = [PlanExecutor(executor_name(at)) for at in range(len(fleet))]
-        holdings = Holdings(
-            {
-                executor_name(at): ShardLoads.of(
-                    [key for _, key in shards_there], [load for load, _ in shards_there]
-                )
-                for at, shards_there in enumerate(fleet.shard_loads)
-            },
-            holds=dict.fromkeys(held, ShardHold.COOLDOWN),
-        )
+    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+        shards = {
+            executor_name(number): ShardLoads.of(
+                [key for _, key in owned], [load for load, _ in owned]
+            )
+            for number, owned in enumerate(fleet.shards)
+        }
+        holdings = Holdings(shards, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN))
         options = PlanOptions(
-            start_gap=self.stop_gap if self.is_descending else self.start_gap,
+            start_gap=self.stop_gap if self.is_unfinished else self.start_gap,
             stop_gap=self.stop_gap,
-            budget=budget_of(len(fleet.where)),
+            budget=max(2, ceil(len(fleet.owners) / 100)),  # a swap takes two moves
             quiet_mark=self.quiet_mark,
         )
-        plan = plan_pass(executors, holdings, options)
-        self.last = plan
-        self.is_descending = plan.stop is StopReason.BUDGET
+        plan = plan_pass([PlanExecutor(name) for name in shards], holdings, options)
+        self.is_unfinished = plan.stop is StopReason.BUDGET
         for move in plan.moves:
-            fleet.move(move.key, executor_number(move.target))
+            fleet.move(move.key, int(move.target))
         return [move.key for move in plan.moves]

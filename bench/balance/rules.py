@@ -7,7 +7,6 @@ independently of it. Unspecified details are resolved in the rule's favour and d
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import ceil
-from time import perf_counter
 from typing import Final, Protocol
 
 from bench.balance.fleet import Fleet
@@ -16,8 +15,8 @@ from bench.balance.fleet import Fleet
 class Rule(Protocol):
     """A balancing method that moves shards in cycles."""
 
-    def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
-        """Move shards that are not held, and return the moved keys."""
+    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+        """Move shards that are not in cooldown, and return the moved keys."""
         ...
 
 
@@ -25,19 +24,19 @@ CYCLES_MAX: Final = 20_000
 """A method that has not converged after this many cycles is treated as an error."""
 
 
-def run(rule: Rule, fleet: Fleet) -> None:
-    """Run cycles until one moves nothing, timing only the method itself."""
-    began = perf_counter()
-    while rule.cycle(fleet, ()):
-        fleet.move_counts.cycles += 1
-        if fleet.move_counts.cycles > CYCLES_MAX:
-            raise RuntimeError(f"{rule} does not converge")
-    fleet.move_counts.seconds = perf_counter() - began
+def run(rule: Rule, fleet: Fleet) -> Fleet:
+    """Run cycles until one moves nothing, and return the changed fleet."""
+    for _ in range(CYCLES_MAX):
+        if not rule.cycle(fleet, ()):
+            return fleet
+    raise RuntimeError(f"{rule} does not converge")
 
 
-def budget_of(shards: int) -> int:
-    """Return the moves per cycle: 1 % of the shards, but at least two to allow swaps."""
-    return max(2, ceil(shards / 100))
+class Hashing:
+    """Keeps the initial placement."""
+
+    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - a Rule
+        return []
 
 
 @dataclass(slots=True)
@@ -54,42 +53,42 @@ class Uber:
     severe: float = 1.30
     is_guarded: bool = True
 
-    def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
-        budget = max(1, ceil(len(fleet.where) / 100))
+    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+        budget = max(1, ceil(len(fleet.owners) / 100))
         moved: list[str] = []
-        resting = set(held)
+        excluded = set(in_cooldown)
         while len(moved) < budget:
-            key = self._next(fleet, resting)
+            key = self._move_one(fleet, excluded)
             if key is None:
                 break
-            resting.add(key)
+            excluded.add(key)
             moved.append(key)
         return moved
 
-    def _next(self, fleet: Fleet, resting: Collection[str]) -> str | None:
+    def _move_one(self, fleet: Fleet, excluded: Collection[str]) -> str | None:
         totals, mean = fleet.totals, fleet.mean
-        hot = [at for at, load in enumerate(totals) if load > self.upper * mean]
+        hot = [number for number, load in enumerate(totals) if load > self.upper * mean]
         coldest = min(range(len(totals)), key=totals.__getitem__)
         if totals[coldest] >= self.lower * mean and max(totals) < self.severe * mean:
             return None
-        for source in sorted(hot, key=lambda at: (-totals[at], at)):
-            key = self._pick(fleet, source, coldest, mean, resting)
+        for source in sorted(hot, key=lambda number: (-totals[number], number)):
+            key = self._pick(fleet, source, coldest, mean, excluded)
             if key is not None:
                 fleet.move(key, coldest)
                 return key
         return None
 
     def _pick(
-        self, fleet: Fleet, source: int, target: int, mean: float, resting: Collection[str]
+        self, fleet: Fleet, source: int, target: int, mean: float, excluded: Collection[str]
     ) -> str | None:
         """Return the shard that most reduces the gap between the two hosts, if any."""
-        apart = fleet.totals[source] - fleet.totals[target]
-        room = self.upper * mean - fleet.totals[target] if self.is_guarded else apart
-        ideal = min(apart / 2.0, room)
+        gap = fleet.totals[source] - fleet.totals[target]
+        room = self.upper * mean - fleet.totals[target] if self.is_guarded else gap
+        ideal = min(gap / 2.0, room)
         fitting = [
-            (load * (apart - load), key)
-            for load, key in fleet.nearest(source, ideal, resting)
-            if 0.0 < load < apart and load <= room
+            (load * (gap - load), key)
+            for load, key in fleet.nearest(source, ideal, excluded)
+            if 0.0 < load < gap and load <= room
         ]
         return max(fitting)[1] if fitting else None
 
@@ -108,31 +107,31 @@ class Mergify:
     improvement: float = 0.035
     mean: float | None = None
     moves_max: int = 2
-    relieving: set[int] = field(default_factory=set)
+    overloaded: set[int] = field(default_factory=set)
 
-    def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
+    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         mean = fleet.mean if self.mean is None else self.mean
         totals = fleet.totals
-        self.relieving |= {at for at, load in enumerate(totals) if load > self.high * mean}
+        self.overloaded |= {number for number, load in enumerate(totals) if load > self.high * mean}
         moved: list[str] = []
-        resting = set(held)
+        excluded = set(in_cooldown)
         while len(moved) < self.moves_max:
-            self.relieving -= {at for at in self.relieving if totals[at] <= self.low * mean}
-            key = self._next(fleet, mean, resting)
+            self.overloaded -= {one for one in self.overloaded if totals[one] <= self.low * mean}
+            key = self._move_one(fleet, mean, excluded)
             if key is None:
                 break
-            resting.add(key)
+            excluded.add(key)
             moved.append(key)
         return moved
 
-    def _next(self, fleet: Fleet, mean: float, resting: Collection[str]) -> str | None:
+    def _move_one(self, fleet: Fleet, mean: float, excluded: Collection[str]) -> str | None:
         totals = fleet.totals
         coldest = min(range(len(totals)), key=totals.__getitem__)
-        for source in sorted(self.relieving, key=lambda at: (-totals[at], at)):
+        for source in sorted(self.overloaded, key=lambda number: (-totals[number], number)):
             ideal = (totals[source] - totals[coldest]) / 2.0
             result = [
                 (max(totals[source] - load, totals[coldest] + load), key)
-                for load, key in fleet.nearest(source, ideal, resting)
+                for load, key in fleet.nearest(source, ideal, excluded)
             ]
             if result:
                 worst, key = min(result)

@@ -1,1 +1,1 @@
-"""Benchmarks against equivalent coordination built on etcd and Redis."""
+"""Runs the systems that the coordinator is compared with."""

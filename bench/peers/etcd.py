@@ -1,123 +1,123 @@
-"""Runs three nodes of Debian's etcd on loopback and builds requests for its HTTP gateway.
+"""Runs three etcd nodes, and reads, writes and watches keys through their JSON gateway.
 
-Like our journal, etcd stores acknowledged writes on disk with one sync per batch.
+Like a coordinator with a journal, etcd syncs each batch of writes to disk before it responds.
 """
 
 import asyncio
 import base64
+import contextlib
 import json
-import shutil
-import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from urllib.parse import urlsplit
 
 import aiohttp
 
-from bench.api.driver import Request
+from bench.peers.installed import ETCD
 from tests.rig.processes import Processes, free_ports
 
-READY_S: Final = 30.0
-REQUEST_TIMEOUT_S: Final = 2.0
-POLL_S: Final = 0.1
+READY_S: Final = 60.0
 
 
-def unavailable_reason() -> str | None:
-    """Return the reason etcd is unavailable, or None."""
-    if shutil.which("etcd") is None:
-        return "etcd is not installed (Debian: etcd-server)"
-    return None
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A key with its JSON value and the revision of its last change."""
+
+    key: str
+    value: Any
+    revision: int
+
+    @classmethod
+    def parse(cls, pair: dict[str, str]) -> "Entry":
+        key, value = (base64.b64decode(pair[name]).decode() for name in ("key", "value"))
+        return cls(key, json.loads(value), int(pair["mod_revision"]))
 
 
-async def start(folder: Path, processes: Processes) -> list[str]:
-    """Start three nodes, wait for a leader and return their URLs, the leader's first."""
-    program = shutil.which("etcd")
-    if program is None:
-        raise FileNotFoundError("etcd")
-    ports = free_ports(6)
-    clients = [f"http://127.0.0.1:{port}" for port in ports[:3]]
-    peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
-    members = ",".join(f"e{at}={url}" for at, url in enumerate(peers))
-    for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-        argv = [program, "--name", f"e{at}", "--data-dir", str(folder / f"e{at}")]
-        argv += ["--listen-client-urls", client, "--advertise-client-urls", client]
-        argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        argv += ["--initial-cluster", members, "--initial-cluster-state", "new"]
-        argv += ["--logger", "zap", "--log-level", "error"]
-        await processes.start(f"e{at}", argv)
-    leader = await _leader(clients)
-    return [leader, *[url for url in clients if url != leader]]
+class Cluster:
+    """A running etcd cluster. Reads and writes go to its leader."""
+
+    def __init__(self, urls: list[str], pids: list[int], session: aiohttp.ClientSession) -> None:
+        self.urls = urls
+        self.pids = pids
+        self.leader_url = ""
+        self._session = session
+
+    async def find_leader(self) -> None:
+        """Wait for the first election, and set `leader_url`."""
+        async with asyncio.timeout(READY_S):
+            while not self.leader_url:
+                await asyncio.sleep(0.1)
+                for url in self.urls:
+                    with contextlib.suppress(aiohttp.ClientError):
+                        status = await self._post(f"{url}/v3/maintenance/status", {})
+                        if status.get("leader") == status["header"]["member_id"]:
+                            self.leader_url = url
+
+    async def get(self, key: str) -> Entry:
+        """Read a key that exists."""
+        response = await self._post(f"{self.leader_url}/v3/kv/range", {"key": _encode(key)})
+        return Entry.parse(response["kvs"][0])
+
+    async def put(self, key: str, value: object) -> int:
+        """Write a key and return the new revision."""
+        response = await self._post(f"{self.leader_url}/v3/kv/put", put_body(key, value))
+        return int(response["header"]["revision"])
+
+    async def replace(self, entry: Entry, value: object) -> None:
+        """Write a key in a transaction. Raises RuntimeError if it changed after `entry`."""
+        unchanged = {"target": "MOD", "key": _encode(entry.key), "mod_revision": entry.revision}
+        body = {"compare": [unchanged], "success": [{"request_put": put_body(entry.key, value)}]}
+        if not (await self._post(f"{self.leader_url}/v3/kv/txn", body)).get("succeeded"):
+            raise RuntimeError(f"conflicting write to {entry.key}")
+
+    async def _post(self, url: str, body: object) -> Any:
+        async with self._session.post(url, json=body, raise_for_status=True) as response:
+            return await response.json()
 
 
-async def _leader(clients: list[str]) -> str:
-    end = time.monotonic() + READY_S
-    async with aiohttp.ClientSession(
-        timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
-    ) as session:
-        while time.monotonic() < end:
-            for url in clients:
-                try:
-                    async with session.post(f"{url}/v3/maintenance/status", data="{}") as response:
-                        body = await response.json()
-                except (aiohttp.ClientError, TimeoutError):
-                    continue
-                if body.get("leader") and body["leader"] == body["header"]["member_id"]:
-                    return url
-            await asyncio.sleep(POLL_S)
-    raise TimeoutError(f"etcd has no leader within {READY_S:g} s")
+@contextlib.asynccontextmanager
+async def running_cluster(folder: Path) -> AsyncIterator[Cluster]:
+    """Run three nodes on loopback until the context exits."""
+    addresses = [f"http://127.0.0.1:{port}" for port in free_ports(6)]
+    urls, peer_urls = addresses[:3], dict(zip(("e1", "e2", "e3"), addresses[3:], strict=True))
+    members = ",".join(f"{name}={url}" for name, url in peer_urls.items())
+    async with Processes(folder) as processes, aiohttp.ClientSession() as session:
+        for url, (name, peer_url) in zip(urls, peer_urls.items(), strict=True):
+            argv = [ETCD.path, "--name", name, "--data-dir", str(folder / name)]
+            argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
+            argv += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
+            argv += ["--initial-cluster", members, "--logger", "zap", "--log-level", "error"]
+            await processes.start(name, argv)
+        cluster = Cluster(urls, processes.pids, session)
+        await cluster.find_leader()
+        yield cluster
 
 
-def version_of(text: str) -> str:
-    """Parse the output of `etcd --version`."""
-    return text.partition("etcd Version: ")[2].split("\n", 1)[0].strip() or "of unknown version"
+async def watch(url: str, prefix: str) -> AsyncIterator[list[Entry]]:
+    """Yield an empty list once the watch exists, then each batch of changes under the prefix.
+
+    Uses a plain socket, so that thousands of watches cost the benchmark little CPU.
+    """
+    after_prefix = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+    keys = {"key": _encode(prefix), "range_end": _encode(after_prefix)}
+    body, address = json.dumps({"create_request": keys}), urlsplit(url)
+    reader, writer = await asyncio.open_connection(address.hostname, address.port)
+    with contextlib.closing(writer):
+        head = f"POST /v3/watch HTTP/1.1\r\nHost: {address.netloc}\r\nContent-Length: {len(body)}"
+        writer.write(f"{head}\r\n\r\n{body}".encode())
+        async for line in reader:
+            if line.startswith(b"{"):  # other lines are headers and chunk sizes
+                events = json.loads(line)["result"].get("events", ())
+                yield [Entry.parse(event["kv"]) for event in events]
+    raise ConnectionError(f"etcd at {url} ended a watch")
 
 
-def put(key: str, value: object) -> Request:
-    """Build a write request for the v3 JSON gateway."""
-    body = {"key": encode(key), "value": encode(json.dumps(value))}
-    return Request("POST", "/v3/kv/put", json.dumps(body).encode())
+def put_body(key: str, value: object) -> dict[str, str]:
+    """Return the body of a request to `/v3/kv/put`."""
+    return {"key": _encode(key), "value": _encode(json.dumps(value))}
 
 
-def get(key: str) -> Request:
-    """Build a read request."""
-    return Request("POST", "/v3/kv/range", json.dumps({"key": encode(key)}).encode())
-
-
-def swap(key: str, revision: int, value: object) -> Request:
-    """Build a write conditional on the key's last revision; 0 means the key is absent."""
-    unchanged = {"target": "MOD", "key": encode(key), "mod_revision": str(revision)}
-    put = {"request_put": {"key": encode(key), "value": encode(json.dumps(value))}}
-    return Request(
-        "POST", "/v3/kv/txn", json.dumps({"compare": [unchanged], "success": [put]}).encode()
-    )
-
-
-def watch(prefix: str) -> Request:
-    """Build a request that streams the changes under a prefix, one per line."""
-    wanted = {"key": encode(prefix), "range_end": range_end(prefix)}
-    return Request("POST", "/v3/watch", json.dumps({"create_request": wanted}).encode())
-
-
-def keep_alive(lease: int) -> Request:
-    """Build a lease renewal."""
-    return Request("POST", "/v3/lease/keepalive", json.dumps({"ID": str(lease)}).encode())
-
-
-def encode(text: str) -> str:
-    """Encode a key or value for the gateway."""
+def _encode(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
-
-
-def decode(body: str) -> str:
-    """Decode a key or value from the gateway."""
-    return base64.b64decode(body).decode()
-
-
-def decode_json(value: str) -> dict[str, str]:
-    """Decode a JSON value from the gateway."""
-    result: dict[str, str] = json.loads(decode(value))
-    return result
-
-
-def range_end(prefix: str) -> str:
-    """Return the encoded range end for a prefix."""
-    return encode(prefix[:-1] + chr(ord(prefix[-1]) + 1))

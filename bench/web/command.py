@@ -11,8 +11,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-import uvloop
-
 from bench.cli import Result, make_parser, run_benchmark
 from bench.samples import Samples
 from bench.web import crash, handoff, keys, skew
@@ -69,8 +67,4 @@ def main(argv: Sequence[str]) -> int:
         parser.error("redis-server is missing; install it, or run only `handoff` and `skew`")
     if "skew" in parts and not shutil.which(skew.NGINX):
         parser.error("nginx is missing; install it, or name the parts other than `skew`")
-    return run_benchmark(
-        lambda folder: measure(folder, parts, sizes),
-        as_json=args.json,
-        loop_factory=uvloop.new_event_loop,
-    )
+    return run_benchmark(lambda folder: measure(folder, parts, sizes), as_json=args.json)

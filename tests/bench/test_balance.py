@@ -2,44 +2,38 @@
 
 import gzip
 import json
-from collections.abc import Collection, Sequence
-from dataclasses import replace
+import tomllib
+from collections.abc import Collection
 from pathlib import Path
 
 import pytest
 
-from bench.balance import command as balance
-from bench.balance import solver
-from bench.balance.cases import Options, Row, rows_of
+from bench.balance import command, replay, solver
 from bench.balance.fleet import Fleet
-from bench.balance.ours import LEVELS, Ours
-from bench.balance.rules import Mergify, Uber, run
-from bench.balance.starts import STARTS
-from bench.balance.summary import near_ratio, summary
-from bench.chart import axis, lines, points
+from bench.balance.ours import TIGHT_GAP, Ours
+from bench.balance.rules import Hashing, Mergify, Uber, run
+from coordinator.core.planner import best_possible
 from tests.rig.load_snapshots import Snapshot, executor_counts, read_folder, read_snapshot
 
-DATA = Path(__file__).parents[2] / "bench" / "data"
+ROOT = Path(__file__).parents[2]
+DATA = ROOT / "bench" / "data"
 
 
 def fleet(*shard_loads: list[float]) -> Fleet:
     """Shards `a0`, `a1` on the first executor, `b0` on the second."""
     named = [
         (f"{chr(97 + at)}{number}", at, load)
-        for at, shards_there in enumerate(shard_loads)
-        for number, load in enumerate(shards_there)
+        for at, shards in enumerate(shard_loads)
+        for number, load in enumerate(shards)
     ]
     loads = {key: load for key, _, load in named}
     return Fleet(loads, {key: at for key, at, _ in named}, len(shard_loads))
 
 
-# The rules.
-
-
 def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> None:
     one = fleet([6, 3, 1], [5], [1])
     assert Uber().cycle(one, ()) == ["a1"]
-    assert one.where["a1"] == 2
+    assert one.owners["a1"] == 2
 
 
 def test_uber_leaves_what_is_within_its_bands() -> None:
@@ -82,16 +76,13 @@ def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
 
 def test_a_rule_that_never_converges_is_an_error() -> None:
     class Restless:
-        def cycle(self, fleet: Fleet, held: Collection[str]) -> list[str]:
-            assert not held
-            fleet.move("a0", 1 - fleet.where["a0"])
+        def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+            assert not in_cooldown
+            fleet.move("a0", 1 - fleet.owners["a0"])
             return ["a0"]
 
     with pytest.raises(RuntimeError, match="does not converge"):
         run(Restless(), fleet([1.0], []))
-
-
-# Cases.
 
 
 def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) -> None:
@@ -132,119 +123,64 @@ def test_each_snapshot_is_tried_on_two_counts_the_second_without_a_dominant_shar
     assert executor_counts(Snapshot("idle", {"x": 0.0})) == (6, 3)
 
 
-@pytest.mark.parametrize("start", STARTS)
-def test_every_start_has_all_shards_on_as_many_executors_as_asked(start: str) -> None:
-    snapshot = read_snapshot(DATA / "flights_routes_week.csv.gz")
-    one, again = (STARTS[start](snapshot, 5) for _ in range(2))
-    assert len(one) == 5
-    assert one.where.keys() == snapshot.loads.keys()
-    assert (one.where, one.loads) == (again.where, again.loads)
-    assert (one.loads == snapshot.loads) is (start != "drift")
-    assert (min(one.totals) == 0.0) is (start == "join")
+def hashed(name, size):
+    return Fleet.hashed(read_snapshot(DATA / name).loads, size)
 
 
-CASES = (("npm_packages_2000.csv.gz", 30), ("mergify_like.csv", 9))
+@pytest.mark.parametrize(
+    ("name", "size"), [("flights_routes_week.csv.gz", 10), ("mergify_like.csv", 9)]
+)
+def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(name, size):
+    rules = [Hashing(), Uber(), Ours(), Ours(TIGHT_GAP, TIGHT_GAP)]
+    start, uber, ours, tight = (run(rule, hashed(name, size)) for rule in rules)
+    bound = best_possible(start.loads, [1.0] * size).max
+    assert start.hottest > uber.hottest > ours.hottest >= tight.hottest >= bound
+    assert tight.hottest <= 1.015 * bound
 
 
-def rows(level: str = "default", cases: Sequence[tuple[str, int]] = CASES) -> list[Row]:
-    options = Options(level, ("hash",), ("hash", "uber", "uber_unguarded", "mergify", "ours"))
-    return [
-        row for name, count in cases for row in rows_of(read_snapshot(DATA / name), count, options)
-    ]
+@pytest.mark.parametrize("processes", range(8, 17))
+def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
+    """Loads are in percent of a core, and Mergify's marks are the published ones."""
+    settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
+    shipped = settings["namespaces"]["tenants"]["policy"]["balancer"]
+    assert (shipped["quiet_mark"], shipped["high_mark"]) == (0.65, 0.75)
+    rules = [Ours(shipped["start_gap"], shipped["stop_gap"], 65.0), Mergify(75, 65, 2, mean=1.0)]
+    ours, theirs = (run(rule, hashed("mergify_like.csv", processes)) for rule in rules)
+    assert ours.hottest <= theirs.hottest + 1e-9
+    assert ours.hottest <= max(65.0, 1.04 * best_possible(ours.loads, [1.0] * processes).max)
+    assert ours.moves <= 10
 
 
-def test_a_row_has_the_spread_and_the_moves_of_each_method() -> None:
-    by_method = {row.method: row for row in rows(cases=CASES[1:])}
-    assert by_method["hash"].moves == 0
-    assert by_method["hash"].spread > by_method["uber"].spread > by_method["ours"].spread
-    for row in by_method.values():
-        assert row.spread >= row.bound
-        assert row.max_over_mean >= row.max_bound
-        assert (row.moved_load > 0.0) is (row.moves > 0)
-
-
-def test_default_level_beats_the_uber_rule_on_real_loads() -> None:
-    means = summary(rows("default"))
-    ours, uber, unguarded = (means[f"hash.{name}"] for name in ("ours", "uber", "uber_unguarded"))
-    assert ours["excess_mean"] < uber["excess_mean"]
-    assert ours["moves"] < uber["moves"]
-    assert ours["moved_load_mean"] < unguarded["moved_load_mean"]
-
-
-def test_tight_level_ends_within_half_a_point_of_the_bound_on_real_loads() -> None:
-    ours = [row for row in rows("tight") if row.method == "ours"]
-    assert len(ours) == len(CASES)
-    for row in ours:
-        assert row.spread <= 1.01 * row.bound + 0.005
-
-
-def solved(ours: Row, **changes: object) -> Row:
-    return replace(ours, method="solver", **changes)  # type: ignore[arg-type]
-
-
-def test_moves_are_compared_only_with_a_proven_minimum() -> None:
-    ours = replace(
-        next(row for row in rows("tight") if row.method == "ours"),
-        spread=0.1,
-        bound=0.1,
-        moves_to_near=5,
-    )
-    fine = solved(ours, spread=0.0995, moves_to_near=4, moves_to_near_proven=4)
-    assert near_ratio([ours, fine]) == 1.25
-    better = solved(ours, spread=0.098, moves_to_near=3, moves_to_near_proven=3)
-    assert summary([ours, better])["moves_to_near_over_proven"] == pytest.approx(5 / 3, abs=0.001)
-    assert near_ratio([ours]) is None
-    assert near_ratio([ours, replace(better, moves_to_near=4)]) is None
+@pytest.mark.long
+def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
+    series = replay.read_flights()
+    uber_excess, _ = replay.replay(series, Uber(), horizon_h=72, cooldown_h=0)
+    excess, moves = replay.replay(series, Ours(), horizon_h=72, cooldown_h=18)
+    assert excess <= min(0.06, 0.9 * uber_excess)
+    assert moves <= 20
 
 
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
-def test_the_solver_is_asked_for_the_level_and_for_the_fewest_moves() -> None:
-    one = fleet([5.0, 3.0, 2.0], [1.0, 1.0], [])
-    assert Fleet(one.loads, solver.most_level(one, one.where, 5.0), 3).figures().spread < 0.21
-    least = solver.fewest_moves(one, 5.0, 5.0)
-    assert (least.found, least.proven) == (1, 1)
+def test_the_solver_finds_the_best_placement_of_a_small_fleet():
+    assert solver.improve(fleet([3, 3, 2, 2, 2], []), seconds=1).hottest == 6
 
 
-def test_the_planner_continues_a_descent_that_its_budget_cut_short() -> None:
-    one = fleet([1.0] * 300, [1.0] * 20, [1.0] * 40)
-    rule = Ours(*LEVELS["default"])
-    assert len(rule.cycle(one, ())) == 4
-    assert rule.is_descending
+def test_the_planner_continues_after_a_pass_that_ran_out_of_moves():
+    rule = Ours()
+    assert len(rule.cycle(fleet([1.0] * 300, [1.0] * 20, [1.0] * 40), ())) == 4
+    assert rule.is_unfinished
 
 
-# The command.
-
-
-def test_the_command_prints_rows_and_a_summary_and_draws(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_command_compares_the_methods_on_other_data(tmp_path, capsys):
     (tmp_path / "small.csv").write_text("key,load\n" + "".join(f"s{n},{n}\n" for n in range(40)))
-    chart = tmp_path / "charts" / "one.svg"
-    options = ["--data", str(tmp_path), "--executors", "4", "--json", "--svg", str(chart)]
-    assert balance.main([*options]) == 0
-    printed = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [(one["start"], one["method"]) for one in printed[:-1]] == [
-        (start, method)
-        for start in ("hash", "drift", "join", "leave")
-        for method in ("hash", "uber", "uber_unguarded", "mergify", "ours")
-    ]
-    assert printed[-1]["cases"] == 4
-    assert chart.read_text().count("<circle") > 10
+    assert command.main(["--data", str(tmp_path), "--solver-seconds", "0", "--json"]) == 0
+    table = json.loads(capsys.readouterr().out)["tables"]["balance"]
+    case = dict(zip(table["head"], table["lines"][0], strict=True))
+    assert float(case["Hashing"]) > float(case["Ours, tight"]) >= float(case["Bound"]) == 1.0
 
 
-@pytest.mark.parametrize("options", [["--starts", "nowhere"], ["--methods", "magic"], []])
-def test_bad_options_and_missing_data_are_reported(
-    tmp_path: Path, options: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert balance.main(["--data", str(tmp_path), *options]) == 2
-    assert capsys.readouterr().err
-
-
-def test_charts_name_their_series_and_escape_labels() -> None:
-    x, y = axis("x < y", [0.0, 2.0]), axis("y", [])
-    drawn = points("<title>", x, y, {"a&b": [(1.0, 0.5)], "none": []})
-    assert "a&amp;b" in drawn
-    assert "&lt;title&gt;" in drawn
-    drawn = lines("t", x, y, {"one": [(0.0, 0.0), (2.0, 1.0)]}, mark=(1.0, "here"))
-    assert "here" in drawn
-    assert "polyline" in drawn
+@pytest.mark.parametrize(("name", "message"), [("", "no CSV file"), ("absent", "No such file")])
+def test_missing_data_is_explained(tmp_path, capsys, name, message):
+    with pytest.raises(SystemExit, match=r"^2$"):
+        command.main(["--data", str(tmp_path / name), "--solver-seconds", "0"])
+    assert message in capsys.readouterr().err

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import floor, fsum
-from pathlib import Path
 from typing import Final
 
 from coordinator.api.admin.plans import LEVELS
@@ -16,8 +15,6 @@ from coordinator.core.planner import (
     place,
     plan_pass,
 )
-from shard_coordinator.errors import BadFile
-from shard_coordinator.transfer.sheet import read_sheet
 
 CEILING_RATIO: Final = 1.25
 PASSES_MAX: Final = 500
@@ -31,17 +28,6 @@ class Case:
     memory: dict[str, int]
     executors: tuple[str, ...]
     ceiling: int
-
-    @classmethod
-    def read(cls, name: str, executors: int, folder: Path) -> "Case":
-        """Read a file with the columns `key,load,memory`."""
-        sheet = read_sheet(folder / f"{name}.csv", required=("load", "memory"))
-        rows = {sheet.text(row, "key"): row for row in sheet.rows}
-        if not rows:
-            raise BadFile(f"{sheet.name} lists no shards")
-        loads = {key: sheet.number(row, "load") for key, row in rows.items()}
-        memory = {key: round(sheet.number(row, "memory")) for key, row in rows.items()}
-        return cls.of(loads, memory, executors)
 
     @classmethod
     def of(cls, loads: dict[str, float], memory: dict[str, int], executors: int) -> "Case":

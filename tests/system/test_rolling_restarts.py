@@ -7,11 +7,11 @@ import aiohttp
 import pytest
 
 from shard_coordinator import ShardCoordinatorError
-from tests.rig.http_executor import Task
-from tests.rig.http_fleet import NAMESPACE, HttpFleet
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.traffic import Caller, Traffic
+from tests.system.http_executor import Task
+from tests.system.http_fleet import NAMESPACE, HttpFleet
+from tests.system.traffic import Caller, Traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

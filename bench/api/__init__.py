@@ -1,1 +1,0 @@
-"""Sets up fleets and sends HTTP load for the other benchmarks."""

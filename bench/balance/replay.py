@@ -1,0 +1,75 @@
+"""Compares the methods on changing loads: eight weeks of hourly flights on ten executors.
+
+Every method starts from hashing and runs one cycle per hour, from the second day on. All see the
+same loads, smoothed by our tracker, and never the hour that they plan for. From the third day on,
+each hour is scored by the executors' loads over the past day.
+"""
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Final
+
+from bench.balance.fleet import Fleet, executor_name
+from bench.balance.ours import Ours
+from bench.balance.rules import Hashing, Mergify, Rule, Uber
+from coordinator.core.planner import best_possible
+from coordinator.core.tracking.loads.tracker import LoadTracker
+from coordinator.demo.workload import SERIES
+from shard_coordinator.transfer.sheet import read_sheet
+from tests.rig.results import Table
+
+EXECUTORS: Final = 10
+HOUR_S: Final = 3600.0
+DAY_H: Final = 24
+HORIZONS_H: Final = (72, 24)
+
+Series = Sequence[Mapping[str, float]]
+"""The load of every shard in each hour."""
+
+
+def read_flights() -> Series:
+    """Read the demo's series, whose cells are `hour:count` joined by spaces."""
+    sheet = read_sheet(SERIES, required=("cells_every_hour",))
+    counts: dict[str, dict[int, float]] = {}
+    for row in sheet.rows:
+        cells = (cell.split(":") for cell in sheet.text(row, "cells_every_hour").split())
+        counts[sheet.text(row, "key")] = {int(hour): float(count) for hour, count in cells}
+    hours = range(1 + max(max(by_hour) for by_hour in counts.values()))
+    return [{key: counts[key].get(hour, 0.0) for key in counts} for hour in hours]
+
+
+def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> tuple[float, int]:
+    """Return how far the hottest executor is above the best possible on average, and the moves."""
+    fleet = Fleet.hashed(series[0], EXECUTORS)
+    tracker = LoadTracker(horizon_h * HOUR_S, HOUR_S)
+    past_day = dict.fromkeys(series[0], 0.0)
+    moved_at: dict[str, int] = {}
+    excess, moves = [], 0
+    for hour, loads in enumerate(series):
+        for number, shards in enumerate(fleet.shards):
+            report = {key: loads[key] for _, key in shards}
+            tracker.record_loads(executor_name(number), report, report, (hour + 1) * HOUR_S)
+        for key, load in loads.items():
+            past_day[key] += load - (series[hour - DAY_H][key] if hour >= DAY_H else 0.0)
+        if hour < DAY_H:
+            continue
+        if hour >= 2 * DAY_H:
+            best = best_possible(past_day, [1.0] * EXECUTORS).max
+            excess.append(Fleet(past_day, fleet.owners, EXECUTORS).hottest / best - 1.0)
+        fleet = Fleet(tracker.means(), fleet.owners, EXECUTORS)
+        in_cooldown = {key for key, moved in moved_at.items() if hour - moved < cooldown_h}
+        moved_at.update(dict.fromkeys(rule.cycle(fleet, in_cooldown), hour))
+        moves += fleet.moves
+    return fmean(excess), moves
+
+
+def compare(series: Series) -> Table:
+    """Return a line for each smoothing horizon."""
+    lines = []
+    for horizon_h in HORIZONS_H:
+        # The rules' published cooldowns end before the next cycle.
+        results = [replay(series, rule, horizon_h, 0) for rule in (Hashing(), Uber(), Mergify())]
+        results.append(replay(series, Ours(), horizon_h, cooldown_h=horizon_h / 4))
+        cells = [f"{100 * excess:.1f} % ({moves})" for excess, moves in results]
+        lines.append([f"Smoothed over {horizon_h} h", *cells])
+    return Table(["Above the bound (moves)", "Hashing", "Uber rule", "Mergify rule", "Ours"], lines)

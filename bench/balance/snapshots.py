@@ -1,0 +1,64 @@
+"""Compares the methods on constant loads. Each starts from hashing and runs until it stops."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Final
+
+from bench.balance import solver
+from bench.balance.fleet import Fleet
+from bench.balance.ours import TIGHT_GAP, Ours
+from bench.balance.rules import Hashing, Mergify, Rule, Uber, run
+from coordinator.core.planner import best_possible
+from tests.rig.load_snapshots import Snapshot, executor_counts
+from tests.rig.results import Table, progress
+
+METHODS: Final[Mapping[str, Callable[[], Rule]]] = {
+    "Hashing": Hashing,
+    "Uber rule": Uber,
+    "Uber, no guard": lambda: Uber(is_guarded=False),
+    "Mergify rule": Mergify,
+    "Ours": Ours,
+    "Ours, tight": lambda: Ours(TIGHT_GAP, TIGHT_GAP),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One snapshot on one number of executors."""
+
+    label: str
+    fleets: list[Fleet]
+    """The final placement of each method."""
+    best: float
+    """The load of the hottest executor in the solver's placement, or its lower bound."""
+
+
+def run_case(snapshot: Snapshot, size: int, solver_s: float) -> Case:
+    """Run every method. The solver starts from the best of them; with no time, use the bound."""
+    label = f"`{snapshot.name}` on {size}"
+    progress(label)
+    fleets = [run(rule(), Fleet.hashed(snapshot.loads, size)) for rule in METHODS.values()]
+    if not solver_s:
+        return Case(label, fleets, best_possible(snapshot.loads, [1.0] * size).max)
+    coolest = min(fleets, key=lambda fleet: fleet.hottest)
+    return Case(label, fleets, solver.improve(coolest, solver_s).hottest)
+
+
+def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
+    """Return a line for each case, and three that summarize each method."""
+    cases = [run_case(one, size, solver_s) for one in snapshots for size in executor_counts(one)]
+    reference = "solver" if solver_s else "bound"
+    lines = []
+    for case in cases:
+        hottest = [*(fleet.hottest for fleet in case.fleets), case.best]
+        lines.append([case.label, *(f"{load / case.fleets[0].mean:.3f}" for load in hottest)])
+    methods = range(len(METHODS))
+    excess = [[case.fleets[one].hottest / case.best - 1.0 for case in cases] for one in methods]
+    moves = [sum(case.fleets[one].moves for case in cases) for one in methods]
+    lines += [
+        [f"Above the {reference}, mean", *(f"{100 * fmean(one):.1f} %" for one in excess), ""],
+        [f"Above the {reference}, worst", *(f"{100 * max(one):.1f} %" for one in excess), ""],
+        ["Moves in all", *(f"{total:,}" for total in moves), ""],
+    ]
+    return Table(["Hottest ÷ mean", *METHODS, reference.capitalize()], lines)

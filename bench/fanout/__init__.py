@@ -1,1 +1,0 @@
-"""Benchmark of the latency and cost of notifying many long-polling routers."""

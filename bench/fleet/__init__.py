@@ -1,1 +1,0 @@
-"""Fleet scenarios: how a namespace with no policy balances and recovers, in virtual time."""

@@ -1,0 +1,57 @@
+"""Creates the namespace that a benchmark measures, and waits for its simulated executors."""
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from coordinator.core.model.policy import Policy
+from tests.rig.nodes import Nodes
+from tests.rig.simulated_executors import Group, SimulatedExecutor, count, simulate
+
+NAMESPACE: Final = "bench"
+PATH: Final = f"/v1/namespaces/{NAMESPACE}"
+SHORT_LEASE: Final = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.3}
+"""A new namespace assigns nothing for one lease, so it is created with a short one."""
+DEFAULT_LEASE: Final = {name: getattr(Policy(), name) for name in SHORT_LEASE}
+LONG_LEASE: Final = {"lease_ttl_s": 600.0, "heartbeat_interval_s": 60.0}
+"""Outlasts a benchmark in which executors send no regular heartbeats."""
+TIMEOUT_S: Final = 300.0
+POLL_S: Final = 0.01
+
+
+async def create_namespace(
+    nodes: Nodes, shards: int | None, lease: Mapping[str, float] = DEFAULT_LEASE
+) -> None:
+    """Create a fixed namespace, or an open one if `shards` is None.
+
+    The balancer plans but moves nothing, so that every move is caused by the benchmark.
+    """
+    kind = {"kind": "open"} if shards is None else {"kind": "fixed", "shard_count": shards}
+    policy = {"initial_hold_s": 1.0, "max_shards": 1_000_000, "balancer": {"mode": "dry_run"}}
+    await nodes.request_ok("PUT", PATH, {**kind, "policy": policy | SHORT_LEASE})
+    await nodes.request_ok("PATCH", PATH, {"policy": lease})
+
+
+async def until_they_own(executors: Sequence[SimulatedExecutor], shards: int) -> float:
+    """Return the seconds until all these executors have joined and know of this many shards.
+
+    Raises RuntimeError if one of them loses its lease.
+    """
+    began = time.monotonic()
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            counts = count(executors)
+            if counts.lost:
+                raise RuntimeError(f"{counts.lost} running executors lost their leases")
+            if (counts.joined, counts.shards) == (len(executors), shards):
+                return time.monotonic() - began
+            await asyncio.sleep(POLL_S)
+
+
+async def create_silent_fleet(nodes: Nodes, size: int, shards_each: int) -> list[SimulatedExecutor]:
+    """Return executors that own shards under a long lease, and send nothing by themselves."""
+    await create_namespace(nodes, size * shards_each, LONG_LEASE)
+    async with simulate(Group(nodes.urls, NAMESPACE, size, join_s=0.0)) as executors:
+        await until_they_own(executors, size * shards_each)
+    return executors

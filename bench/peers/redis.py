@@ -1,0 +1,64 @@
+"""Runs one Redis without persistence, and sends it executor heartbeats."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+from bench.peers.installed import REDIS
+from tests.rig.processes import Processes, free_ports
+
+READY_S: Final = 20.0
+
+
+@contextlib.asynccontextmanager
+async def running_server(folder: Path) -> AsyncIterator[tuple[int, list[int]]]:
+    """Yield the server's port and process ids once it accepts connections."""
+    (port,) = free_ports(1)
+    argv = [REDIS.path, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
+    async with Processes(folder) as processes:
+        await processes.start("redis", [*argv, "--save", "", "--appendonly", "no"])
+        async with asyncio.timeout(READY_S):
+            while not await _is_listening(port):  # noqa: ASYNC110 - another process
+                await asyncio.sleep(0.05)
+        yield port, processes.pids
+
+
+async def _is_listening(port: int) -> bool:
+    try:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+class Executor:
+    """Keeps an expiring key as its lease, and a hash of its loads."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        name: str,
+        loads: dict[str, float],
+    ) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._renewal = command("SET", f"alive:{name}", "1", "EX", "600")
+        pairs = [str(word) for pair in loads.items() for word in pair]
+        self._report = command("HSET", f"loads:{name}", *pairs)
+
+    async def heartbeat(self, *, has_report: bool) -> bool:
+        """Send the renewal and the loads in one round trip. Return whether both succeeded."""
+        commands = [self._renewal, self._report] if has_report else [self._renewal]
+        self._writer.write(b"".join(commands))
+        replies = [await self._reader.readline() for _ in commands]
+        return all(reply.startswith((b"+", b":")) for reply in replies)
+
+
+def command(*words: str) -> bytes:
+    """Encode a command of ASCII words in Redis's protocol."""
+    strings = "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
+    return f"*{len(words)}\r\n{strings}".encode("ascii")

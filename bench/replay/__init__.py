@@ -1,1 +1,0 @@
-"""Balancing over time: real load series replayed under each rule."""

@@ -1,0 +1,167 @@
+"""Measures the time from a request that changes a shard until every router knows, beside etcd.
+
+Each router has one connection to one of three nodes. Ours long-poll the routing table of 1,000
+shards, and etcd's watch a key prefix. All routers run in this process, so the time includes reading
+their responses. Our leader is then killed, and the next change is timed from the kill.
+"""
+
+import asyncio
+import contextlib
+import gc
+import json
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from bench.cli import Result, add_rounds, make_parser, new_folder, positive, run_benchmark
+from bench.namespaces import PATH, create_namespace
+from bench.peers import etcd
+from bench.peers.installed import ETCD
+from bench.samples import Samples
+from tests.rig.nodes import Nodes, running_nodes
+from tests.rig.raw_http import Client
+
+SHARDS: Final = 1_000
+CHANGES: Final = 3
+"""Changes per round. Their median is the round's value."""
+PAUSE_S: Final = 1.0
+"""Time before a change, in which the nodes read the routers' next polls."""
+CONNECTS_PER_S: Final = 5_000
+RETRY_S: Final = 0.4
+"""The longest delay before a router tries another node."""
+TIMEOUT_S: Final = 120.0
+
+Record = Callable[[int], None]
+"""Called by a router with each revision that it receives, starting when it is connected."""
+Follow = Callable[[random.Random, Record], Coroutine[None, None, None]]
+"""Runs one router until it is cancelled."""
+Change = Callable[[int], Awaitable[int]]
+"""Changes the shard with this number and returns the new revision."""
+
+
+class Routers:
+    """The latest revision of each router, and when the last one arrived."""
+
+    def __init__(self, size: int) -> None:
+        self._revisions = [-1] * size
+        self._last_arrival = 0.0
+
+    def record(self, router: int, revision: int) -> None:
+        if revision > self._revisions[router]:
+            self._revisions[router], self._last_arrival = revision, time.monotonic()
+
+    async def all_reached(self, revision: int) -> float:
+        """Wait until every router has this revision, and return when the last one got it."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while min(self._revisions) < revision:  # noqa: ASYNC110 - cheaper than waking per router
+                await asyncio.sleep(0.05)
+        return self._last_arrival
+
+
+@contextlib.asynccontextmanager
+async def running_routers(size: int, follow: Follow) -> AsyncIterator[Routers]:
+    """Run routers until the context exits. Waits until all are connected."""
+    routers, rng = Routers(size), random.Random(1)
+
+    async def run(number: int) -> None:
+        await asyncio.sleep(number / CONNECTS_PER_S)
+        await follow(rng, partial(routers.record, number))
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(run(number)) for number in range(size)]
+        await routers.all_reached(0)
+        gc.freeze()  # scanning thousands of tasks would pause this process during a change
+        yield routers
+        for task in tasks:
+            task.cancel()
+
+
+async def time_changes(routers: Routers, change: Change) -> float:
+    """Return the median time from a change's request until the last router has it."""
+    times_s = []
+    for shard in range(CHANGES):
+        await asyncio.sleep(PAUSE_S)
+        began = time.monotonic()
+        times_s.append(await routers.all_reached(await change(shard)) - began)
+    return median(times_s)
+
+
+async def long_poll(urls: list[str], cursor: str, rng: random.Random, record: Record) -> None:
+    wait_s = 0  # the first response only shows that the router is connected
+    with contextlib.closing(Client(urls, rng)) as client:
+        while True:
+            path = f"{PATH}/routing?after={cursor}&wait={wait_s}s"
+            status, content = await client.request("GET", path, timeout_s=TIMEOUT_S)
+            if status == 200:
+                cursor = json.loads(content)["cursor"]
+            if status in {200, 304}:
+                record(revision_of(cursor))
+                wait_s = 60
+            else:
+                await asyncio.sleep(rng.uniform(0.0, RETRY_S))
+
+
+async def read_cursor(nodes: Nodes) -> str:
+    return str(json.loads(await nodes.request_ok("GET", f"{PATH}/routing"))["cursor"])
+
+
+def revision_of(cursor: str) -> int:
+    return int(cursor.rpartition(":")[2])
+
+
+async def on_coordinator(folder: Path, size: int) -> tuple[float, float]:
+    """Return the time for a change, and for one that follows the leader's death."""
+    async with running_nodes(folder) as nodes:
+
+        async def park(shard: int) -> int:
+            await nodes.request_ok("POST", f"{PATH}/shards/{shard}/drain", {"reason": "bench"})
+            return revision_of(await read_cursor(nodes))
+
+        await create_namespace(nodes, SHARDS)
+        follow = partial(long_poll, nodes.urls, await read_cursor(nodes))
+        async with running_routers(size, follow) as routers:
+            change_s = await time_changes(routers, park)
+            await asyncio.sleep(PAUSE_S)
+            leader, killed_at = await nodes.leader(), time.monotonic()
+            await nodes.kill(leader)
+            return change_s, await routers.all_reached(await park(CHANGES)) - killed_at
+
+
+async def on_etcd(folder: Path, size: int) -> float:
+    """Return the time for a change."""
+    async with etcd.running_cluster(folder) as cluster:
+
+        async def follow(rng: random.Random, record: Record) -> None:
+            async for entries in etcd.watch(rng.choice(cluster.urls), "/shards/"):
+                record(entries[-1].revision if entries else 0)
+
+        async with running_routers(size, follow) as routers:
+            return await time_changes(routers, lambda key: cluster.put(f"/shards/{key}", "parked"))
+
+
+async def measure(root: Path, rounds: int, sizes: Sequence[int]) -> Result:
+    """Measure the systems in turn, each on new servers in every round."""
+    samples, note = Samples(), ETCD.describe()
+    for size in sizes:
+        row = f"{size:,} routers"
+        for _ in range(rounds):
+            change_s, after_kill_s = await on_coordinator(new_folder(root), size)
+            samples.add(row, "Coordinator", change_s, "s")
+            samples.add(f"{row}, from the leader's death", "Coordinator", after_kill_s, "s")
+            if ETCD.is_installed:
+                samples.add(row, "etcd", await on_etcd(new_folder(root), size), "s")
+    return Result({"routers": samples.table("Time until all know")}, notes=[note])
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("routers", __doc__)
+    add_rounds(parser)
+    parser.add_argument(
+        "--routers", type=positive, nargs="+", default=[1_000, 10_000], help="default 1000 10000"
+    )
+    args = parser.parse_args(argv)
+    return run_benchmark(lambda root: measure(root, args.rounds, args.routers), as_json=args.json)

@@ -1,1 +1,0 @@
-"""Benchmark of resource use with 1,000 executors and up to a million shards."""

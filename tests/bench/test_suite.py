@@ -1,0 +1,76 @@
+"""The benchmarks' commands, their medians and their sections of the page."""
+
+import re
+
+import pytest
+
+from bench.__main__ import COMMANDS, main
+from bench.cli import Result
+from bench.page import BEGIN, END, PAGE, with_result
+from bench.samples import Samples
+from bench.suite import RUNS
+from coordinator import __version__
+from tests.rig.results import Table
+
+
+def test_a_cell_is_the_median_and_range_of_its_rounds():
+    samples = Samples()
+    for seconds in (0.5, 0.02, 0.03):
+        samples.add("outage", "ours", seconds, "s")
+        samples.add("elections", "theirs", 0)
+    assert samples.table("corner") == Table(
+        ["corner", "ours", "theirs"], [["outage", "30 ms (20 to 500)", ""], ["elections", "", "0"]]
+    )
+
+
+def test_a_result_replaces_only_its_own_section():
+    other = f"{BEGIN.format('other')}\nkept\n{END}\n"
+    page = f"{other}{BEGIN.format('writes')}\nstale\n{END}\n{other}"
+    result = Result({"writes": Table(["p99"], [["4 ms"]])}, notes=["Compared with etcd."])
+    updated = with_result(page, result, "the command")
+    assert updated.startswith(other)
+    assert updated.endswith(other)
+    assert "stale" not in updated
+    assert f"| 4 ms |\n\nVersion {__version__} on" in updated
+    assert "`the command`. Compared with etcd." in updated.replace("\n", " ")
+    assert with_result(updated, result, "the command") == updated
+
+
+def test_a_table_without_markers_is_an_error():
+    with pytest.raises(ValueError, match="lacks the markers"):
+        with_result("text\n", Result({"writes": Table([], [])}), "the command")
+
+
+def test_the_suite_runs_every_benchmark():
+    assert RUNS.keys() == COMMANDS.keys() - {"all"}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_help(name, capsys):
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main([name, "--help"])
+    assert f"usage: python -m bench {name} " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("fleet nothing", "unknown scenario"),
+        ("fleet --seeds=5-2", "such as 0-9"),
+        ("fleet --size=1", "at least 3"),
+        ("writes --rounds=0", "above 0"),
+        ("scale --shards=5", "at most --shards"),
+        ("all nothing", "unknown benchmark"),
+    ],
+)
+def test_bad_arguments_are_explained(command, message, capsys):
+    with pytest.raises(SystemExit, match=r"^2$"):
+        main(command.split())
+    assert message in capsys.readouterr().err
+
+
+def test_the_manual_quotes_only_existing_commands():
+    text = "\n".join(path.read_text() for path in PAGE.parent.rglob("*.md"))
+    quoted = set(re.findall(r"python\s-m\sbench\s?(\.?[a-z]+)", text))
+    assert "all" in quoted
+    assert quoted <= COMMANDS.keys()

@@ -1,0 +1,247 @@
+"""Checks three real nodes for leaks under churn of executors, shards, drains and leaders.
+
+`python -m tests.soak [--minutes N]`. Eight executor processes run shards while `churn.py` injects
+operations and faults. The nodes use small ring buffers (`node.py`). Hundreds of initial writes fill
+them, so any later growth is unbounded.
+
+Exits with 0 only if all of these hold:
+
+- On the two nodes that are never killed, memory, allocated Python blocks and file descriptors are
+  flat over the last two thirds of the run: the slope of the per-minute means is within noise,
+  defined as its 95 % confidence interval (`flatness.py`).
+- No shard ever had two owners, epochs increased and no term had two leaders.
+- After the churn stops, every shard runs and all nodes hold identical bytes.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import random
+import sys
+import tempfile
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from coordinator.demo.fleet import Fleet
+from coordinator.demo.ownership import epoch_faults, moves, overlaps
+from coordinator.demo.workload import Workload, read_series
+from shard_coordinator import ShardCoordinatorError
+from shard_coordinator._support.clock import lease_now_s
+from tests.rig.elections import election_conflicts, leaders_by_term
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.rig.results import Row, progress, publish
+from tests.soak.churn import KILLED, Churn
+from tests.soak.flatness import trend
+from tests.soak.samples import read_samples
+
+EXECUTORS: Final = 8
+SHARDS: Final = 120
+POLICY: Final = {
+    "lease_ttl_s": 4.0,
+    "heartbeat_interval_s": 0.8,
+    "initial_hold_s": 0.5,
+    "balancer": {"interval_s": 1.0, "smoothing_horizon_s": 24.0, "cooldown_s": 3.0},
+}
+OPERATIONS: Final = 400
+"""Cordon and uncordon pairs sent before measuring, enough to fill every ring buffer."""
+AT_ONCE: Final = 8
+SETTLED: Final = 1 / 3
+"""The fraction of the run ignored while allocators and connections warm up."""
+FLAT: Final = (
+    ("memory_mb", "MB", 2.0, 10.0),
+    ("blocks", "blocks", 20_000.0, 100_000.0),
+    ("descriptors", "descriptors", 4.0, 60.0),
+)
+"""Per metric, the hourly growth that is negligible and the growth that counts as a leak. A node's
+memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month. Blocks are Python
+allocations, averaging 100 bytes."""
+SETTLE_S: Final = 120.0
+JOIN_S: Final = 60.0
+
+
+@dataclass(slots=True)
+class Measurements:
+    """The measurements of one run."""
+
+    rows: list[Row] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    counts: dict[str, int] = field(default_factory=dict)
+    refused: dict[str, int] = field(default_factory=dict)
+
+
+class SampledNodes(Nodes):
+    """Nodes that record their resource use."""
+
+    def samples_path(self, name: str) -> Path:
+        return self._folder / f"{name}.samples"
+
+    async def start(self, name: str, *options: str) -> None:
+        self.program = ("-m", "tests.soak.node", str(self.samples_path(name)))
+        await super().start(name, *options)
+
+
+class Soak:
+    """One run."""
+
+    def __init__(self, folder: Path, processes: Processes, rng: random.Random) -> None:
+        series = read_series()
+        keys = sorted(series)
+        self._folder = folder
+        self._nodes = SampledNodes(folder, processes)
+        self._fleet = Fleet(
+            folder,
+            processes,
+            namespace="soak",
+            executors={f"executor-{n}": f"host-{n}" for n in range(EXECUTORS)},
+            keys=keys[:SHARDS],
+            workload=Workload(series, lease_now_s()),
+            nodes=self._nodes,
+        )
+        self._churn = Churn(self._fleet, keys, rng)
+
+    async def run(self, minutes: float) -> Measurements:
+        """Fill the buffers, run the churn, let the cluster settle and check the results."""
+        fleet = self._fleet
+        try:
+            await fleet.start_nodes(POLICY)
+            await fleet.start_executors(JOIN_S)
+            await fleet.place(JOIN_S)
+            await self._fill()
+            began = time.monotonic()
+            churning = asyncio.create_task(self._churn.run())
+            for minute in range(int(minutes)):
+                await asyncio.wait([churning], timeout=60.0)
+                if churning.done():
+                    break
+                progress(f"{minute + 1} of {minutes:g} minutes: {dict(self._churn.counts)}")
+            await asyncio.wait([churning], timeout=60.0 * (minutes % 1.0))
+            churning.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await churning
+            until = time.monotonic()
+            result = Measurements(
+                counts=dict(self._churn.counts), refused=dict(self._churn.refused)
+            )
+            await self._settle(result)
+        finally:
+            await fleet.close()
+        self._check(result, began, until)
+        return result
+
+    async def _fill(self) -> None:
+        """Send writes until every bounded buffer is full."""
+        progress(f"{OPERATIONS} operations to fill the ring buffers")
+        operator, namespace = self._fleet.operator, self._fleet.namespace
+        names = sorted(self._fleet.executors)
+
+        async def action(name: str) -> None:
+            for _ in range(OPERATIONS // AT_ONCE):
+                await operator.cordon_executor(namespace, name, reason="fill")
+                await operator.uncordon_executor(namespace, name, reason="fill")
+
+        await asyncio.gather(*[action(names[n % len(names)]) for n in range(AT_ONCE)])
+
+    async def _settle(self, result: Measurements) -> None:
+        """Restart stopped processes, then wait until every shard runs and the nodes agree."""
+        fleet = self._fleet
+        for name in self._nodes.names:
+            if name not in fleet.processes.running:
+                await self._nodes.start(name)
+        await self._nodes.ready(self._nodes.names, SETTLE_S)
+        for name in fleet.executors:
+            if name not in fleet.processes.running:
+                await fleet.start_executor(name)
+            with contextlib.suppress(ShardCoordinatorError):
+                await fleet.operator.undrain_executor(fleet.namespace, name, reason="calm")
+        for key in list(fleet.keys):
+            await self._repair(key)
+        if not await fleet.until(self._all_run, SETTLE_S):
+            missing = [key for key in fleet.keys if not fleet.owner_of(key)]
+            result.failures.append(f"unassigned after the churn: {missing[:5]}")
+        digests = await self._digests()
+        if len(digests) != 1:
+            result.failures.append(f"the nodes hold different bytes: {digests}")
+
+    async def _repair(self, key: str) -> None:
+        """Repair shards that an interrupted operation left parked, pinned or undeclared."""
+        operator, namespace = self._fleet.operator, self._fleet.namespace
+        await operator.declare_shards(namespace, [key])
+        for undo in (operator.undrain_shard, operator.unpin_shard):
+            with contextlib.suppress(ShardCoordinatorError):
+                await undo(namespace, key, reason="calm")
+
+    def _all_run(self) -> bool:
+        return all(self._fleet.owner_of(key) for key in self._fleet.keys)
+
+    async def _digests(self) -> set[str]:
+        """Return the state digests at one log index; several if nodes differ or never align."""
+        deadline = time.monotonic() + SETTLE_S
+        while time.monotonic() < deadline:
+            names = self._nodes.names
+            views = await asyncio.gather(*[self._nodes.view(n, "?digest=true") for n in names])
+            seen = [one for one in views if one is not None and one.digest is not None]
+            if len(seen) == len(names) and len({one.applied_index for one in seen}) == 1:
+                return {one.digest or "" for one in seen}
+            await asyncio.sleep(0.2)
+        return {"no common log index", ""}
+
+    def _check(self, result: Measurements, began: float, until: float) -> None:
+        tenures = self._fleet.tenures()
+        result.failures += [f"two owners: {one}" for one in overlaps(tenures)]
+        result.failures += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
+        result.failures += election_conflicts(self._folder, self._nodes.names)
+        since = began + (until - began) * SETTLED
+        for name in self._nodes.names:
+            if name != KILLED:
+                self._check_node(result, name, since, until)
+        result.rows += [
+            Row("minutes", (until - began) / 60.0, "min"),
+            Row("starts_of_shards", len(tenures), "starts"),
+            Row("moves", moves(tenures, 0.0, float("inf")), "moves"),
+            Row("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
+        ]
+
+    def _check_node(self, result: Measurements, name: str, since: float, until: float) -> None:
+        recorded = read_samples(self._nodes.samples_path(name))
+        samples = [sample for sample in recorded if since <= sample.at <= until]
+        if not samples:
+            result.failures.append(f"{name} recorded no samples")
+        for what, unit, negligible, leak in FLAT:
+            line = trend([(sample.at, float(getattr(sample, what))) for sample in samples])
+            result.rows += [
+                Row(f"{name}_{what}", line.mean, unit),
+                Row(f"{name}_{what}_slope", line.per_hour, f"{unit}/h"),
+                Row(f"{name}_{what}_slope_error", line.error_per_hour, f"{unit}/h"),
+            ]
+            if not line.is_flat(negligible, leak):
+                span = f"{line.per_hour:.2f} +- {line.error_per_hour:.2f}"
+                result.failures.append(f"{name}: {what} grows by {span} an hour")
+
+
+async def measure(folder: Path, minutes: float, seed: int) -> Measurements:
+    async with Processes(folder) as processes:
+        return await Soak(folder, processes, random.Random(seed)).run(minutes)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        "python -m tests.soak", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--minutes", type=float, default=30.0)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep records and logs here")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="shard-coordinator-soak-") as scratch:
+        folder = args.keep or Path(scratch)
+        folder.mkdir(parents=True, exist_ok=True)
+        result = asyncio.run(measure(folder, args.minutes, args.seed))
+    summary = {"done": result.counts, "refused": result.refused, "failures": result.failures}
+    publish(result.rows, summary, as_json=False)
+    return 1 if result.failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

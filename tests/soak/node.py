@@ -1,0 +1,59 @@
+"""A node with small buffers that records its resource use.
+
+`python -m tests.soak.node SAMPLES NODE_OPTIONS...`. Normally a node keeps tens of thousands each of
+events, owner changes and idempotency keys, about 15 MB in total. Under the soak test's churn they
+take hours to fill, adding an expected 3 to 8 MB per hour. Here they hold a few hundred entries, so
+any remaining growth is unbounded. All nodes must use the same sizes, or their states would diverge.
+"""
+
+import asyncio
+import sys
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import coordinator.__main__ as product
+from coordinator.consensus import ConsensusNode
+from coordinator.core import state_machine
+from coordinator.core.model import balance_series, events, ownership_history
+from coordinator.core.state import namespace
+from coordinator.node import Node
+from coordinator.process import StartOptions
+from tests.soak.samples import record_samples
+
+RING = 256
+"""Entries per buffer, filled by the initial writes and the first minutes of churn."""
+LOG_ENTRIES = 200
+"""Log entries per snapshot, about one snapshot every two minutes. The log grows by 1 kB per entry
+until compaction, which would otherwise look like a leak of 8 MB per hour."""
+
+
+class CompactingConsensus(ConsensusNode):
+    def __init__(self, config, *args, **kwargs):
+        super().__init__(replace(config, compaction_min_entries=LOG_ENTRIES), *args, **kwargs)
+
+
+class SampledNode(Node):
+    consensus_type = CompactingConsensus
+    samples_path = Path()
+
+    async def start(self):
+        await super().start()
+        self._sampling = asyncio.create_task(record_samples(self.samples_path))
+
+
+def shrink_buffers():
+    """Shrink every replicated ring buffer. Call this before creating any state."""
+    events.EVENTS_MAX = RING
+    ownership_history.HISTORY_MAX = RING
+    namespace.CLOSED_MAX = RING
+    state_machine.ONCE_MAX = RING
+    balance_series.PAST_MAX = 4
+    namespace.ChangeRing = partial(namespace.ChangeRing, names_max=RING)
+
+
+if __name__ == "__main__":
+    shrink_buffers()
+    SampledNode.samples_path = Path(sys.argv.pop(1))
+    product.StartOptions = partial(StartOptions, node_type=SampledNode)
+    product.main()

@@ -1,0 +1,108 @@
+"""An executor process that serves calls for its shards over HTTP.
+
+`python -m tests.system.http_executor JSON`, with the fields of `Task`. Each call carries a minimum
+epoch. It is served if the shard runs here under that epoch or a later one. It is rejected
+immediately if the shard was released under that epoch, so that the caller tries the next owner. It
+waits if the epoch has not arrived yet. On SIGTERM the process hands off its shards, then rejects
+late calls for `Task.linger_s`.
+"""
+
+import asyncio
+import contextlib
+import logging
+import sys
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from shard_coordinator import Executor, Shard
+
+HOLD_S: Final = 2.0
+"""How long a call waits for its shard to start. Longer than any handoff."""
+MISDIRECTED: Final = 421  # Misdirected Request, RFC 9110 section 15.5.20
+
+
+class Task(msgspec.Struct, frozen=True):
+    """The settings of this process."""
+
+    name: str
+    host: str
+    urls: list[str]
+    namespace: str
+    linger_s: float = 0.0
+    version: str = ""
+    back_within_s: float | None = None
+    lock_dir: str | None = None
+
+
+class Service:
+    """This process's shards and the calls waiting for one to start."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, Shard] = {}
+        self._released: dict[str, int] = {}
+        self._starts: dict[str, asyncio.Event] = {}
+        self.is_closing = False
+
+    async def start(self, shard: Shard) -> None:
+        """Start serving calls for the shard."""
+        self._running[shard.key] = shard
+        if (waiting := self._starts.pop(shard.key, None)) is not None:
+            waiting.set()
+
+    async def stop(self, shard: Shard) -> None:
+        """Start rejecting calls for the shard."""
+        del self._running[shard.key]
+        self._released[shard.key] = shard.epoch
+
+    async def call(self, request: web.Request) -> web.Response:
+        """Respond with the epoch under which the call was served, or with 421."""
+        key, needed = request.match_info["key"], int(request.match_info["epoch"])
+        if self._is_pending(key, needed):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HOLD_S):
+                    await self._starts.setdefault(key, asyncio.Event()).wait()
+        shard = self._running.get(key)
+        if shard is None or shard.epoch < needed or not shard.may_act():
+            return web.Response(status=MISDIRECTED)
+        return web.Response(text=str(shard.epoch))
+
+    def _is_pending(self, key: str, needed: int) -> bool:
+        """Return whether the caller's epoch has yet to reach this executor."""
+        return (
+            key not in self._running and needed > self._released.get(key, 0) and not self.is_closing
+        )
+
+
+async def run(task: Task) -> None:
+    service = Service()
+    app = web.Application()
+    app.router.add_get("/{key}/{epoch}", service.call)
+    runner = web.AppRunner(app, access_log=None)
+    await runner.setup()
+    site = web.TCPSite(runner, "127.0.0.1", 0)
+    await site.start()
+    host, port = runner.addresses[0][:2]
+    try:
+        async with Executor(
+            task.urls,
+            namespace=task.namespace,
+            name=task.name,
+            version=task.version,
+            back_within_s=task.back_within_s,
+            host=task.host,
+            address=f"{host}:{port}",
+            on_start=service.start,
+            on_stop=service.stop,
+        ) as executor:
+            await executor.run_until_signalled()
+        service.is_closing = True
+        await asyncio.sleep(task.linger_s)
+    finally:
+        await runner.cleanup()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
+    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Task)))

@@ -1,0 +1,138 @@
+"""A client of a sharded service: calls a shard's owner and retries at the next owner if
+rejected."""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import aiohttp
+
+from shard_coordinator import Owner, Router
+from shard_coordinator._support.clock import lease_now_s
+from tests.system.http_executor import MISDIRECTED
+
+TRIES_MAX: Final = 20
+WAIT_S: Final = 0.05
+"""The retry delay for a shard that has no owner."""
+CALL_S: Final = 5.0
+OK: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call, including retries. Times use the clock that all processes share."""
+
+    key: str
+    began_at: float
+    ended_at: float
+    executor: str
+    epoch: int
+    sent: int
+    """The number of attempts: one, plus one per rejection."""
+    error: str = ""
+
+
+class Caller:
+    """Calls shards using a router's table."""
+
+    def __init__(self, router: Router, session: aiohttp.ClientSession) -> None:
+        self._router = router
+        self._session = session
+
+    async def call(self, key: str) -> Call:
+        """Call a shard. A failure is returned in `error`."""
+        began_at = lease_now_s()
+        sent = 0
+        error = "no owner"
+        destination, needed = self._destination(self._router.owner(key), 0)
+        for _ in range(TRIES_MAX):
+            if destination is None:
+                await asyncio.sleep(WAIT_S)
+                destination, needed = self._destination(
+                    await self._router.misdirected(key, needed), 0
+                )
+                continue
+            executor, address = destination
+            sent += 1
+            try:
+                epoch = await self.request(address, key, needed)
+            except (aiohttp.ClientError, TimeoutError) as failure:
+                epoch, error = None, f"{executor}: {type(failure).__name__}: {failure}"
+            else:
+                error = "" if epoch is not None else f"{executor} refused"
+            if epoch is not None:
+                return Call(key, began_at, lease_now_s(), executor, epoch, sent)
+            destination, needed = self._destination(
+                await self._router.misdirected(key, needed), needed
+            )
+        return Call(key, began_at, lease_now_s(), "", needed, sent, error)
+
+    async def request(self, address: str, key: str, needed: int) -> int | None:
+        """Return the epoch under which the executor served the call, or None if rejected."""
+        url = f"http://{address}/{key}/{needed}"
+        async with (
+            asyncio.timeout(CALL_S),
+            self._session.get(url) as response,
+        ):
+            if response.status == MISDIRECTED:
+                return None
+            response.raise_for_status()
+            return int(await response.text())
+
+    def _destination(self, owner: Owner | None, refused: int) -> tuple[tuple[str, str] | None, int]:
+        """Return the destination and required epoch for a call, given the last rejection."""
+        if owner is None:
+            return None, refused
+        if owner.epoch > refused:
+            return (owner.executor, owner.address), owner.epoch
+        if owner.moving_to is not None:
+            return (owner.moving_to, owner.moving_to_address), owner.epoch + 1
+        return None, refused
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Calls random shards on a fixed schedule."""
+
+    caller: Caller
+    keys: Sequence[str]
+    per_s: float
+    rng: random.Random = field(default_factory=lambda: random.Random(1))
+    calls: list[Call] = field(default_factory=list)
+
+    @contextlib.asynccontextmanager
+    async def sending(self) -> AsyncIterator["Traffic"]:
+        """Send calls until the context exits, then wait for those in flight."""
+        in_flight: set[asyncio.Task[None]] = set()
+        source = asyncio.create_task(self._send(in_flight))
+        try:
+            yield self
+        finally:
+            source.cancel()
+            await asyncio.gather(source, return_exceptions=True)
+            await asyncio.gather(*in_flight)
+
+    async def _send(self, in_flight: set[asyncio.Task[None]]) -> None:
+        due = lease_now_s()
+        while True:
+            due += 1.0 / self.per_s
+            await asyncio.sleep(max(0.0, due - lease_now_s()))
+            task = asyncio.create_task(self._call(self.rng.choice(self.keys)))
+            in_flight.add(task)
+            task.add_done_callback(in_flight.discard)
+
+    async def _call(self, key: str) -> None:
+        self.calls.append(await self.caller.call(key))
+
+    @property
+    def failed(self) -> list[Call]:
+        """The failed calls."""
+        return [call for call in self.calls if call.error]
+
+    @property
+    def sent_max(self) -> int:
+        """The highest number of attempts for any call."""
+        return max((call.sent for call in self.calls), default=0)
