@@ -295,14 +295,15 @@ class Worker:
                 await asyncio.sleep(_RETRY_S)
 
     async def _join(self, address: str) -> None:
-        options: dict[str, Any] = {"lock_dir": private_folder(), **self._settings.executor_options}
+        options = dict(self._settings.executor_options)
+        if platform.system() == "Linux" and options.setdefault("lock_dir", private_folder()):
+            options["watch_siblings"] = True
         executor = Executor(
             self._settings.endpoints,
             namespace=self._settings.namespace,
             name=self.name,
             address=address,
             recorder=self.shards.recorder,
-            watch_siblings=options["lock_dir"] is not None,
             **options,
         )
         executor.shard(self.shards.run)
