@@ -190,6 +190,7 @@ def fields(record: Record) -> dict[str, tuple[set[str], bool]]:
 
 
 def kinds(shape: shapes.Type) -> set[str]:
+    """The JSON types that a value of this type can have."""
     match shape:
         case shapes.UnionType():
             return {kind for member_type in shape.types for kind in kinds(member_type)}

@@ -62,6 +62,7 @@ class NodeProcess:
 
 @asynccontextmanager
 async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIterator[NodeProcess]:
+    """Run a node process with a socket for its systemd notifications."""
     raft, api = free_ports(2)
     config = tmp_path / "n1.toml"
     text = SETTINGS.format(raft=raft, api=api, level="info") + f'format = "{form}"\n'

@@ -35,6 +35,7 @@ CONFIG = NODE / "node.toml"
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory):
+    """The files of two one-node clusters, in `own/` and `other/`."""
     folder = tmp_path_factory.mktemp("clusters")
     for name in ("own", "other"):
         options = ["--config-dir", "n1", "--data-dir", "journal", "--out", str(folder / name)]
@@ -92,6 +93,8 @@ def settings():
 
 @pytest.fixture
 def check(monkeypatch, capsys):
+    """A function that runs `--check` and returns the exit status and stderr."""
+
     def check():
         monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(CONFIG), "--check"])
         monkeypatch.setattr(program, "set_up_logs", lambda *_: None)

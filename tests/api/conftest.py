@@ -1,3 +1,4 @@
+from collections import Counter
 from collections.abc import AsyncIterator
 
 import pytest
@@ -5,6 +6,7 @@ import pytest_asyncio
 
 from coordinator.node import Node
 from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
+from tests.api.raw_http import count_fast_path
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -24,3 +26,9 @@ async def api(node: Node) -> AsyncIterator[ApiClient]:
     async with api_client(node) as caller:
         await ready(caller)
         yield caller
+
+
+@pytest.fixture
+def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
+    """Counts requests by whether the fast path took them."""
+    return count_fast_path(node, monkeypatch)

@@ -232,6 +232,7 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
 
 
 def validate(pointer: str, instance: Any) -> None:
+    """Assert that a value matches the schema at this pointer into the OpenAPI document."""
     validator = _VALIDATORS.get(pointer)
     if validator is None:
         quoted = pointer.replace("{", "%7B").replace("}", "%7D")
@@ -274,6 +275,8 @@ async def wait_for_polls(caller: ApiClient, count: int) -> None:
 
 
 async def ready(caller: ApiClient) -> None:
+    """Wait until the node is ready and can reach a leader."""
+
     async def is_ready() -> bool:
         return (await caller.get("/readyz")).status == 200
 

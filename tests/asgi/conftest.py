@@ -97,6 +97,7 @@ async def servers(tmp_path):
 
 @pytest.fixture
 async def fleet(monkeypatch):
+    """A running node and a fleet without workers."""
     cluster = Cluster(1)
     await cluster.start()
     async with Operator(cluster.endpoints) as operator, aiohttp.ClientSession() as http:

@@ -27,6 +27,7 @@ def record(action, key, count):
 
 
 def counting(shard):
+    """Load the shard's counter from the journal, and save it when the shard stops."""
     saved = {key: count for action, key, count, _ in read_journal(Path()) if action == "save"}
     counter = {"count": saved.get(shard.key, 0)}
     record("load", shard.key, counter["count"])

@@ -175,6 +175,7 @@ def around_litestar(events, options):
 
 
 async def get(http, url):
+    """Return the status, body and headers, in a form that two responses can be compared in."""
     async with http.get(url) as response:
         try:
             body = await response.text()
@@ -184,6 +185,7 @@ async def get(http, url):
 
 
 async def listen(http, url):
+    """Return the handshake status and the first three WebSocket messages."""
     try:
         async with http.ws_connect(url) as socket:
             messages = [await socket.receive() for _ in range(3)]

@@ -25,6 +25,8 @@ GUNICORN = "gunicorn -w 2 -b 127.0.0.1:{port} --no-control-socket -k "
 
 @dataclasses.dataclass
 class Server:
+    """How to start, recycle and reload one ASGI server."""
+
     command: str
     recycling: str | None  # the options that turn it on
     reloading: str = ""

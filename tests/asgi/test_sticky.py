@@ -74,6 +74,7 @@ def test_cpu_load_outweighs_session_count():
 
 
 async def start(fleet, worker, key=HEADER, **options):
+    """Start a worker whose `/session` route creates and recognizes sessions."""
     app, sessions, numbers = build_app(worker, fleet.events, fleet.gate), set(), itertools.count()
 
     @app.get("/session")
@@ -107,7 +108,8 @@ async def begin_on(fleet, worker):
 
 
 @pytest.fixture
-async def two(fleet):
+async def two_workers(fleet):
+    """Workers "a" and "b", with "a" aware of both."""
     await start(fleet, "a")
     await start(fleet, "b")
     await until(lambda: len(fleet.worker("a").router.executors()) == 2)
@@ -115,23 +117,23 @@ async def two(fleet):
 
 
 @pytest.mark.long
-async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two):
-    sessions = [await begin(two, "a") for _ in range(24)]
+async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two_workers):
+    sessions = [await begin(two_workers, "a") for _ in range(24)]
     assert min(collections.Counter(worker for worker, _ in sessions)[name] for name in "ab") >= 6
-    await start(two, "c")
+    await start(two_workers, "c")
     for (worker, headers), via in itertools.product(sessions, "abc"):
-        body = await two.json(via, "/session", headers=headers)
+        body = await two_workers.json(via, "/session", headers=headers)
         assert (body["worker"], body["is_known"]) == (worker, True)
-    assert (await begin(two, "c"))[0] == "c"
-    assert two.worker("a").router.owners() == {}
+    assert (await begin(two_workers, "c"))[0] == "c"
+    assert two_workers.worker("a").router.owners() == {}
 
 
 @pytest.mark.long
-async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two, monkeypatch):
+async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two_workers, monkeypatch):
     for name, cpu in (("a", 0.1), ("b", 0.95)):  # they share this process's CPU clock
-        monkeypatch.setattr(two.worker(name).sessions, "sample", lambda: None)
-        two.worker(name).sessions._own.cpu = cpu
-    assert {(await begin(two, "a"))[0] for _ in range(10)} == {"a"}
+        monkeypatch.setattr(two_workers.worker(name).sessions, "sample", lambda: None)
+        two_workers.worker(name).sessions._own.cpu = cpu
+    assert {(await begin(two_workers, "a"))[0] for _ in range(10)} == {"a"}
 
 
 @pytest.mark.long
@@ -179,65 +181,71 @@ async def test_a_browser_follows_a_rotated_cookie(fleet):
 
 
 @pytest.mark.long
-async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(two):
-    old = (await begin_on(two, "b"))["x-session"]
-    await two.stop("b")
-    assert (await two.json("a", "/session", headers={"x-session": old}))["is_known"] is False
-    await start(two, "b")
-    assert two.worker("b").name == "b-0"
-    await until(lambda: two.worker("a").router.cursor == two.worker("b").router.cursor)
+async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(two_workers):
+    old = (await begin_on(two_workers, "b"))["x-session"]
+    await two_workers.stop("b")
+    assert (await two_workers.json("a", "/session", headers={"x-session": old}))[
+        "is_known"
+    ] is False
+    await start(two_workers, "b")
+    assert two_workers.worker("b").name == "b-0"
+    await until(
+        lambda: two_workers.worker("a").router.cursor == two_workers.worker("b").router.cursor
+    )
     garbled = ["w~", "b-0~x", f"w{TAG[1:]}~x", "x" * 5000]
     for sent, plain in [(f"w{TAG}~x", "x"), *zip(garbled, garbled, strict=True)]:
         first, second = [
-            await two.json(via, "/session", headers={"x-session": sent}) for via in "ab"
+            await two_workers.json(via, "/session", headers={"x-session": sent}) for via in "ab"
         ]
         assert first == second
         assert (first["id"], first["is_known"]) == (plain, False)
-    await two.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
-    await until(lambda: two.worker("a").router.executors()["b-0"].status != "active")
-    assert (await two.json("a", "/session", headers={"x-session": old}))["worker"] == "a"
+    await two_workers.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
+    await until(lambda: two_workers.worker("a").router.executors()["b-0"].status != "active")
+    assert (await two_workers.json("a", "/session", headers={"x-session": old}))["worker"] == "a"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("action", ["drain_executor", "cordon_executor"])
-async def test_a_worker_out_of_service_keeps_its_sessions_and_gets_no_more(two, action):
-    headers = await begin_on(two, "b")
-    async with two.http.ws_connect(two.url("a", "/k/x/ws"), headers=headers) as socket:
-        await getattr(two.operator, action)(NAMESPACE, "b-0", reason="test")
-        await until(lambda: two.worker("b").router.executors()["b-0"].status != "active")
-        assert {(await begin(two, via))[0] for via in "ab" * 5} == {"a"}
+async def test_a_worker_out_of_service_keeps_its_sessions_and_gets_no_more(two_workers, action):
+    headers = await begin_on(two_workers, "b")
+    async with two_workers.http.ws_connect(
+        two_workers.url("a", "/k/x/ws"), headers=headers
+    ) as socket:
+        await getattr(two_workers.operator, action)(NAMESPACE, "b-0", reason="test")
+        await until(lambda: two_workers.worker("b").router.executors()["b-0"].status != "active")
+        assert {(await begin(two_workers, via))[0] for via in "ab" * 5} == {"a"}
         for via in "ab":
-            assert (await two.json(via, "/session", headers=headers))["is_known"]
+            assert (await two_workers.json(via, "/session", headers=headers))["is_known"]
         await socket.send_str("open")
         assert await socket.receive_bytes() == b"b:open"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("via", ["a", "b"])
-async def test_an_exit_finishes_requests_and_ends_streams(two, via):
-    headers = await begin_on(two, "b")
-    slow = asyncio.create_task(two.json(via, "/k/x/slow", headers=headers))
-    await until(lambda: "begun" in two.events)
+async def test_an_exit_finishes_requests_and_ends_streams(two_workers, via):
+    headers = await begin_on(two_workers, "b")
+    slow = asyncio.create_task(two_workers.json(via, "/k/x/slow", headers=headers))
+    await until(lambda: "begun" in two_workers.events)
     async with (
-        two.http.get(two.url(via, "/k/x/stream"), headers=headers) as stream,
-        two.http.ws_connect(two.url(via, "/k/x/ws"), headers=headers) as socket,
+        two_workers.http.get(two_workers.url(via, "/k/x/stream"), headers=headers) as stream,
+        two_workers.http.ws_connect(two_workers.url(via, "/k/x/ws"), headers=headers) as socket,
     ):
         assert await stream.content.readline() == b"data: b\n"
-        stopping = asyncio.create_task(two.stop("b"))
+        stopping = asyncio.create_task(two_workers.stop("b"))
         assert (await socket.receive()).data == 1012
         assert await stream.read() == b"\n"
-    assert (await begin(two, "a"))[0] == "a"
-    two.gate.set()
+    assert (await begin(two_workers, "a"))[0] == "a"
+    two_workers.gate.set()
     assert await slow == "b"
     await stopping
 
 
 @pytest.mark.long
-async def test_sessions_begin_and_continue_while_the_coordinator_is_down(two):
-    headers = await begin_on(two, "b")
-    await two.cluster.stop()
-    assert (await two.json("a", "/session", headers=headers))["is_known"]
-    assert {(await begin(two, "a"))[0] for _ in range(8)} == {"a", "b"}
+async def test_sessions_begin_and_continue_while_the_coordinator_is_down(two_workers):
+    headers = await begin_on(two_workers, "b")
+    await two_workers.cluster.stop()
+    assert (await two_workers.json("a", "/session", headers=headers))["is_known"]
+    assert {(await begin(two_workers, "a"))[0] for _ in range(8)} == {"a", "b"}
 
 
 @pytest.mark.long

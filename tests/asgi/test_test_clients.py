@@ -15,6 +15,8 @@ with warnings.catch_warnings(action="ignore"):  # Starlette prefers a successor 
 
 
 def counters(saved, **options):
+    """An application that counts requests per key, and stores each final count in `saved`."""
+
     def counting(shard):
         counter = [0]
         yield counter

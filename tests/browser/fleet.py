@@ -168,6 +168,8 @@ async def _is_placed(fleet: Fleet) -> bool:
 
 
 class RawExecutors:
+    """Sends heartbeats for many executors without the kit."""
+
     def __init__(self, session: aiohttp.ClientSession, base: str) -> None:
         self._session, self._base = session, base
         self._sequence = 0

@@ -14,6 +14,8 @@ Stream = io.StringIO  # a test may put a terminal here
 
 @dataclass(frozen=True)
 class Run:
+    """The exit status and output of a command."""
+
     status: int
     out: str
     err: str
@@ -28,6 +30,7 @@ class Run:
 
 
 def run(*arguments):
+    """Run `shardctl`, and assert that it prints no traceback."""
     out, err = Stream(), Stream()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         status = root.run(list(arguments))
@@ -44,3 +47,10 @@ def commands(group=root.shardctl, path=()):
         else:
             by_path[" ".join((*path, name))] = command
     return by_path
+
+
+class Terminal(io.StringIO):
+    """A stream that claims to be a terminal."""
+
+    def isatty(self) -> bool:
+        return True

@@ -136,6 +136,8 @@ def callback_log():
 
 @pytest.fixture
 def shardctl(cluster, namespace):
+    """A function that runs `shardctl` against the shared node and the test's namespace."""
+
     async def call(*arguments):
         common = ("--endpoints", ",".join(cluster.endpoints), "-n", namespace)
         return await asyncio.to_thread(run, *common, *arguments)

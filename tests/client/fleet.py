@@ -69,3 +69,7 @@ class CallbackLog:
             on_stop=options.pop("on_stop", stop),
             **options,
         )
+
+
+async def noop(_shard: Shard) -> None:
+    """A callback that does nothing."""

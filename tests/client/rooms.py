@@ -48,6 +48,8 @@ class Service:
 
 
 class Process:
+    """One process of the service, with its executor, router and switchboard."""
+
     def __init__(self, service, executor, router, recorder):
         self.service, self.executor, self.router = service, executor, router
         self.recorder = recorder

@@ -15,6 +15,7 @@ from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.conftest import node_fixture
+from tests.client.fleet import noop
 
 PAGE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
 PYTHON = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
@@ -76,10 +77,6 @@ async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
         assert len(queues) == 2
         assert all(queue.is_closed for queue in queues)
         assert cluster.owners() == {}
-
-
-async def noop(_shard):
-    pass
 
 
 def executor(cluster, name):

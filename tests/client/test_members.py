@@ -12,6 +12,7 @@ from shard_coordinator import Executor, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.fake_coordinator import error_response
+from tests.client.fleet import noop
 
 POLICY = {"lease_ttl_s": 10, "heartbeat_interval_s": 2}
 OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]
@@ -68,7 +69,7 @@ class Hosts:
         async def on_stop(shard):
             stopped.append(shard)
 
-        callbacks = {"on_start": ignore, "on_stop": on_stop}
+        callbacks = {"on_start": noop, "on_stop": on_stop}
         async with (
             Executor(urls, name="e", leave_timeout_s=1, **callbacks, **options) as executor,
             Router(urls, **options) as router,
@@ -86,10 +87,6 @@ class Hosts:
 
             await follows("first")
             yield follows
-
-
-async def ignore(_shard):
-    pass
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -10,6 +10,7 @@ from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.fake_coordinator import error_response
+from tests.client.fleet import noop
 from tests.waiting import until
 
 LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
@@ -44,13 +45,9 @@ class Network:
 
     def client(self, kind, *endpoints, **options):
         if kind is Executor:
-            options |= {"name": "e", "on_start": ignore, "on_stop": ignore, "leave_timeout_s": 1}
+            options |= {"name": "e", "on_start": noop, "on_stop": noop, "leave_timeout_s": 1}
         namespace = self.cluster.namespace
         return kind(endpoints, namespace=namespace, transport=self, rng=FirstNode(0), **options)
-
-
-async def ignore(_shard):
-    pass
 
 
 @pytest.mark.parametrize("lease_s", [3, 10, 60])

@@ -8,6 +8,7 @@ import pytest
 
 from shard_coordinator import LeaseState
 from shard_coordinator.testing import LocalCluster
+from tests.client.fleet import noop
 
 pytestmark = pytest.mark.long
 
@@ -15,10 +16,6 @@ OUTAGE_S = 600.0
 STEADY_S = 20.0
 HERD_MAX = 3.0
 """Limit on the request rate after an election, relative to the steady rate."""
-
-
-async def noop(_shard):
-    pass
 
 
 async def fleet(stack, cluster, executors, routers):

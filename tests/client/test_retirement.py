@@ -19,6 +19,7 @@ TTL = {"idle_shard_ttl_s": TTL_S}
 
 @contextlib.asynccontextmanager
 async def rooms(policy, *, stop_s=0.0, **options):
+    """Yield a cluster, its service, and the processes "a" and "b"."""
     async with LocalCluster(policy=policy, **options) as cluster:
         service = Service(cluster, stop_s=stop_s)
         async with service.process("a") as a, service.process("b") as b:

@@ -18,6 +18,7 @@ class Clock:
 
 
 def granted(now=0.0):
+    """Return a shard with a 10 s lease, its internal state and its clock."""
     clock, lease = Clock(now), Lease()
     lease.renew(now, 10.0, 2.0)
     handle = HandleState("a", 5, lease, now)

@@ -14,7 +14,7 @@ from shard_coordinator.router import SAVE_EVERY_S
 from shard_coordinator.table import RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import CallbackLog
+from tests.client.fleet import CallbackLog, noop
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -161,7 +161,3 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
         await cluster.until(written, within_s=SAVE_EVERY_S + 1.0)
         await cluster.until(lambda: "table_file_not_written" in caplog.text)
         assert unwritable.owner("a")
-
-
-async def noop(_shard):
-    pass

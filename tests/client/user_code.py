@@ -50,7 +50,7 @@ def on_lease(state: LeaseState) -> None:
     assert_type(state is LeaseState.LOST, bool)
 
 
-async def executes(recorder: LoadRecorder) -> None:
+async def use_executor(recorder: LoadRecorder) -> None:
     async with Executor(
         ENDPOINTS,
         namespace="jobs",
@@ -72,7 +72,7 @@ async def executes(recorder: LoadRecorder) -> None:
         await executor.leave(back_within_s=20)
 
 
-async def executes_by_decorator() -> None:
+async def use_executor_decorator() -> None:
     executor = Executor(ENDPOINTS, namespace="jobs", name="jobs-1")
 
     @executor.shard
@@ -87,7 +87,7 @@ async def executes_by_decorator() -> None:
         assert_type(closed.cause, str)
 
 
-async def routes() -> None:
+async def use_router() -> None:
     async with Router(ENDPOINTS, namespace="jobs", fallback_fleet={"a": "a:80"}) as router:
         assert_type(router.owner("orders"), Owner | None)
         assert_type(await router.lookup("orders"), Owner)
@@ -96,7 +96,7 @@ async def routes() -> None:
         assert_type(shard_for("customer-7", 64), str)
 
 
-async def calls(executor: Executor, router: Router) -> int:
+async def use_switchboard(executor: Executor, router: Router) -> int:
     async def here(shard: Shard) -> int:
         return shard.epoch
 
@@ -116,7 +116,7 @@ async def calls(executor: Executor, router: Router) -> int:
     return await switchboard.call("orders", here, there)
 
 
-async def operates() -> None:
+async def use_operator() -> None:
     async with Operator(ENDPOINTS, token="secret") as operator:
         assert_type(await operator.create_namespace("jobs"), NamespaceView)
         assert_type(await operator.executors("jobs"), list[ExecutorView])
@@ -132,7 +132,7 @@ async def operates() -> None:
             assert_type(error.retry_after_s, float | None)
 
 
-def blocks() -> None:
+def use_blocking() -> None:
     with blocking.Router(ENDPOINTS, namespace="jobs") as router:
         router.ready(timeout_s=10)
         assert_type(router.owner("orders"), Owner | None)
@@ -153,7 +153,7 @@ def blocks() -> None:
         executor.run_until_signalled()
 
 
-async def tests(shard_cluster: LocalCluster) -> None:
+async def use_testing(shard_cluster: LocalCluster) -> None:
     assert_type(freeze({"orders": "e1"}), FrozenRouter)
     await on_start(LoneShard("orders"))
     async with shard_cluster.executor("e1", on_start=on_start, on_stop=on_stop) as executor:
@@ -162,7 +162,7 @@ async def tests(shard_cluster: LocalCluster) -> None:
         await shard_cluster.expire("e1")
 
 
-def fences(shard: Shard) -> None:
+def use_fences(shard: Shard) -> None:
     fence = SqlFence("pyformat")
     assert_type(fence.schema, str)
     assert_type(shard.lease_left_s, float)

@@ -18,6 +18,7 @@ SCRIPT = Path(__file__).parents[2] / "configs" / "certs.sh"
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory):
+    """A folder written by `init` for three hosts."""
     out = tmp_path_factory.mktemp("init") / "cluster"
     hosts = ["a.example", "192.0.2.2", "[2001:db8::3]:8000", "--name", "LB.example"]
     assert init.main([*hosts, "--config-dir", ".", "--out", str(out)]) == 0

@@ -23,6 +23,7 @@ def settings(tmp_path, monkeypatch):
 
 @contextlib.asynccontextmanager
 async def running(settings):
+    """Run a development node, and yield an operator."""
     node = Node(settings)
     await node.start()
     dev.enable(node)

@@ -18,6 +18,8 @@ pytestmark = [
 
 
 class GrowingCluster(Cluster):
+    """A cluster that starts with one node, and has certificates and journals."""
+
     def __init__(self, folder):
         super().__init__(1)
         self.folder = folder

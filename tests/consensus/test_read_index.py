@@ -11,6 +11,7 @@ from tests.waiting import until
 
 @pytest.fixture
 async def nodes(monkeypatch):
+    """Yield the leader and a follower."""
     monkeypatch.setattr(read_index, "TIMEOUT_S", 30.0)
     async with cluster() as nodes:
         leader = await nodes.elected()

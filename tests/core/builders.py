@@ -1,4 +1,8 @@
-"""Builders for test states and commands, such as `fleet(executors=3, shards=12)`."""
+"""Builders for test states and commands, such as `fleet(executors=3, shards=12)`.
+
+A function that takes a state reads or changes it. The other command builders only return their
+command, for `applied(state, command)` or `refused(state, command)`.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -30,6 +34,7 @@ PLAIN = Policy()
 
 
 def bootstrapped(epoch_base: int = EPOCH_BASE) -> ClusterState:
+    """A new cluster without namespaces."""
     state = ClusterState()
     applied(state, c.Bootstrap(cluster_id="cluster", epoch_base=epoch_base))
     return state
@@ -75,6 +80,7 @@ def fleet(
 
 
 def close_window(state: ClusterState, name: str = NS) -> c.Applied:
+    """Close the namespace's claim window, so that shards can be assigned."""
     created = namespace_of(state, name).info.created_revision
     return applied(state, c.CloseWindow(namespace=name, created_revision=created, at_ms=AT_MS))
 
@@ -88,6 +94,7 @@ def shard(state: ClusterState, key: str = "0") -> Shard:
 
 
 def owners(state: ClusterState) -> dict[str, str | None]:
+    """Each shard's executor, or None, by key."""
     return {key: record.executor for key, record in sorted(namespace_of(state).shards.items())}
 
 
@@ -131,17 +138,20 @@ def create(
     name: str = NS,
     policy: Policy = PLAIN,
 ) -> c.CreateNamespace:
+    """The command that creates a namespace."""
     return c.CreateNamespace(
         namespace=name, kind=kind, shard_count=count, policy=policy, at_ms=AT_MS
     )
 
 
 def profile(executor: str = "e1", **changes: Any) -> ExecutorProfile:
+    """Executor `eN` runs on host `hN`."""
     host = "h" + executor.removeprefix("e")
     return replace(ExecutorProfile(host=host, address=f"{host}:1"), **changes)
 
 
 def join(executor: str, incarnation: str = "", *, dead: str = "", **changes: Any) -> c.JoinExecutor:
+    """A join of incarnation `eN-1` by default. `dead` names a predecessor proven dead."""
     return c.JoinExecutor(
         namespace=NS,
         executor=executor,
@@ -153,6 +163,7 @@ def join(executor: str, incarnation: str = "", *, dead: str = "", **changes: Any
 
 
 def update(executor: str, incarnation: str = "", **changes: Any) -> c.UpdateExecutor:
+    """A profile update. `changes` are fields of `ExecutorProfile`."""
     return c.UpdateExecutor(
         namespace=NS,
         executor=executor,
@@ -162,10 +173,12 @@ def update(executor: str, incarnation: str = "", **changes: Any) -> c.UpdateExec
 
 
 def leaving(executor: str, back_within_s: float = 0.0) -> c.UpdateExecutor:
+    """The profile update that announces a shutdown."""
     return update(executor, status=ExecutorStatus.LEAVING, back_within_s=back_within_s)
 
 
 def inherit(executor: str, predecessor: str = "") -> c.InheritShards:
+    """Transfer a predecessor's shards to the executor's current incarnation."""
     return c.InheritShards(
         namespace=NS,
         executor=executor,
@@ -185,6 +198,7 @@ def close(
     cause: CloseCause = CloseCause.EXPIRED,
     reserve_s: float = 0.0,
 ) -> c.CloseIncarnation:
+    """Close an incarnation. Each placement is a shard key and its new executor."""
     return c.CloseIncarnation(
         namespace=NS,
         executor=executor,
@@ -209,6 +223,7 @@ def end_reservation(executor: str, incarnation: str = "") -> c.EndReservation:
 
 
 def assign(state: ClusterState, *placements: tuple[str, str]) -> c.Applied:
+    """Apply placements, each a shard key and its executor."""
     return applied(
         state,
         c.AssignShards(
@@ -233,6 +248,7 @@ def claim(
     is_held: bool = True,
     at_ms: int = AT_MS,
 ) -> c.AdoptClaims:
+    """Claim shards during a claim window. Each claim is a key and its epoch."""
     return c.AdoptClaims(
         namespace=NS,
         executor=executor,
@@ -251,6 +267,7 @@ def ack(
     prepared: Iterable[tuple[str, int]] = (),
     failed: Iterable[tuple[str, int]] = (),
 ) -> c.Acknowledge:
+    """An executor's acknowledgement. Each item is a shard key and its epoch."""
     return c.Acknowledge(
         namespace=NS,
         executor=executor,
@@ -270,16 +287,19 @@ def release(state: ClusterState, key: str = "0") -> int:
 
 
 def overdue(state: ClusterState, key: str = "0") -> int:
+    """Mark the shard's release as overdue, and return the number marked."""
     claims = (Claim(key, epoch(state, key)),)
     return applied(state, c.MarkOverdue(namespace=NS, claims=claims)).count
 
 
 def finish(state: ClusterState, key: str = "0") -> int:
+    """Complete the shard's overdue release, and return the number completed."""
     claims = (Claim(key, epoch(state, key)),)
     return applied(state, c.FinishOverdue(namespace=NS, claims=claims, at_ms=AT_MS)).count
 
 
 def abort(state: ClusterState, key: str = "0") -> int:
+    """Abort the shard's handoff, and return the number aborted."""
     claims = (Claim(key, epoch(state, key)),)
     return applied(state, c.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS)).count
 
@@ -343,4 +363,5 @@ def set_policy(policy: Policy, version: int | None = None) -> c.SetPolicy:
 
 
 def balancer(**changes: Any) -> Policy:
+    """The default policy with these balancer fields."""
     return Policy(balancer=replace(BalancerPolicy(), **changes))

@@ -340,7 +340,7 @@ class Machine(RuleBasedStateMachine):
         if self.model.retired & set(chosen):
             return  # the shard exists until its owner has stopped it
         fresh = set(chosen) - self.model.keys
-        response = self.request(node, "POST", "/shards", {"keys": some})
+        response = self.request(node, "POST", "/shards", {"keys": chosen})
         assert response.status == (201 if fresh else 200), response.raw
         assert response.body["created"] == len(fresh)
         assert response.body["existing"] == len(set(chosen)) - len(fresh)

@@ -12,11 +12,7 @@ from coordinator.runtime.busy_time import busy_s
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus
-
-
-async def noop(_shard):
-    pass
-
+from tests.client.fleet import noop
 
 CALLBACKS = {"on_start": noop, "on_stop": noop}
 

@@ -11,6 +11,7 @@ from tests.sim.cluster import SimCluster
 
 
 def settled(*without, skew=0.0):
+    """Start a cluster without the named patches, and run until it has a leader."""
     cluster = SimCluster(
         "flapping",
         patches=[patch for patch in PATCHES if patch.name not in without],

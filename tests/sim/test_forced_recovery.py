@@ -22,6 +22,7 @@ OLD, NEW = "old", "new"
 
 
 def settled(seed, entries=20, compaction=100_000):
+    """Start a cluster with disks, and commit some entries."""
     cluster = SimCluster(
         f"survivor {seed}",
         patches=PATCHES,

@@ -10,6 +10,7 @@ from tests.sim.linearizable import UNKNOWN, Operation, Undecided, explain
 
 
 def register(state, operation):
+    """The sequential model of a register with write, swap and read."""
     match operation.name:
         case "write":
             return operation.argument

@@ -26,6 +26,7 @@ class Recorder:
 
 
 def pair(delay_s=(0.001, 0.1)):
+    """Return a world, a network and its connected nodes "a" and "b"."""
     world = World("test")
     network = Network(world, delay_s)
     for name in ("a", "b"):

@@ -13,6 +13,7 @@ from tests.store.encoding import encode_entry
 
 
 def started(seed=0, **options):
+    """Start a cluster, commit one entry and let it settle."""
     cluster = SimCluster(
         f"recovery {seed}",
         patches=PATCHES,

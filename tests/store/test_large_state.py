@@ -73,6 +73,7 @@ async def commit(node, command):
 
 
 async def fill(leader):
+    """Create a namespace with `SHARDS` shards."""
     await commit(leader, Bootstrap(cluster_id="c", epoch_base=1))
     await commit(
         leader,

@@ -11,6 +11,7 @@ import pytest
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.testing import LocalCluster
+from tests.client.fleet import noop
 from tests.metrics.test_alerts import promtool
 from tests.system.recording import Recording
 
@@ -19,14 +20,11 @@ pytestmark = [promtool, pytest.mark.slow, pytest.mark.timeout(300)]
 CALM: dict[str, object] = {"lease_ttl_s": 60, "heartbeat_interval_s": 20}
 
 
-def noop(_shard: Shard) -> None:
-    """Nothing to do."""
-
-
 @contextlib.asynccontextmanager
 async def fleet(
     cluster: LocalCluster, count: int, **options: Any
 ) -> AsyncIterator[dict[str, Executor]]:
+    """Run executors e1, e2 and so on, and yield them by name."""
     async with contextlib.AsyncExitStack() as stack:
         executors = {}
         for number in range(1, count + 1):

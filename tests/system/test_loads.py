@@ -7,6 +7,7 @@ import pytest
 
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from shard_coordinator import Executor, Operator
+from tests.client.fleet import noop
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
@@ -24,10 +25,6 @@ POLICY = {
     "initial_hold_s": 0.5,
     "balancer": {"mode": "dry_run", "interval_s": 1.0, "smoothing_horizon_s": HORIZON_S},
 }
-
-
-async def noop(_shard):
-    pass
 
 
 async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path):

@@ -21,6 +21,7 @@ def interfaces():
 
 
 async def failing(network, outside):
+    """Open and partition a network, then raise as a failing test would."""
     try:
         await network.open()
         assert outside in interfaces()

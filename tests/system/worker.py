@@ -19,6 +19,8 @@ from tests.fencing_store import FencingStore
 
 
 class Task(msgspec.Struct, frozen=True):
+    """The settings of a worker process."""
+
     name: str
     urls: list[str]
     namespace: str

@@ -18,6 +18,8 @@ SEED = '[namespaces.jobs]\nkind = "open"\npolicy = '
 
 
 class Cluster(Fleet):
+    """Three nodes, of which n3 begins on an old version."""
+
     async def start_two(self, policy="{}"):
         self.settings = {item.node.name: item for item in settings_of(3, SEED + policy)}
         for name in ("n1", "n2"):

@@ -69,6 +69,7 @@ def is_open(route: Route) -> bool:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
+    """For each role, a token for all namespaces and one for the namespace `mine`."""
     keys = Keys(tmp_path_factory.mktemp("keys"))
     for role in Role:
         keys.add(f"any-{role}", role=role.value)
@@ -90,6 +91,8 @@ def path_of(route: Route, namespace: str = "mine") -> str:
 
 
 class Client:
+    """Sends requests with a chosen token."""
+
     def __init__(self, node: Node, session: aiohttp.ClientSession, keys: Keys) -> None:
         self.base, self.session = node.settings.api_url, session
         self.known = frozenset(keys.secrets.values())

@@ -10,7 +10,7 @@ from coordinator.api.auth.permissions import (
     ANONYMOUS,
     GRANTS,
     UNRESTRICTED,
-    ApiClient,
+    Caller,
     Permission,
     Role,
     Scope,
@@ -60,7 +60,7 @@ def test_scope_matches_names_and_prefixes(patterns: tuple[str, ...], name: str, 
 
 
 def test_executor_scope_applies_only_to_executor_permissions():
-    caller = ApiClient("one", Role.EXECUTOR, executors=Scope(("e-*",)))
+    caller = Caller("one", Role.EXECUTOR, executors=Scope(("e-*",)))
 
     def error(right: Permission, executor: str) -> str | None:
         return permission_error(

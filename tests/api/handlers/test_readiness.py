@@ -15,6 +15,8 @@ pytestmark = pytest.mark.long
 
 
 class Pods:
+    """Three nodes with DNS names, replaced as in a Kubernetes StatefulSet."""
+
     def __init__(self, folder, dns):
         self.folder, self.dns = folder, dns
         self.ports = free_ports(6)

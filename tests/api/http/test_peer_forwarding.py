@@ -19,6 +19,7 @@ from tests.waiting import until
 
 @pytest.fixture
 async def api_partition(tmp_path):
+    """Three nodes whose leader accepts no new API connections, and a client of a follower."""
     keys = Keys(tmp_path, boss={"role": "operator"}, worker={"role": "executor"})
     async with running(*settings_of(3, keys.settings)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])

@@ -26,12 +26,6 @@ from tests.api.raw_http import (
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-@pytest.fixture
-def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
-    """Counts requests by whether the fast path took them."""
-    return count_fast_path(node, monkeypatch)
-
-
 async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
     """Create a namespace and an executor. Return its path and both poll URLs with cursors."""
     ns = await api.namespace()

@@ -29,12 +29,6 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-@pytest.fixture
-def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
-    """Counts requests by whether the fast path took them."""
-    return count_fast_path(node, monkeypatch)
-
-
 async def create_owned_shard(api: ApiClient) -> str:
     ns = await api.namespace()
     await api.join(ns, "e1")

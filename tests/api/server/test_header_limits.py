@@ -15,6 +15,7 @@ from tests.api.raw_http import escaped, raw_connection, raw_get, read_request_id
 
 @contextlib.asynccontextmanager
 async def connected(header_timeout_s: float):
+    """Yield a namespace with one owned shard, and a raw connection to its node."""
     settings = settings_of(extra=f"[limits]\nheader_timeout_s = {header_timeout_s}")
     async with running(*settings) as (node,), api_client(node) as api:
         await ready(api)

@@ -23,11 +23,13 @@ CALLERS = 8 * ACCEPTS_PER_TURN
 
 @contextlib.asynccontextmanager
 async def listening(limits: LimitSettings | None = None):
-    async def response(_request):
+    """Run a listener that responds with an empty 200, and yield its port."""
+
+    async def respond(_request):
         return web.Response()
 
     app = web.Application()
-    app.router.add_get("/", response)
+    app.router.add_get("/", respond)
     (port,) = free_ports(1)
     listener = Listener(app, limits or LimitSettings())
     await listener.start("127.0.0.1", port)

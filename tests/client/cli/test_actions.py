@@ -1,7 +1,6 @@
 """`shardctl` previews, waits, watches, undo and ownership history."""
 
 import asyncio
-import io
 import json
 import re
 from types import SimpleNamespace
@@ -12,17 +11,12 @@ from shard_coordinator import Operator
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import waits
 from shard_coordinator.cli.session import Session, Settings, with_watch
-from tests.client.cli_run import run
+from tests.client.cli_run import Terminal, run
 from tests.client.fleet import CallbackLog
 from tests.client.scripted import ok, problem, serving
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
 
 
 async def test_undo_of_the_latest_action_requires_confirmation(

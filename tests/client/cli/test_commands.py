@@ -10,7 +10,7 @@ import pytest
 
 from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
-from tests.client.cli_run import run
+from tests.client.cli_run import Terminal, run
 from tests.client.scripted import ok, problem, serving
 from tests.ports import free_port
 from tests.waiting import until
@@ -47,11 +47,6 @@ async def test_delete_requires_yes_without_a_terminal(shardctl, namespace, monke
     assert result.status == cli_errors.USAGE
     assert "--yes" in result.err
     assert (await shardctl("namespace", "show", namespace)).status == 0
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
 
 
 async def test_a_deletion_is_confirmed_by_typing_the_name(shardctl, monkeypatch):

@@ -98,6 +98,7 @@ async def example_fleet(cluster, operator, callback_log):
 
 
 def member(cluster, callback_log, number, placed):
+    """An executor of the manual's example fleet."""
     name = f"matching-{number}"
 
     async def start(shard):

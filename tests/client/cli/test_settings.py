@@ -14,7 +14,7 @@ from aiohttp import web
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.commands import root
 from shard_coordinator.cli.times import TIMESTAMP, parse_time
-from tests.client.cli_run import commands, run
+from tests.client.cli_run import Terminal, commands, run
 from tests.client.scripted import ok, problem, serving
 
 ZONE = timezone(timedelta(hours=2))
@@ -86,6 +86,7 @@ async def test_non_coordinator_response_exits_as_unreachable():
 
 @pytest.fixture
 def config(tmp_path, monkeypatch):
+    """A function that writes the profile file."""
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path))
     monkeypatch.delenv("SHARDCTL_PROFILE", raising=False)
 
@@ -276,11 +277,6 @@ def test_raw_json_test_covers_every_read_command():
         "version",
     }
     assert set(commands()) == read | changes | asks_no_node | others
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
 
 
 async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):

@@ -7,9 +7,12 @@ from itertools import cycle
 import pytest
 
 from shard_coordinator.testing import LocalCluster
+from tests.client.fleet import noop
 
 
 class Recorder:
+    """A transport that records assignment responses. Some polls lose their `Prefer` header."""
+
     def __init__(self, cluster, keeps_header):
         self.inner, self.keeps_header, self.bodies = cluster.transport(), cycle(keeps_header), []
         self.close = self.inner.close
@@ -21,10 +24,6 @@ class Recorder:
         if "/assignments" in url and response.status == 200:
             self.bodies.append(json.loads(response.body))
         return response
-
-
-async def noop(_shard):
-    pass
 
 
 @pytest.mark.parametrize("keeps_header", [(True,), (False,), (True, False)])

@@ -38,10 +38,10 @@ def operator(cluster):
 def start(cluster, namespace, callback_log):
     """An executor in this test's namespace that records its callbacks."""
 
-    def made(name, **options):
+    def create(name, **options):
         return callback_log.executor(cluster.endpoints, namespace, name, **options)
 
-    return made
+    return create
 
 
 # Joining and leaving

@@ -10,6 +10,7 @@ import pytest
 from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator import LeaseState, LoadRecorder
 from shard_coordinator.testing import LocalCluster
+from tests.client.fleet import noop
 from tests.compat.release import read_fixture
 
 RELEASED = read_fixture("openapi.json")["components"]["schemas"]
@@ -17,6 +18,7 @@ RELEASED = read_fixture("openapi.json")["components"]["schemas"]
 
 @pytest.fixture
 def heartbeats(monkeypatch):
+    """The heartbeats that the leader has recorded."""
     received, record_heartbeat = [], SoftState.record_heartbeat
 
     def recording(self, namespace, heartbeat):
@@ -25,10 +27,6 @@ def heartbeats(monkeypatch):
 
     monkeypatch.setattr(SoftState, "record_heartbeat", recording)
     return received
-
-
-async def noop(_shard):
-    pass
 
 
 async def slow_start(_shard):

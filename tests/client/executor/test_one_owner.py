@@ -41,6 +41,7 @@ class OwnershipChecker:
 
 
 async def disturb(rng, cluster):
+    """Inject random faults and operator actions for `SECONDS`."""
     operator, namespace = cluster.operator(), cluster.namespace
     end = cluster.now() + SECONDS
     while cluster.now() < end:

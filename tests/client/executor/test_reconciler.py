@@ -441,6 +441,7 @@ def test_a_failed_start_is_retried_and_reported_after_the_last_attempt():
 
 
 def exhausted():
+    """A driver whose shard "a" has failed every start attempt."""
     driver = connected()
     driver.feed(assigned(2, a=(5, "run")))
     for _ in range(START_TRIES_MAX):

@@ -76,10 +76,10 @@ def shards_of(placement, executor):
 
 @pytest.fixture
 def executor(cluster, namespace, callback_log):
-    def made(name, **options):
+    def create(name, **options):
         return callback_log.executor(cluster.endpoints, namespace, name, **options)
 
-    return made
+    return create
 
 
 @pytest.mark.parametrize("is_proven", [True, False])

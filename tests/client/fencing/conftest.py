@@ -27,6 +27,7 @@ def redis_port():
 
 @pytest.fixture
 def db(request, kind, tmp_path):
+    """A database with empty `shard_fence` and `jobs` tables."""
     is_file = kind == "sqlite"
     login = {"database": str(tmp_path / "db")} if is_file else request.getfixturevalue(kind)
     database = Database(kind, login)

@@ -23,6 +23,7 @@ TIMEOUT_S = 50
 
 
 def program(name, package):
+    """Return the program's path, or skip the test if it is not installed."""
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", *map(str, debian)])
     executable = shutil.which(name, path=path)
@@ -67,6 +68,7 @@ def initialize(folder, command):
 
 @contextlib.contextmanager
 def running(folder, command, connect, stop=signal.SIGKILL):
+    """Run a server process, waiting until `connect` succeeds."""
     log = folder / "log"
     with log.open("w") as output:
         process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, **account())

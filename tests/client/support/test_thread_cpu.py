@@ -21,6 +21,7 @@ def burn(seconds):
 
 
 async def compute(seconds):
+    """Use this much CPU time, yielding to the event loop in between."""
     used = 0.0
     while used < seconds:
         used += burn(0.005)

@@ -47,6 +47,7 @@ class SlicedMachine:
 
 
 def encoded(*values):
+    """Encode a snapshot with one part per value."""
     writer = SnapshotWriter(COVERED)
     for value in values:
         writer.add(value.encode())
@@ -69,6 +70,7 @@ def leader(count):
 
 
 def commit(harness, *values):
+    """Propose the values and commit them with the acknowledgement of n2."""
     harness.results.clear()
     for value in values:
         harness.propose(value.encode())

@@ -16,6 +16,8 @@ from tests.waiting import until
 
 
 class Pools:
+    """Starts link pools for members "a", "b" and "c", which have DNS names."""
+
     def __init__(self, dns):
         self.dns = dns
         self.ports = dict(zip("abc", free_ports(3), strict=True))

@@ -26,6 +26,8 @@ class FakeLink(list):
 
 
 class StreamEnd(asyncio.Protocol):
+    """A protocol that records what happens to its stream."""
+
     received = b""
     lost = "open"
     is_paused = False
@@ -49,6 +51,8 @@ class StreamEnd(asyncio.Protocol):
 
 
 class Pair:
+    """A client and a server multiplexer, joined by links that deliver on request."""
+
     def __init__(self):
         self.out, self.back, self.accepted = FakeLink(), FakeLink(), []
         self.out.is_outbound = True

@@ -22,6 +22,7 @@ def small_batches(monkeypatch):
 
 
 def leave(state):
+    """Make e1 leave for an announced restart, with the command that the leader would plan."""
     b.applied(state, b.leaving("e1", 30))
     namespace = b.namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)

@@ -17,7 +17,6 @@ from coordinator.core.model.balance_series import (
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
-from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import NS, applied, cordon, fleet, namespace_of
 from tests.core.controller_world import World, balance_status, quick_policy
 
@@ -34,11 +33,6 @@ def world(shards: int = 40, **fields: object) -> World:
     policy = quick_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
     return World(4, shards, policy=changed, load=uneven)
-
-
-def soft_state(world: World) -> SoftState:
-    assert world.controller is not None
-    return world.controller.soft_state(world.namespace, world.now)
 
 
 # Keeping.
@@ -99,12 +93,12 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
     quiet = world(mode=BalancerMode.OFF).run(30.0)
-    result = soft_state(quiet).samples.recent.merged_with((), 0)
+    result = quiet.soft.samples.recent.merged_with((), 0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
     quiet.run(SAMPLE_S)
-    newest = soft_state(quiet).samples.recent.newest
+    newest = quiet.soft.samples.recent.newest
     assert newest is not None
-    status = balance_status(quiet.namespace, soft_state(quiet), quiet.now, 0)
+    status = balance_status(quiet.namespace, quiet.soft, quiet.now, 0)
     assert newest.hottest == pytest.approx(status.figures.hottest_utilisation)
     assert newest.mean == pytest.approx(status.figures.mean)
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
@@ -117,27 +111,25 @@ def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
     busy = world().run(2 * PERIOD_S + 5)
     past = busy.namespace.saved_loads.past
     assert len(past) == 2
-    recent = soft_state(busy).samples.recent.merged_with((), 0)
+    recent = busy.soft.samples.recent.merged_with((), 0)
     assert set(past) <= set(recent)
     busy.elect()
-    assert soft_state(busy).samples.recent.newest is None
-    assert soft_state(busy).samples.recent.merged_with(busy.namespace.saved_loads.past, 0) == list(
-        past
-    )
+    assert busy.soft.samples.recent.newest is None
+    assert busy.soft.samples.recent.merged_with(busy.namespace.saved_loads.past, 0) == list(past)
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:
     empty = World(0, 10).run(20.0)
-    assert soft_state(empty).samples.recent.newest is None
+    assert empty.soft.samples.recent.newest is None
 
 
 def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
     quiet = world(mode=BalancerMode.OFF).run(30.0)
-    assert soft_state(quiet).samples.recent.newest.mean == pytest.approx(30.0)  # from totals
+    assert quiet.soft.samples.recent.newest.mean == pytest.approx(30.0)  # from totals
     busy = world().run(60.0)
-    result = soft_state(busy)
+    result = busy.soft
     assert result.balancer.last_pass is not None
     assert result.balancer.last_pass.plan is not None
     newest = result.samples.recent.newest
@@ -155,7 +147,7 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
 ) -> None:
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
     quiet = world(mode=BalancerMode.OFF).run(30.0)
-    newest = soft_state(quiet).samples.recent.newest
+    newest = quiet.soft.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
 
@@ -165,6 +157,6 @@ def test_there_is_no_bound_without_open_executors() -> None:
     for name in drained.namespace.executors:
         drained.apply_command(cordon(name))
     drained.run(SAMPLE_S + 1)
-    newest = soft_state(drained).samples.recent.newest
+    newest = drained.soft.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None

@@ -135,6 +135,7 @@ def test_hashing_counts_an_executor_named_twice_once() -> None:
 
 
 def counts(layout: Fleet, **options: object) -> list[int]:
+    """Level the idle shards and return each executor's shard count."""
     merged = {"stop_gap": 0.1, "budget": 1000, **options}
     moves = level_idle(layout.executors, layout.shards, **merged)  # type: ignore[arg-type]
     assert all(move.reason is MoveReason.LEVEL_IDLE for move in moves)

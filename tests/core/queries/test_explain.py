@@ -12,20 +12,14 @@ from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.planner import BlockedReason, Move, MoveReason, RejectionRule, StopReason
 from coordinator.core.queries.explain import EVENTS_MAX, TARGETS_MAX, Explanation, explain
-from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import NS, drain, move, park, pin, retire, set_policy
 from tests.core.controller_world import World, quick_policy, settled
 from tests.core.tracking.test_decisions import skewed_world
 
 
-def soft_state_of(world: World) -> SoftState:
-    assert world.controller is not None
-    return world.controller.soft_state(world.namespace, world.now)
-
-
 def explanation_of(world: World, key: str) -> Explanation:
     shard = world.namespace.shards[key]
-    return explain(world.namespace, soft_state_of(world), shard, world.now, round(world.now * 1000))
+    return explain(world.namespace, world.soft, shard, world.now, round(world.now * 1000))
 
 
 def owner_of(world: World, key: str) -> str:
@@ -84,7 +78,7 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
 
 def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
     def past_cooldown(w: World) -> list[str]:
-        until = soft_state_of(w).balancer.cooldown_until
+        until = w.soft.balancer.cooldown_until
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
 
     world = skewed_world()

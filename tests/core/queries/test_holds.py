@@ -18,16 +18,13 @@ from tests.core.builders import pin
 from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 
 
-def soft_state_of(world):
-    return world.controller.soft_state(world.namespace, world.now)
-
-
 def times(world):
     return world.now, WALL_MS + round(world.now * 1000)
 
 
 def holds(world):
-    soft = soft_state_of(world)
+    """The current holds by "kind/reason". Also checks their remedies."""
+    soft = world.soft
     result = list_holds(
         world.namespace, soft, build_fleet(world.namespace, soft, world.now), *times(world)
     )
@@ -62,9 +59,7 @@ def kill(world, count):
 
 
 def explanation_of(world, key):
-    return explain(
-        world.namespace, soft_state_of(world), world.namespace.shards[key], *times(world)
-    )
+    return explain(world.namespace, world.soft, world.namespace.shards[key], *times(world))
 
 
 @pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS, "quiet"}))
@@ -75,14 +70,14 @@ def test_remedies_name_real_commands(reason):
 def test_a_healthy_fleet_has_no_hold():
     world = fleet()
     assert holds(world) == {}
-    assert why_no_rebalance(world.namespace, soft_state_of(world), *times(world)) == ""
+    assert why_no_rebalance(world.namespace, world.soft, *times(world)) == ""
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_an_operators_choice_needs_no_attention(mode):
     world = fleet(policy=quick_policy(mode=mode)).run(70)
     assert not holds(world)[f"skipped/{mode}"].needs_attention
-    assert why_no_rebalance(world.namespace, soft_state_of(world), *times(world)) == mode
+    assert why_no_rebalance(world.namespace, world.soft, *times(world)) == mode
 
 
 @pytest.mark.parametrize("heavy", [1.0, 2.0])
@@ -191,7 +186,7 @@ def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
     world = fleet(policy=quick_policy(by=by, mode=BalancerMode.OFF))
     keys = set(world.namespace.owned("e1"))
     world.load = lambda key: 30.0 if key in keys else 1.0
-    world.run_until(lambda _: soft_state_of(world).is_saturated(world.namespace, "e1"), 60)
+    world.run_until(lambda _: world.soft.is_saturated(world.namespace, "e1"), 60)
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
     assert holds(world).keys() - {"skipped/off"} == expected
 
@@ -200,11 +195,9 @@ def test_explanations_and_effects_use_counts_without_loads():
     world = fleet(1, capacity=1.0, load=lambda _: None, policy=quick_policy())
     world.add("e2")
     world.run(1)
-    soft_state_of(world).balancer.request_rebalance(world.now)
+    world.soft.balancer.request_rebalance(world.now)
     key = next(iter(world.namespace.owned("e1")))
     assert "urgent rebalance" in explanation_of(world, key).stays
     world.run(120)
     assert explanation_of(world, key).elsewhere[0].rule is RejectionRule.NOT_COLDER
-    assert (
-        soft_state_of(world).balancer.decisions.all()[0].realised.figures.hottest_utilisation == 6
-    )
+    assert world.soft.balancer.decisions.all()[0].realised.figures.hottest_utilisation == 6

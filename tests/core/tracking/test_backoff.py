@@ -15,6 +15,7 @@ FAILED, CRASHES = BackoffReason.FAILED_STARTS, BackoffReason.CRASHES
 
 
 def failing(*names):
+    """A backoff in which each named executor has failed to start two shards."""
     backoff = ExecutorBackoff()
     for name in names:
         backoff.record_failed_start(name, "x", 1, 0.0)
@@ -23,6 +24,7 @@ def failing(*names):
 
 
 def crashing(*names):
+    """A backoff in which each named executor has crashed twice."""
     backoff = ExecutorBackoff()
     for name in names:
         backoff.record_crash(name, "first", 0.0)

@@ -23,17 +23,11 @@ from coordinator.core.tracking.decisions import (
     replay_plan,
     simulate_plan,
 )
-from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import set_policy
 from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import fleet
 
 AIMS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
-
-
-def soft_state_of(world: World) -> SoftState:
-    assert world.controller is not None
-    return world.controller.soft_state(world.namespace, world.now)
 
 
 def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
@@ -149,7 +143,7 @@ def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
 
 def test_stored_inputs_reproduce_the_plan() -> None:
     world = skewed_world().run(60)
-    decisions = soft_state_of(world).balancer.decisions.all()
+    decisions = world.soft.balancer.decisions.all()
     assert decisions
     for decision in decisions:
         assert decision.inputs is not None
@@ -158,11 +152,11 @@ def test_stored_inputs_reproduce_the_plan() -> None:
 
 def test_the_effect_is_measured_after_the_moves_complete() -> None:
     world = skewed_world().run(40)
-    tracker = soft_state_of(world).balancer.decisions
+    tracker = world.soft.balancer.decisions
     first = tracker.all()[-1]
     assert first.effect is EffectStatus.PENDING
     world.run(AFTER_MIN_S + 20)
-    measured = soft_state_of(world).balancer.decisions.find(first.id)
+    measured = world.soft.balancer.decisions.find(first.id)
     assert measured is not None
     assert measured.effect is EffectStatus.MEASURED
     assert measured.realised is not None
@@ -172,7 +166,7 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
 
 def test_a_move_event_names_its_prediction_and_decision() -> None:
     world = skewed_world().run(60)
-    ids = {decision.id for decision in soft_state_of(world).balancer.decisions.all()}
+    ids = {decision.id for decision in world.soft.balancer.decisions.all()}
     started = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
     assert started
     for event in started:
@@ -187,13 +181,13 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
     world.run(40 + AFTER_MIN_S)
     assert world.sent(c.StartHandoffs, since=started_at) == []
     assert world.moved(started_at) == []
-    oldest = soft_state_of(world).balancer.decisions.all()[-1]
+    oldest = world.soft.balancer.decisions.all()[-1]
     assert oldest.is_dry
     assert oldest.realised is not None
     # Nothing moved, so the effect is simulated.
     now = fleet_stats(*_loads(world))
     assert oldest.realised.figures.spread < now.spread
-    assert {entry.decision for entry in soft_state_of(world).balancer.decisions.history} - {None}
+    assert {entry.decision for entry in world.soft.balancer.decisions.history} - {None}
 
 
 def _loads(world: World) -> tuple[dict[str, float], dict[str, float]]:
@@ -217,14 +211,14 @@ def test_a_large_namespace_logs_decisions_without_inputs(
 ) -> None:
     monkeypatch.setattr("coordinator.core.controller.balancing.passes.INPUT_SHARDS_MAX", 10)
     world = skewed_world().run(40)
-    newest = soft_state_of(world).balancer.decisions.all()[0]
+    newest = world.soft.balancer.decisions.all()[0]
     assert newest.inputs is None
     assert newest.plan.moves
 
 
 def test_the_hash_baseline_is_measured_once_a_minute() -> None:
     world = skewed_world().run(20)
-    soft = soft_state_of(world)
+    soft = world.soft
     assert soft.samples.baseline is not None
     assert soft.samples.baseline.modulo.total == pytest.approx(soft.samples.baseline.ring.total)
     at = soft.samples.baseline_at
@@ -236,9 +230,9 @@ def test_the_hash_baseline_is_measured_once_a_minute() -> None:
 
 def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
     world = skewed_world().run(20)
-    assert soft_state_of(world).samples.baseline is not None
+    assert world.soft.samples.baseline is not None
     monkeypatch.setattr("coordinator.core.controller.balancing.baseline.EXECUTORS_MAX", 1)
-    assert soft_state_of(world.run(70)).samples.baseline is None
+    assert world.run(70).soft.samples.baseline is None
 
 
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():

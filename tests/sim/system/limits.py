@@ -21,6 +21,8 @@ from tests.sim.system.system import Outcome, Scenario
 
 @dataclass(frozen=True)
 class LimitedConfig(SimConfig):
+    """A configuration whose policy includes placement limits."""
+
     limits: dict[str, object] = field(default_factory=dict)
 
     @property
@@ -48,6 +50,8 @@ def draw_limits(rng: random.Random, config: SimConfig) -> dict[str, object]:
 
 
 class LimitedConvergenceChecker(ConvergenceChecker):
+    """Lets shards stay unassigned, but only while a limit requires it."""
+
     def may_wait(self, shard: Shard) -> bool:
         return shard.fate is None
 
@@ -61,6 +65,8 @@ class LimitedConvergenceChecker(ConvergenceChecker):
 
 
 class LimitedScenario(Scenario):
+    """A system simulation with pools and ceilings."""
+
     def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
         rng, config = random.Random(f"limits {seed}"), replace(draw_config(seed), idle_ttl_s=None)
         super().__init__(
