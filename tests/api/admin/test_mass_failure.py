@@ -1,9 +1,11 @@
 """Mass failure routes: the alarm, paused failover and proceed."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
 from tests.api.nodes import ApiClient
 from tests.waiting import until
@@ -13,25 +15,28 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 LEASE_S = 2.0
 
 
-async def create_outage(api: ApiClient) -> str:
-    """Create a namespace with an alarm: three of four executors are unresponsive."""
+@pytest_asyncio.fixture(loop_scope="session")
+async def outage(api: ApiClient) -> AsyncIterator[str]:
+    """The path of a namespace with an alarm: of four executors, only e4 sends heartbeats."""
     ns = await api.namespace(
         "fixed", 8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
     )
-    await api.join(ns, "e1", "e2", "e3", "e4")
+    # Together, so that no lease expires before the other two executors count as silent.
+    await asyncio.gather(*(api.join(ns, name) for name in ("e1", "e2", "e3", "e4")))
+
+    async def send_heartbeats() -> None:
+        while (await api.heartbeat(ns, "e4", 2)).status == 200:  # noqa: ASYNC110 - periodic
+            await asyncio.sleep(0.15)
 
     async def is_holding() -> bool:
-        await api.heartbeat(ns, "e4", 2)
         return bool((await api.get(f"{ns}/mass-failure")).body["state"] == "holding")
 
-    await until(is_holding)
-    return ns
-
-
-async def keep_heartbeating(api: ApiClient, ns: str) -> None:
-    while True:
-        await api.heartbeat(ns, "e4", 3)
-        await asyncio.sleep(0.15)
+    heartbeats = asyncio.ensure_future(send_heartbeats())
+    try:
+        await until(is_holding)
+        yield ns
+    finally:
+        heartbeats.cancel()
 
 
 async def owners(api: ApiClient, ns: str) -> set[str]:
@@ -40,12 +45,13 @@ async def owners(api: ApiClient, ns: str) -> set[str]:
 
 
 async def test_alarm_appears_in_every_status_response(
-    api: ApiClient, caplog: pytest.LogCaptureFixture
+    api: ApiClient, caplog: pytest.LogCaptureFixture, outage: str
 ):
-    ns = await create_outage(api)
+    ns = outage
     name = ns.rpartition("/")[2]
     result = (await api.get(f"{ns}/mass-failure")).body
-    assert (result["silent"], result["total"], result["executors"]) == (3, 4, ["e1", "e2", "e3"])
+    assert (result["silent"], result["total"]) == (3, 4)
+    assert sorted(result["executors"]) == ["e1", "e2", "e3"]
     alarm = {
         "namespace": name,
         "alarm": "mass_failure",
@@ -61,52 +67,50 @@ async def test_alarm_appears_in_every_status_response(
     assert f'shard_coordinator_mass_failure{{namespace="{name}"}} 1.0' in figures
     assert f'shard_coordinator_executors_silent{{namespace="{name}"}}' in figures
     assert await owners(api, ns) == {"e1", "e2", "e3", "e4"}
-    assert f"mass_failure_raised namespace={name} silent=3 total=4" in caplog.text
+    assert f"mass_failure_raised namespace={name} silent=3 total=4" in [
+        record.getMessage() for record in caplog.get_records("setup") + caplog.records
+    ]
 
 
-async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient):
-    ns = await create_outage(api)
-    heartbeats = asyncio.ensure_future(keep_heartbeating(api, ns))
-    try:
-        preview = (await api.post(f"{ns}/mass-failure/proceed?dry_run=true")).body
-        assert preview["would"].startswith("fail over 3 unresponsive executors")
-        assert preview["shards"] == 6
-        assert (await api.get(f"{ns}/mass-failure")).body["state"] == "holding"
-        action = {"reason": "rack 4"}
-        done = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
-        assert done.status == 200
-        assert (done.body["state"], done.body["by"], done.body["reason"]) == (
-            "proceeded",
-            "127.0.0.1",
-            "rack 4",
-        )
+async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient, outage: str):
+    ns = outage
+    preview = (await api.post(f"{ns}/mass-failure/proceed?dry_run=true")).body
+    assert preview["would"].startswith("fail over 3 unresponsive executors")
+    assert preview["shards"] == 6
+    assert (await api.get(f"{ns}/mass-failure")).body["state"] == "holding"
+    action = {"reason": "rack 4"}
+    done = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
+    assert done.status == 200
+    assert (done.body["state"], done.body["by"], done.body["reason"]) == (
+        "proceeded",
+        "127.0.0.1",
+        "rack 4",
+    )
 
-        async def is_over() -> bool:
-            return (await api.get(f"{ns}/mass-failure")).body["state"] == "none"
+    async def is_over() -> bool:
+        return (await api.get(f"{ns}/mass-failure")).body["state"] == "none"
 
-        await until(is_over)
-        assert await owners(api, ns) == {"e4"}
-        again = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
-        assert (again.status, again.body["state"]) == (200, "none")
-        kinds = [
-            event["kind"]
-            for event in (await api.get(f"{ns}/events")).body["events"]
-            if event["kind"].startswith(("mass", "executor_lost"))
-        ]
-        assert kinds == [
-            "mass_failure_raised",
-            "mass_failure_proceeded",
-            "executor_lost",
-            "executor_lost",
-            "executor_lost",
-            "mass_failure_over",
-        ]
-    finally:
-        heartbeats.cancel()
+    await until(is_over)
+    assert await owners(api, ns) == {"e4"}
+    again = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
+    assert (again.status, again.body["state"]) == (200, "none")
+    kinds = [
+        event["kind"]
+        for event in (await api.get(f"{ns}/events")).body["events"]
+        if event["kind"].startswith(("mass", "executor_lost"))
+    ]
+    assert kinds == [
+        "mass_failure_raised",
+        "mass_failure_proceeded",
+        "executor_lost",
+        "executor_lost",
+        "executor_lost",
+        "mass_failure_over",
+    ]
 
 
-async def test_returning_executors_keep_their_shards(api: ApiClient):
-    ns = await create_outage(api)
+async def test_returning_executors_keep_their_shards(api: ApiClient, outage: str):
+    ns = outage
     before = (await api.get(f"{ns}/shards")).body["shards"]
 
     async def is_over() -> bool:
@@ -121,8 +125,8 @@ async def test_returning_executors_keep_their_shards(api: ApiClient):
     ]
 
 
-async def test_deregistration_is_accepted_during_an_alarm(api: ApiClient):
-    ns = await create_outage(api)
+async def test_deregistration_is_accepted_during_an_alarm(api: ApiClient, outage: str):
+    ns = outage
     response = await api.request("DELETE", f"{ns}/executors/e4?incarnation=e4-a")
     assert response.status == 204
     listed = (await api.get(f"{ns}/executors")).body["executors"]
