@@ -162,6 +162,17 @@ def owner(namespace: str, key: Key) -> Call[protocol.OwnerAnswer]:
     return read(f"{shard_path(namespace, key)}/owner", protocol.OwnerAnswer)
 
 
+def owners(namespace: str, keys: Sequence[str]) -> Call[protocol.OwnersAnswer]:
+    """Look up several shards, like `owner`."""
+    return Call(
+        method="POST",
+        path=f"{namespace_path(namespace)}/owners",
+        answer=protocol.OwnersAnswer,
+        body=protocol.encoded({"keys": keys}),
+        needs_leader=True,
+    )
+
+
 def routing(namespace: str, *, after: str | None, wait_s: float) -> Call[protocol.RoutingAnswer]:
     """Get the routing table. With `after`, long-poll for a change."""
     call = read(f"{namespace_path(namespace)}/routing", protocol.RoutingAnswer)

@@ -194,6 +194,12 @@ class OwnerAnswer(Struct, frozen=True):
     cursor: str = ""
 
 
+class OwnersAnswer(Struct, frozen=True):
+    """The response to a lookup of several shards. It omits those without an owner."""
+
+    owners: list[OwnerAnswer]
+
+
 class RoutedExecutor(Struct, frozen=True):
     """An executor's entry in the routing table."""
 

@@ -7,6 +7,7 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Final, Self, Unpack
 
@@ -26,6 +27,7 @@ from shard_coordinator._support.retry import (
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator._support.waiters import Waiters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
+from shard_coordinator.lookups import LookupBatcher
 from shard_coordinator.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
 from shard_coordinator.table_file import read_table, write_table
@@ -90,6 +92,7 @@ class Router:
         self._connection: Final = Connection(
             endpoints, transport=transport, rng=self._rng, monotonic=clock, **access
         )
+        self._lookups: Final = LookupBatcher(self._connection, namespace, clock)
         self._table: Final = RoutingTable(fallback_fleet)
         self._file: Final = table_file
         self._needs_saving: Final = asyncio.Event()
@@ -128,6 +131,7 @@ class Router:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._lookups.close()
         if self._writing is not None:
             await self._writing
         if self._file is not None and self._needs_saving.is_set():
@@ -219,11 +223,16 @@ class Router:
         )
 
     async def _request_owner(self, key: str, deadline: float) -> OwnerAnswer:
-        """Wait for an owner or for room. The retry budget is for failures, and many calls wait."""
         call = calls.owner(self._namespace, key)
         known = self._table.owner(key)
-        if not self.is_stale and (known is None or known.epoch == 0):  # 0: a fallback owner
-            call = replace(call, needs_leader=True)  # a follower would only forward it
+        if self.is_stale or (known is not None and known.epoch > 0):  # 0: a fallback owner
+            return await self._send_lookup(call, deadline)
+        call = replace(call, needs_leader=True)  # a follower would only forward it
+        alone = partial(self._send_lookup, call, deadline)
+        return await self._lookups.look_up(key, alone, deadline)
+
+    async def _send_lookup(self, call: calls.Call[OwnerAnswer], deadline: float) -> OwnerAnswer:
+        """Wait for an owner or for room. The retry budget is for failures, and many calls wait."""
         while True:
             try:
                 return await self._connection.send(call, timeout_s=deadline - self._clock())

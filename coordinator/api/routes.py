@@ -52,6 +52,8 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
     HeartbeatResponse,
     OwnerResponse,
+    OwnersRequest,
+    OwnersResponse,
     RoutingResponse,
 )
 
@@ -133,6 +135,20 @@ _DATA_PLANE: Final = (
         statuses=(200, 304),
         reasons=(*MISSING, *WATCH),
         has_msgpack=True,
+    ),
+    Route(
+        method="POST",
+        path=f"{NS}/owners",
+        operation_id="routers.owners",
+        handler=routing.owners,
+        audience="router",
+        permission=Permission.LOOK_UP,
+        summary="Look up the owners of several shards.",
+        leader=LeaderForwarding.REQUIRED,
+        body=OwnersRequest,
+        body_bytes_max=LIST_BYTES,
+        response=OwnersResponse,
+        reasons=("namespace_not_found", "outcome_unknown", *WATCH),
     ),
     Route(
         method="POST",

@@ -47,6 +47,7 @@ from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX, LEAVE_
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
+from shard_coordinator.switchboard import wait_for_shard
 
 _log: Final = logging.getLogger("client.asgi")
 
@@ -327,7 +328,10 @@ class ShardMiddleware:
                     raise
             self._waiting += 1
             try:
-                await asyncio.sleep(delay_s)
+                if isinstance(key, SessionId):
+                    await asyncio.sleep(delay_s)
+                else:
+                    await wait_for_shard(worker.executor, worker.router, key, delay_s)
             finally:
                 self._waiting -= 1
             delay_s = min(delay_s * 2, _RETRY_MAX_S)

@@ -1,5 +1,6 @@
 """Handlers for routers: owner lookups and the routing table."""
 
+import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, Literal
@@ -13,9 +14,14 @@ from coordinator.api.http.cursor import Cursor, CursorPosition
 from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
-from coordinator.api.schemas.data_plane import NextOwner, OwnerResponse
+from coordinator.api.schemas.data_plane import (
+    NextOwner,
+    OwnerResponse,
+    OwnersRequest,
+    OwnersResponse,
+)
 from coordinator.core.commands import Reason, Refused
-from coordinator.core.model.shard import Fate, Shard, ShardState
+from coordinator.core.model.shard import Fate, Shard, ShardState, key_error
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
@@ -23,6 +29,8 @@ from coordinator.core.state.routing import is_routable
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
+OWNERS_WAIT_S: Final = 0.1
+"""The same for a lookup of several shards, in which one shard delays the others."""
 ROOM_RETRY_S: Final = 0.5
 """When to repeat a lookup in a full namespace whose shards end. The node does not wait itself,
 because a flood of new keys would use up its long-poll slots."""
@@ -104,6 +112,24 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
         raise ApiError(reason, f"shard {key!r} is being retired")
     _check_not_parked(shard)
     return ctx.respond_read(_owner_response(app, namespace, shard), namespace)
+
+
+async def owners(ctx: RequestContext[OwnersRequest]) -> web.Response:
+    """Look up several shards like `owner`, and omit those for which it would return an error."""
+    app, namespace, keys = ctx.app, ctx.ready_namespace(), dict.fromkeys(ctx.body.keys)
+    for key in keys:
+        if error := key_error(key):
+            raise invalid("keys", f"the key {key[:64]!r} {error}")
+    create = namespace.info.kind is NamespaceKind.OPEN and ctx.caller.may(Permission.CREATE)
+    if create:
+        app.access.check_shard_creation(ctx.request)
+    wait = partial(app.leader.owner_of, namespace.info.name, create=create, timeout_s=OWNERS_WAIT_S)
+    with app.polls.slot():
+        await asyncio.gather(*map(wait, keys))
+    namespace = ctx.ready_namespace()
+    shards = filter(is_routable, filter(None, map(namespace.shards.get, keys)))
+    found = [_owner_response(app, namespace, shard) for shard in shards]
+    return ctx.respond_read(OwnersResponse(owners=found), namespace)
 
 
 def _check_not_parked(shard: Shard) -> None:

@@ -189,6 +189,19 @@ class OwnerResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: The revision that was read.
 
 
+class OwnersRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Several shards to look up."""
+
+    keys: Annotated[list[ShardKey], Meta(max_length=128)]  #: Shard keys.
+
+
+class OwnersResponse(Struct, frozen=True, kw_only=True):
+    """The owners of several shards."""
+
+    owners: list[OwnerResponse]
+    """Omits shards that got no owner within 0.1 s. A lookup of one of them gives the reason."""
+
+
 class RoutedExecutor(Struct, frozen=True, kw_only=True):
     """An executor in the routing table."""
 

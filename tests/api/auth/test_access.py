@@ -48,7 +48,7 @@ def roles_of(route: Route) -> set[str]:
             return {"executor", "viewer", "operator"}
         case "executor", _:
             return {"executor", "operator"}
-        case "router", "GET":
+        case "router", _:
             return {"router", "viewer", "operator"}
         case "operator", "GET":
             return {"viewer", "operator"}
@@ -209,6 +209,12 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
     assert (await client.request("GET", path, keys["any-viewer"]))[0] == 404
     status, body = await client.request("GET", f"{path}?create=true", keys["any-viewer"])
     assert (status, body["detail"]) == (403, "create=true needs the 'create' permission")
+    for role, found in (("viewer", []), ("router", ["batched"])):
+        async with client.session.post(
+            f"{ns}/owners", json={"keys": ["batched"]}, headers=keys.bearer(f"any-{role}")
+        ) as response:
+            assert response.status == 200
+            assert [*node.store.state.namespaces["open"].shards] == found
     assert "fresh" not in node.store.state.namespaces["open"].shards
     assert (await client.request("GET", path, keys["any-router"]))[0] == 200
     assert (await client.request("GET", path, keys["any-viewer"]))[0] == 200
