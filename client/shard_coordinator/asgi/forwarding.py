@@ -16,10 +16,10 @@ from shard_coordinator.asgi.messages import (
 from shard_coordinator.asgi.portable import plain_items, rebuild_error
 from shard_coordinator.errors import Misdirected
 
-_SCOPE_KEYS: Final = (
+_SCOPE_KEYS: Final = {
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
     *("root_path", "app_root_path", "headers", "client", "server", "subprotocols"),
-)
+}
 # Other extensions refer to files of the owner's machine or objects of the server.
 _EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"}
 _DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
@@ -37,14 +37,16 @@ class OwnerError(RuntimeError):
 
 def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
     """Return the part of a request's scope that is sent to its owner."""
-    portable = {name: scope[name] for name in _SCOPE_KEYS if name in scope}
+    portable = {**scope}  # removing a few entries is faster than copying the others one by one
+    for name in scope.keys() - _SCOPE_KEYS:
+        del portable[name]
     if extensions := scope.get("extensions"):
         portable["extensions"] = {
             name: extensions[name] for name in extensions.keys() & _EXTENSIONS
         }
     if parameters := scope.get("path_params"):  # from the route of a parent application
         portable["path_params"] = plain_items(parameters.items())
-    if names := added_state(scope, lifespan):
+    if scope.get("state") and (names := added_state(scope, lifespan)):
         portable["state"] = plain_items((name, scope["state"][name]) for name in names)
     return portable
 

@@ -8,6 +8,8 @@ needs a new path in `peers`.
 import asyncio
 import contextlib
 import enum
+import math
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -22,6 +24,7 @@ from shard_coordinator.asgi.portable import to_builtin
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
 _MESSAGE_BYTES: Final = 512  # added to each message's size, which also bounds empty messages
+_BUSY_S: Final = 0.005  # a link is busy if its last batch is more recent
 
 
 class Kind(enum.IntEnum):
@@ -44,6 +47,8 @@ _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Kind, Any]]).decode
 
 class Channel:
     """One side of a forwarded request."""
+
+    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "last")
 
     def __init__(self, link: "Link", number: int) -> None:
         self._link: Final = link
@@ -150,7 +155,8 @@ class Link:
     def write(self, number: int, kind: Kind, payload: object) -> None:
         """Queue a frame. The frames of one event loop iteration are sent together."""
         self._unsent.append(msgspec.Raw(_encode((number, kind, payload))))
-        self._has_unsent.set()
+        if len(self._unsent) == 1:
+            self._has_unsent.set()
 
     def say_goodbye(self) -> None:
         """Stop accepting requests, and tell the other worker to retry those still on their way."""
@@ -181,8 +187,14 @@ class Link:
                 channel.deliver(outcome, "the connection between the workers ended")
 
     async def _write_batches(self) -> None:
+        sent_at = -math.inf
         with contextlib.suppress(OSError, aiohttp.ClientError):  # `run` notices the failure too
             while await self._has_unsent.wait():
+                # A batch costs both workers about as much as a request. On a busy link, let the
+                # requests that have just arrived add their frames. An idle loop returns at once.
+                if time.monotonic() - sent_at < _BUSY_S:
+                    await asyncio.sleep(0)
+                sent_at = time.monotonic()
                 self._has_unsent.clear()
                 batch, self._unsent = self._unsent, []
                 await self._socket.send_bytes(_encode(batch))

@@ -99,6 +99,12 @@ class PeerClient:
         self._links: Final[dict[str, asyncio.Future[Link | str]]] = {}  # or why there is none
         self._tasks: Final[set[asyncio.Task[None]]] = set()
 
+    def open_link(self, address: str) -> Link | None:
+        """Return the link to this address if one is open already."""
+        pending = self._links.get(address)
+        link = pending.result() if pending is not None and pending.done() else None
+        return link if isinstance(link, Link) and link.is_open else None
+
     async def link(self, address: str, own_name: str) -> Link:
         """Return an open link. Raises `Misdirected`, because nothing was sent yet."""
         pending = self._links.get(address)
