@@ -26,13 +26,13 @@ import uvloop
 from shard_coordinator import calls
 from shard_coordinator._support.retry import DEFAULT_LEASE_S, poll_limits_s, poll_wait_s
 from shard_coordinator.connection import error_of
-from shard_coordinator.errors import ShardCoordinatorError
+from shard_coordinator.errors import ShardCoordinatorError, TimedOut
 from shard_coordinator.executor.assignments import PREFER, longest_poll_s, poll_retry_delay_s
 from shard_coordinator.executor.heartbeats import retry_delay_s
 from shard_coordinator.executor.report_schedule import NEARLY_FULL_RATIO, Report, ReportSchedule
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
 from shard_coordinator.transport import Response
-from tests.rig.raw_http import Client
+from tests.rig.raw_http import NO_RESPONSE, Client
 
 TIMEOUT_S: Final = 2.5
 """The kit's timeout for a heartbeat, if the lease is at least 10 s."""
@@ -123,7 +123,10 @@ class SimulatedExecutor:
         )
         self.has_lapsed |= time.monotonic() > self.deadline
         if status != 200:
-            self._error = error_of(Response(status, body=content))
+            is_late = status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * TIMEOUT_S
+            self._error = (
+                TimedOut("no response") if is_late else error_of(Response(status, body=content))
+            )
             self.is_refused |= self._error.reason == "cluster_full"
             return None
         renewal = self._renewal = decoded(content, HeartbeatAnswer)
@@ -163,7 +166,15 @@ class SimulatedExecutor:
             interval_s = self._renewal.heartbeat_interval_s
             if renewal is None:
                 failures += 1
-                await asyncio.sleep(retry_delay_s(self._error, failures, interval_s, self._rng))
+                await asyncio.sleep(
+                    retry_delay_s(
+                        self._error,
+                        failures,
+                        interval_s,
+                        self._rng,
+                        has_joined=self._joined.is_set(),
+                    )
+                )
                 continue
             failures = 0
             if has_report:

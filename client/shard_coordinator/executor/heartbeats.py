@@ -120,11 +120,11 @@ class HeartbeatSender:
             except errors.IncarnationClosed as closed:
                 self._handle_closed(closed)
                 failures += 1
-                wait_s = retry_delay_s(closed, failures, self.interval_s, self._rng)
+                wait_s = self._retry_s(closed, failures)
             except errors.ShardCoordinatorError as error:
                 self._handle_failure(error, failures, began_at)
                 failures += 1
-                wait_s = retry_delay_s(error, failures, self.interval_s, self._rng)
+                wait_s = self._retry_s(error, failures)
             else:
                 failures = 0
                 # Jitter spreads out executors that started together.
@@ -315,12 +315,25 @@ class HeartbeatSender:
         """
         return self._connection.cluster_id not in {"", self._cluster_id}
 
+    def _retry_s(self, error: errors.ShardCoordinatorError, failures: int) -> float:
+        has_joined = self.joined.is_set()
+        return retry_delay_s(error, failures, self.interval_s, self._rng, has_joined=has_joined)
+
 
 def retry_delay_s(
-    error: errors.ShardCoordinatorError, failures: int, interval_s: float, rng: random.Random
+    error: errors.ShardCoordinatorError,
+    failures: int,
+    interval_s: float,
+    rng: random.Random,
+    *,
+    has_joined: bool,
 ) -> float:
-    """Return the retry delay: at most one heartbeat interval while a lease may be running."""
-    if error.reason == _CLUSTER_FULL:
+    """Return the retry delay: at most one heartbeat interval while a lease may be running.
+
+    A first join that times out backs off like a refused one. Otherwise the retries of a large fleet
+    that starts at once would keep the leader overloaded, and running executors would lose leases.
+    """
+    if error.reason == _CLUSTER_FULL or (isinstance(error, errors.TimedOut) and not has_joined):
         backoff_s = full_jitter_s(failures, rng, base_s=2.0, cap_s=_FULL_RETRY_MAX_S)
         return max(backoff_s, spread_s(error.retry_after_s or 0.0, rng))
     wait_s = full_jitter_s(failures, rng, base_s=interval_s / 8, cap_s=interval_s)
