@@ -59,6 +59,7 @@ async def _start_kits(cluster: Cluster, sizes: Sizes) -> None:
 
 async def _sample(cluster: Cluster, sizes: Sizes, samples: Samples, row: str, count: int) -> None:
     await asyncio.sleep(sizes.settle_s)
+    leader_before = await cluster.nodes.leader()
     for _ in range(sizes.rounds):
         leader, follower = await cluster.cpu_percent(sizes.window_s)
         progress(f"{row}: leader {leader:.1f} %, follower {follower:.1f} %")
@@ -66,5 +67,6 @@ async def _sample(cluster: Cluster, sizes: Sizes, samples: Samples, row: str, co
         samples.add(row, "Leader per 1,000 executors", leader * 1_000 / count, "%")
         samples.add(row, "Busier follower", follower, "%")
     counts = await cluster.count()
-    if counts.lost or counts.shards != cluster.shards:
-        raise RuntimeError(f"{row}: the fleet was not at rest: {counts}")
+    has_same_leader = await cluster.nodes.leader() == leader_before
+    if counts.lost or counts.shards != cluster.shards or not has_same_leader:
+        raise RuntimeError(f"{row}: the fleet was not at rest: {counts}, {has_same_leader=}")

@@ -94,15 +94,13 @@ class Cluster:
         await self.until(lambda counts: counts.shards + elsewhere() >= self.shards)
 
     async def cpu_percent(self, seconds: float) -> tuple[float, float]:
-        """Measure the leader and the busier follower, in percent of a core."""
+        """Measure the present leader and the busier follower, in percent of a core."""
         nodes, leader = self.nodes, await self.nodes.leader()
         before_s = {name: cpu_s([nodes.pid(name)]) for name in nodes.running}
         began_at = time.monotonic()
         await asyncio.sleep(seconds)
         scale = 100.0 / (time.monotonic() - began_at)
         percent = {name: scale * (cpu_s([nodes.pid(name)]) - s) for name, s in before_s.items()}
-        if await nodes.leader() != leader:
-            raise RuntimeError("the leader changed during a measurement at rest")
         return percent.pop(leader), max(percent.values())
 
 
