@@ -83,7 +83,7 @@ def record_exit(
     )
     if not (has_recent_crash or now < soft.crashes.storm_until or namespace.info.mass_failure):
         soft.leases.end(record.id, exited.incarnation, now)
-        soft.idle = (-1, now)
+        soft.idle_until = now
     return True
 
 
