@@ -101,8 +101,9 @@ class Router:
         self._is_ready: Final = asyncio.Event()
         self._applied: Final = asyncio.Event()
         """Set and cleared each time a response is applied."""
-        self._changes: Final = Waiters()
+        self._changes: Final = Waiters(self._expect)
         """Woken when the entry of their key changes."""
+        self._move_awaited: Final = asyncio.Event()  # lets one poll skip the rate limit
         self._task: asyncio.Task[None] | None = None
         self._failures = 0
         self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
@@ -252,6 +253,7 @@ class Router:
         refresh, and there is at most one per `REFRESH_EVERY_S`.
         """
         while not _has_new_target(owner := self._table.owner(key), epoch):
+            self._expect(key_text(key))
             refresh, applied = self._start_refresh(), asyncio.ensure_future(self._applied.wait())
             try:
                 await asyncio.wait({refresh, applied}, return_when=asyncio.FIRST_COMPLETED)
@@ -269,6 +271,10 @@ class Router:
         self._wants_snapshot = True
         return asyncio.shield(self._start_refresh())
 
+    def _expect(self, key: str) -> None:
+        if self._table.owner(key) is not None:  # a new key gets its owner from the lookup
+            self._move_awaited.set()
+
     def _start_refresh(self) -> asyncio.Task[None]:
         if self._refresh is None or self._refresh.done():
             self._refresh = asyncio.create_task(self._refresh_once())
@@ -276,7 +282,7 @@ class Router:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(self._limiter.delay_s(self._clock()))
+            await self._limiter.wait(self._clock(), self._move_awaited)
             try:
                 # After a failure, skip the long poll so that `is_stale` clears promptly.
                 await self._poll(0.0 if self._failures else poll_wait_s(self._wait_s, self._rng))

@@ -1,8 +1,9 @@
 """Request dispatch for a process that is both an executor and a router."""
 
+import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -216,11 +217,12 @@ class Attempts:
         self, key: str, rejected_by: Owner | None, remaining_s: float
     ) -> Owner | None:
         """Return the executor to forward to, or None if it is this one."""
-        if rejected_by is None:
-            owner = self._router.owner(key)
-        else:
-            owner = await self._router.misdirected(key, rejected_by.epoch)
-        if owner is None:
+        if rejected_by is not None:
+            # The wait is short, because the outdated table may be that of the rejecting executor.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._delay_s):
+                    await self._router.misdirected(key, rejected_by.epoch)
+        if (owner := self._router.owner(key)) is None:
             if self._clock() < self._expected_until:
                 return None
             owner = await self._router.lookup(key, timeout_s=max(remaining_s, _RETRY_S))

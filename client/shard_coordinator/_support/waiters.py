@@ -9,7 +9,7 @@ class Waiters:
     """The tasks that wait for one source of changes, by key. Use it from the event loop."""
 
     def __init__(self, on_wait: Callable[[str], object] = lambda _key: None) -> None:
-        """`on_wait` is called when a key gets its first waiter."""
+        """`on_wait` is called at the beginning of each wait."""
         self._on_wait: Final = on_wait
         self._futures: Final[dict[str, dict[asyncio.Future[None], None]]] = {}
 
@@ -20,10 +20,8 @@ class Waiters:
 
     def add(self, key: str, future: asyncio.Future[None]) -> None:
         """Resolve the future at the next `wake` of the key."""
-        if key not in self._futures:
-            self._futures[key] = {}
-            self._on_wait(key)
-        self._futures[key][future] = None
+        self._futures.setdefault(key, {})[future] = None
+        self._on_wait(key)
 
     def remove(self, key: str, future: asyncio.Future[None]) -> None:
         """Undo `add`."""
