@@ -1,25 +1,16 @@
-"""`ShardMiddleware`, which decides where each request runs."""
+"""`ShardMiddleware`, which runs the worker and finds each request's key."""
 
 import asyncio
 import functools
 import logging
-import math
 import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Unpack
 
-from shard_coordinator import errors
-from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import Key
 from shard_coordinator.asgi.always import read_always
+from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client
 from shard_coordinator.asgi.exchange import TimeLimits
-from shard_coordinator.asgi.forwarding import (
-    OwnerError,
-    added_state,
-    forward,
-    has_small_body,
-    portable_scope,
-)
 from shard_coordinator.asgi.frameworks import (
     find_litestar,
     is_outermost_in_starlette,
@@ -34,40 +25,26 @@ from shard_coordinator.asgi.messages import (
     Receive,
     Scope,
     Send,
-    prepend,
     respond,
     with_restart_code,
 )
 from shard_coordinator.asgi.options import ExecutorOptions
-from shard_coordinator.asgi.sessions import Forward
 from shard_coordinator.asgi.signals import exits_only_by_signal
 from shard_coordinator.asgi.sticky import SessionId, Sticky
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX, LEAVE_TIMEOUT_S
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
-from shard_coordinator.shard import Shard
-from shard_coordinator.switchboard import wait_for_shard
 
 _log: Final = logging.getLogger("client.asgi")
 
 TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
-REQUESTS_WAITING_MAX: Final = 10_000
-_ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
-_RETRY_S: Final = 0.02
-_RETRY_MAX_S: Final = 0.25
-_LOG_INTERVAL_S: Final = 1.0
 _FORWARDED: Final = "shard_coordinator.forwarded"  # in the scope; its value is the namespace
 _NO_LIFESPAN: Final = (
     "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"
     " mounted one or a route, and turn on the server's lifespan support"
 )
-_TEST_ADVICE: Final = (
-    "Test ShardMiddleware inside `with TestClient(app) as client:`, and use the pytest fixture"
-    " `shard_node` or `shard_coordinator.testing.private_node()`, which start a coordinator."
-)
-_NO_WORKER: Final = f"The application's lifespan is not running. {_TEST_ADVICE}"
-_INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control characters."
+_NO_WORKER: Final = f"The application's lifespan is not running. {TEST_ADVICE}"
 
 
 class ShardMiddleware:
@@ -142,7 +119,6 @@ class ShardMiddleware:
         self._state: Final = state
         self._shard_count: Final = shard_count
         self._ready_path: Final = ready_path
-        self._timeout_s: Final = timeout_s
         self._settings: Final = WorkerSettings(
             endpoints,
             namespace,
@@ -154,11 +130,9 @@ class ShardMiddleware:
             has_sessions=isinstance(key, Sticky),
         )
         self._worker: Worker | None = None
-        self._waiting = 0
-        self._looked_up: Final[set[str]] = set()
-        self._logged_at = -math.inf
         self._litestar: Final = find_litestar(app)
-        self._has_checked_order = self._litestar is not None  # the owner runs its layers again
+        # In Litestar, the owner runs the outer layers again, so their order does not matter.
+        self._delivery: Final = Delivery(app, timeout_s, check_order=self._litestar is None)
         self._first = self  # has the worker, if Litestar created one middleware per route
         if self._litestar is not None:
             self._first = share_lifespan(self._litestar, namespace, self, self._run_lifespan)
@@ -186,7 +160,7 @@ class ShardMiddleware:
         try:
             key = self._read_key(scope)
         except (LookupError, ValueError) as error:
-            self._warn("shard_key_not_found path=%r error=%r", scope["path"], error)
+            self._delivery.warn("shard_key_not_found path=%r error=%r", scope["path"], error)
             await respond(scope, send, 400, "The request has no valid shard key.")
             return
         if key is None:
@@ -197,7 +171,7 @@ class ShardMiddleware:
         if scope["type"] == "websocket":
             send = with_restart_code(send)
         if isinstance(key, SessionId):
-            await self._route(worker, key, scope, receive, key.tagging(send))
+            await self._delivery.run(worker, key, scope, receive, key.tagging(send))
             return
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
@@ -205,9 +179,9 @@ class ShardMiddleware:
         if shard is not None and await worker.shards.admit(shard):
             await worker.shards.serve(shard, self.app, scope, receive, send)
         elif is_valid_key(key):
-            await self._route(worker, key, scope, receive, send)
+            await self._delivery.run(worker, key, scope, receive, send)
         else:
-            await respond(scope, send, 400, _INVALID_KEY)
+            await respond(scope, send, 400, INVALID_KEY)
 
     async def _run_lifespan(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         start = functools.partial(self._start, scope)
@@ -247,7 +221,7 @@ class ShardMiddleware:
     async def _find_worker(self, scope: Scope) -> Worker | None:
         """Return None in a test whose event loop does not outlast its requests."""
         worker = self._worker
-        if worker is None and (self._option_error or not _is_test_client(scope)):
+        if worker is None and (self._option_error or not is_test_client(scope)):
             worker = await self._start_without_lifespan(scope)
         if worker is None or worker.is_abandoned:
             return None
@@ -268,108 +242,6 @@ class ShardMiddleware:
     async def _close(self) -> None:
         if self._worker is not None:
             await self._worker.close()
-
-    async def _route(
-        self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
-    ) -> None:
-        if _is_test_client(scope) and worker.has_no_coordinator:
-            raise RuntimeError(f"{worker.router.last_error}. {_TEST_ADVICE}")
-        portable = portable_scope(scope, worker.lifespan)
-        if not self._has_checked_order:
-            self._check_order(scope, portable, worker.lifespan)
-        first = await receive() if has_small_body(scope) else None
-
-        async def there(address: str, key: str) -> None:
-            link = await worker.peers.link(address, worker.name)
-            relay = functools.partial(forward, link, key, portable, receive, first=first)
-            await worker.relays.run(scope, send, relay)
-
-        try:
-            here = await self._deliver(worker, key, there)
-        except OwnerError as error:
-            if error.original is None:
-                raise
-            raise error.original from error
-        except errors.ShardCoordinatorError as error:
-            # The details name internal addresses, so only the log gets them.
-            self._warn("request_not_served shard=%r error=%s", key, error)
-            await respond(scope, send, *_response_for(error))
-            return
-        receive = receive if first is None else prepend(first, receive)
-        if isinstance(here, Shard):
-            await worker.shards.serve(here, self.app, scope, receive, send)
-        elif here:
-            await worker.shards.wait_for_turn()
-            run = functools.partial(self.app, scope, receive)
-            await worker.sessions.requests.run(scope, send, run)
-
-    async def _deliver(
-        self, worker: Worker, key: str | SessionId, there: Forward
-    ) -> Shard | bool | None:
-        """Forward the request, or return its shard (for a session, True) once it can run here."""
-        deadline = lease_now_s() + self._timeout_s
-        delay_s = _RETRY_S
-        while True:
-            # Even during an outage one attempt is made: the owner may still have its lease.
-            wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
-            try:
-                if isinstance(key, SessionId):
-                    return await worker.sessions.deliver(key, there)
-                return await self._attempt(worker, key, there, wait_s)
-            except (errors.Unavailable, errors.RateLimited) as error:
-                if isinstance(error, errors.RateLimited):
-                    if not _expects_room(error):
-                        raise
-                    delay_s = _RETRY_MAX_S
-                is_full = self._waiting >= REQUESTS_WAITING_MAX
-                # A successor may be waiting for this process to exit, as with `--reload`.
-                is_futile = worker.is_in_outage or worker.has_no_successor
-                if is_full or is_futile or lease_now_s() >= deadline:
-                    raise
-            self._waiting += 1
-            try:
-                if isinstance(key, SessionId):
-                    await asyncio.sleep(delay_s)
-                else:
-                    await wait_for_shard(worker.executor, worker.router, key, delay_s)
-            finally:
-                self._waiting -= 1
-            delay_s = min(delay_s * 2, _RETRY_MAX_S)
-
-    async def _attempt(
-        self, worker: Worker, key: str, there: Forward, wait_s: float
-    ) -> Shard | None:
-        if worker.router.is_parked(key):
-            raise errors.ShardParked("the shard is parked")
-        if worker.switchboard is None:
-            raise errors.Unreachable("this worker is not a member of its namespace")
-        if worker.router.owner(key) is None and worker.switchboard.find(key) is None:
-            # One lookup puts the owner into the table for all the requests that wait for it.
-            if key in self._looked_up:
-                raise errors.Unassigned("the shard has no owner")
-            self._looked_up.add(key)
-            asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
-        shard = await worker.switchboard.call(
-            key, _local, lambda owner: there(owner.address, key), timeout_s=wait_s
-        )
-        if shard is not None and not await worker.shards.admit(shard):
-            raise errors.Unassigned("the shard stopped before the request could begin")
-        return shard
-
-    def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
-        self._has_checked_order = True
-        added = added_state(scope, lifespan).difference(portable.get("state", ()))
-        if lost := added | (scope.keys() & {"user", "auth", "session"}):
-            _log.warning(
-                "scope_values_not_forwarded names=%s hint=%s",
-                ",".join(sorted(lost)),
-                "add ShardMiddleware after the middleware that sets them",
-            )
-
-    def _warn(self, template: str, *values: object) -> None:
-        if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
-            self._logged_at = now
-            _log.warning(template, *values)
 
 
 def _check_options(shard_count: int | None, peer_host: str | None, others: ExecutorOptions) -> None:
@@ -393,34 +265,9 @@ def _reader(
     return functools.partial(SessionId, key)
 
 
-def _is_test_client(scope: Scope) -> bool:
-    """Whether the request is from Starlette's or Litestar's `TestClient`."""
-    return tuple(scope.get("client") or ()) == ("testclient", 50000)
-
-
 def _is_loop_running() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return False
     return True
-
-
-async def _local(shard: Shard) -> Shard:
-    """The application runs outside the retry loop, which must not catch its exceptions."""
-    return shard
-
-
-def _expects_room(error: errors.RateLimited) -> bool:
-    """Whether the namespace is full only until other shards end."""
-    return error.reason == "quota_exceeded" and (error.retry_after_s or math.inf) <= _ATTEMPT_S
-
-
-def _response_for(error: errors.ShardCoordinatorError) -> tuple[int, str]:
-    if isinstance(error, errors.Invalid):
-        return 400, _INVALID_KEY
-    if error.reason == "shard_not_found":
-        return 404, "The shard does not exist."
-    if isinstance(error, errors.ShardParked):
-        return 503, "The shard is parked."
-    return 503, "The shard is unavailable."
