@@ -1,9 +1,11 @@
 """Takes a request to the owner of its key, and retries while the key starts or moves."""
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
+from collections.abc import Awaitable
 from typing import Final
 
 from shard_coordinator import errors
@@ -15,14 +17,8 @@ from shard_coordinator.asgi.forwarding import (
     has_small_body,
     portable_scope,
 )
-from shard_coordinator.asgi.messages import (
-    App,
-    Receive,
-    Scope,
-    Send,
-    prepend,
-    respond,
-)
+from shard_coordinator.asgi.link import Link
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend, respond
 from shard_coordinator.asgi.sessions import Forward
 from shard_coordinator.asgi.sticky import SessionId
 from shard_coordinator.asgi.worker import Worker
@@ -67,11 +63,18 @@ class Delivery:
         first = await receive() if has_small_body(scope) else None
 
         async def there(address: str, key: str) -> None:
-            link = await worker.peers.link(address, worker.name)
-            relay = functools.partial(forward, link, key, portable, receive, first=first)
-            await worker.relays.run(scope, send, relay)
+            await relay(await worker.peers.link(address, worker.name), key)
+
+        def relay(link: Link, key: str) -> Awaitable[None]:
+            run = functools.partial(forward, link, key, portable, receive, first=first)
+            return worker.relays.run(scope, send, run)
 
         try:
+            # Most requests need none of the lookups, retries and deadlines of `_deliver`.
+            if isinstance(key, str) and (link := worker.link_to_owner(key)) is not None:
+                with contextlib.suppress(errors.Misdirected):  # the application never saw it
+                    await relay(link, key)
+                    return
             here = await self._deliver(worker, key, there)
         except OwnerError as error:
             if error.original is None:

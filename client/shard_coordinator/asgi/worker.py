@@ -24,7 +24,7 @@ from shard_coordinator.asgi.always import keep_running
 from shard_coordinator.asgi.exchange import Relays
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip, private_folder
-from shard_coordinator.asgi.link import Channel, Kind
+from shard_coordinator.asgi.link import Channel, Kind, Link
 from shard_coordinator.asgi.listeners import Listener, find_listeners
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
@@ -193,6 +193,11 @@ class Worker:
 
         task = asyncio.create_task(keep_running(keys, self.router, switchboard))
         self._resources.push_async_callback(cancel_tasks, [task])
+
+    def link_to_owner(self, key: str) -> Link | None:
+        """Return an open link to the shard's owner, unless the shard is moving."""
+        owner = self.router.owner(key)
+        return None if owner is None or owner.moving_to else self.peers.open_link(owner.address)
 
     def watch_server(self, scope: Scope) -> None:
         """Learn from the server's first request which sockets it listens on."""

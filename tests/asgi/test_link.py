@@ -1,0 +1,65 @@
+"""Which link a request takes, and how a link batches its frames."""
+
+import asyncio
+import hashlib
+import math
+
+import msgspec
+import pytest
+
+from shard_coordinator._support.callbacks import cancel_tasks
+from shard_coordinator.asgi import link as link_module
+from shard_coordinator.asgi.link import Link
+from tests.waiting import until
+
+
+class RecordingSocket:
+    def __init__(self):
+        self.batches = []
+        self.receive = asyncio.Event().wait
+
+    async def send_bytes(self, data):
+        self.batches.append([payload for _, _, payload in msgspec.msgpack.decode(data)])
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "batches"),
+    [(0.0, [["a"], ["b"], ["c"]]), (math.inf, [["a"], ["b", "c"]])],
+    ids=["idle", "busy"],
+)
+async def test_only_a_busy_link_waits_for_the_next_iteration(busy_s, batches, monkeypatch):
+    monkeypatch.setattr(link_module, "_BUSY_S", busy_s)
+    socket = RecordingSocket()
+    link = Link(socket)
+    running = asyncio.create_task(link.run())
+    link.open("a")
+    await until(lambda: socket.batches)
+    link.open("b")
+    await asyncio.sleep(0)
+    link.open("c")
+    await until(lambda: socket.batches[-1][-1] == "c")
+    await cancel_tasks([running])
+    assert socket.batches == batches
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("body", [b"small", b"large" * 100_000], ids=["small", "large"])
+async def test_a_request_on_the_link_to_a_former_owner_is_retried_once(pair, body, monkeypatch):
+    await pair.start("c")
+    sender, former = pair.worker("b"), pair.worker("c")
+    await until(lambda: "c-0" in sender.router.executors() and "b-0" in former.router.executors())
+    await until(lambda: former.router.owner("x"))
+    link = await sender.peers.link(sender.router.executors()["c-0"].address, sender.name)
+    monkeypatch.setattr(sender, "link_to_owner", lambda _: link)
+    async with pair.http.post(pair.url("b", "/k/x/digest"), data=body) as response:
+        assert await response.json() == hashlib.sha256(body).hexdigest()
+    assert link._opened == 1
+    assert pair.events == ["start", "digest"]
+
+
+@pytest.mark.long
+async def test_a_request_for_a_known_owner_skips_the_retry_loop(pair, monkeypatch):
+    await pair.json("b")  # opens the link
+    await until(lambda: pair.worker("b").router.owner("x"))
+    monkeypatch.setattr(pair.worker("b").switchboard, "call", None)
+    assert (await pair.json("b"))["worker"] == "a"
