@@ -1,3 +1,5 @@
+"""A shared node and a client of it."""
+
 from collections import Counter
 from collections.abc import AsyncIterator
 

@@ -13,9 +13,9 @@ Handler = Callable[[web.Request], web.StreamResponse] | web.Response
 
 def ok(body: Any, **headers: str) -> Callable[[web.Request], web.Response]:
     """200 with this body."""
-    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    header_values = {name.replace("_", "-"): value for name, value in headers.items()}
     return lambda _: web.Response(
-        text=json.dumps(body), content_type="application/json", headers=named
+        text=json.dumps(body), content_type="application/json", headers=header_values
     )
 
 

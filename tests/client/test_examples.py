@@ -185,7 +185,7 @@ async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
 @on_nodes_loop
 async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_path):
     operator = await make_namespace("shell", lease_ttl_s=10, heartbeat_interval_s=2)
-    log_file = tmp_path / "told"
+    log_file = tmp_path / "calls.log"
     work = tmp_path / "work.sh"
     work.write_text(f'#!/bin/sh\necho "$(basename "$0") $*" >> {log_file}\n')
     work.chmod(0o755)
@@ -222,7 +222,7 @@ async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
 ):
     operator = await make_namespace("signal", lease_ttl_s=10, heartbeat_interval_s=2)
     await operator.declare_shards("signal", ["orders"])
-    log_file = tmp_path / "told"
+    log_file = tmp_path / "calls.log"
     programs = {
         "work": f'echo "$1 $2" >> {log_file}',
         "curl": f'[ ! -e {log_file} ] || kill $PPID; exec {shutil.which("curl")} "$@"',

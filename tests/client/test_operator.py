@@ -228,10 +228,10 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
             await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
         events = []
         async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
-            done = await operator.wait_drained(
+            final = await operator.wait_drained(
                 namespace, drain.id, timeout_s=10, on_progress=events.append
             )
-            assert (done.state, done.shards_left, events[-1]) == ("drained", 0, done)
+            assert (final.state, final.shards_left, events[-1]) == ("drained", 0, final)
             assert first.running() == {}
             await until(second.running)
             view = await operator.undrain_executor(namespace, "e1")

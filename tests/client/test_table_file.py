@@ -139,9 +139,9 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
         assert restarted.owners() == expected
         assert restarted.owner("a").address == "e1:80"
     # When the nodes return, the table continues from its cursor and is confirmed.
-    async with Router(cluster.endpoints, namespace=namespace, table_file=path) as back:
-        await until(lambda: not back.is_stale)
-        await until(lambda: len(back) == 0)  # e1 left meanwhile
+    async with Router(cluster.endpoints, namespace=namespace, table_file=path) as reconnected:
+        await until(lambda: not reconnected.is_stale)
+        await until(lambda: len(reconnected) == 0)  # e1 left meanwhile
 
 
 async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_path, caplog):

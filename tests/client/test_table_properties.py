@@ -54,10 +54,10 @@ class Server:
     async def respond(self, cursor: str | None, *, is_behind: bool = False) -> bytes:
         """Return the response body for a reader at this cursor."""
         cluster_id, _, revision = (cursor or "").partition(":")
-        own = f"c{self._clusters}"
+        own_id = f"c{self._clusters}"
         namespace = namespace_of(self.behind if is_behind else self.state)
-        after = int(revision) if cluster_id == own else None
-        table = await RoutingCache().get(namespace, own, RoutingCacheKey(after, False, False))
+        after = int(revision) if cluster_id == own_id else None
+        table = await RoutingCache().get(namespace, own_id, RoutingCacheKey(after, False, False))
         self.responses.append(table.body)
         return table.body
 

@@ -1,3 +1,5 @@
+"""Parsing and validation of node settings, policies and the shipped examples."""
+
 import math
 import re
 import tomllib

@@ -123,7 +123,7 @@ def request_vote(harness, peer, term=8):
 
 
 @pytest.mark.parametrize(
-    ("changes", "votes"), [({}, 1), ({"adopts": False}, 0)], ids=["told so", "not told"]
+    ("changes", "votes"), [({}, 1), ({"adopts": False}, 0)], ids=["adopted", "not adopted"]
 )
 def test_an_empty_member_votes_only_for_the_survivor_that_adopts_it(changes, votes):
     harness, nonce = empty_node()

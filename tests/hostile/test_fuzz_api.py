@@ -1,3 +1,5 @@
+"""A short run of the OpenAPI fuzzer."""
+
 import json
 import subprocess
 import sys

@@ -76,7 +76,7 @@ class Machine:
     def __init__(self, init: int) -> None:
         self._init = init
 
-    def do(self, script: str, within_s: float = BOOT_WITHIN_S) -> str:
+    def execute(self, script: str, within_s: float = BOOT_WITHIN_S) -> str:
         return run(*self._inside(), "bash", "-ec", script, within_s=within_s).strip()
 
     def status(self, script: str) -> int:
@@ -88,7 +88,7 @@ class Machine:
 
     def unit(self, name: str) -> str:
         """Return a property of the systemd unit."""
-        return self.do(f"systemctl show --property={name} --value shard-coordinator")
+        return self.execute(f"systemctl show --property={name} --value shard-coordinator")
 
     def until(self, name: str, value: str, within_s: float = BOOT_WITHIN_S) -> None:
         wait_for(lambda: self.unit(name) == value, within_s)

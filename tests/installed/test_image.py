@@ -27,7 +27,7 @@ class Images:
     def __init__(self, folder: Path) -> None:
         self._store = ["--storage-driver=vfs", f"--root={folder}/images", f"--runroot={folder}/run"]
 
-    def do(self, command: str, *arguments: str | Path) -> str:
+    def execute(self, command: str, *arguments: str | Path) -> str:
         return run(*self.command(command), *arguments, cwd=ROOT).strip()
 
     def command(self, command: str) -> list[str]:
@@ -40,12 +40,12 @@ def images(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[I
     folder = tmp_path_factory.mktemp("image")
     (debian / "usr/local/bin/python").symlink_to("/usr/bin/python3")
     images = Images(folder)
-    base = images.do("from", "scratch")
-    images.do("add", "--quiet", base, debian, "/")
-    images.do("config", "--env=PIP_CERT=/etc/ssl/certs/ca-certificates.crt", base)
-    images.do("commit", "--quiet", "--rm", base, BASE)
+    base = images.execute("from", "scratch")
+    images.execute("add", "--quiet", base, debian, "/")
+    images.execute("config", "--env=PIP_CERT=/etc/ssl/certs/ca-certificates.crt", base)
+    images.execute("commit", "--quiet", "--rm", base, BASE)
     yield images
-    images.do("rm", "--all")
+    images.execute("rm", "--all")
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def node(images: Images, tmp_path_factory: pytest.TempPathFactory) -> tuple[list
     """Return the command that runs the server in a container, and its API port."""
     build = steps("In a container").splitlines()[0].split()
     assert build[:2] == ["podman", "build"]
-    images.do("build", "--pull=never", *build[2:])
+    images.execute("build", "--pull=never", *build[2:])
     image = build[build.index("-t") + 1]
     api, raft = free_ports(2)
     settings = tmp_path_factory.mktemp("settings") / "node.toml"
@@ -61,7 +61,7 @@ def node(images: Images, tmp_path_factory: pytest.TempPathFactory) -> tuple[list
     settings.write_text(text.replace("7070", str(api)).replace("7071", str(raft)))
     settings.parent.chmod(0o755)
     settings.chmod(0o644)
-    container = images.do("from", "--pull=never", f"localhost/{image}")
+    container = images.execute("from", "--pull=never", f"localhost/{image}")
     volume = f"--volume={settings}:{SETTINGS}:ro"
     return [*images.command("run"), volume, container, "--", "shard-coordinator"], api
 
@@ -104,5 +104,5 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
 @pytest.mark.usefixtures("node")
 def test_image_defines_a_health_check(images: Images) -> None:
     image = steps("In a container").splitlines()[0].split()
-    output = images.do("inspect", f"localhost/{image[image.index('-t') + 1]}")
+    output = images.execute("inspect", f"localhost/{image[image.index('-t') + 1]}")
     assert "--ping" in output.partition('"Healthcheck"')[2]

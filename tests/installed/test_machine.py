@@ -30,54 +30,58 @@ def machine(debian: Path) -> Iterator[Machine]:
     )
     run("chroot", debian, "bash", "/install.sh")
     with booted(debian) as machine:
-        machine.do(f"systemctl daemon-reload{start}")
+        machine.execute(f"systemctl daemon-reload{start}")
         yield machine
 
 
 def test_node_serves_as_a_dedicated_user(machine: Machine) -> None:
     assert machine.unit("ActiveState") == "active"
-    assert machine.do(f"until {READY}; do sleep 0.2; done") == "ok"
+    assert machine.execute(f"until {READY}; do sleep 0.2; done") == "ok"
     user = "stat --format=%U /proc/$(systemctl show --property=MainPID --value shard-coordinator)"
-    assert machine.do(user) == "shard-coordinator"
-    assert machine.do(f"stat -c '%U %a' {FOLDER}") == "shard-coordinator 700"
+    assert machine.execute(user) == "shard-coordinator"
+    assert machine.execute(f"stat -c '%U %a' {FOLDER}") == "shard-coordinator 700"
     assert "leader n1" in machine.unit("StatusText")
 
 
 def test_reload_reaches_the_running_process(machine: Machine) -> None:
     pid = machine.unit("MainPID")
-    machine.do("systemctl reload shard-coordinator")
-    machine.do("until journalctl -u shard-coordinator | grep -q reload; do sleep 0.2; done")
+    machine.execute("systemctl reload shard-coordinator")
+    machine.execute("until journalctl -u shard-coordinator | grep -q reload; do sleep 0.2; done")
     assert machine.unit("MainPID") == pid
 
 
 def test_killed_node_is_restarted(machine: Machine) -> None:
     before = int(machine.unit("NRestarts"))
-    machine.do("systemctl kill --signal=KILL shard-coordinator")
+    machine.execute("systemctl kill --signal=KILL shard-coordinator")
     machine.until("NRestarts", str(before + 1))
     machine.until("ActiveState", "active")
-    machine.do(f"until {READY}; do sleep 0.2; done")
+    machine.execute(f"until {READY}; do sleep 0.2; done")
 
 
 def test_hung_node_is_restarted(machine: Machine) -> None:
     before = int(machine.unit("NRestarts"))
-    machine.do("kill -STOP $(systemctl show --property=MainPID --value shard-coordinator)")
+    machine.execute("kill -STOP $(systemctl show --property=MainPID --value shard-coordinator)")
     machine.until("NRestarts", str(before + 1))
     machine.until("ActiveState", "active")
-    assert "Watchdog timeout" in machine.do("journalctl -u shard-coordinator --output=cat")
+    assert "Watchdog timeout" in machine.execute("journalctl -u shard-coordinator --output=cat")
 
 
 def test_invalid_settings_fail_with_a_reason_and_no_restart(machine: Machine) -> None:
-    machine.do(f"cp {SETTINGS} /root/ && printf '\\n[nonsense]\\n' >> {SETTINGS}")
+    machine.execute(f"cp {SETTINGS} /root/ && printf '\\n[nonsense]\\n' >> {SETTINGS}")
     try:
         assert machine.status("systemctl restart shard-coordinator") != 0
         machine.until("ActiveState", "failed")
         assert machine.unit("NRestarts") == "0"
-        assert "nonsense: unknown key" in machine.do("systemctl status shard-coordinator || true")
+        assert "nonsense: unknown key" in machine.execute(
+            "systemctl status shard-coordinator || true"
+        )
     finally:
-        machine.do(f"cp /root/node.toml {SETTINGS} && systemctl start shard-coordinator")
+        machine.execute(f"cp /root/node.toml {SETTINGS} && systemctl start shard-coordinator")
 
 
 def test_stopping_is_clean(machine: Machine) -> None:
-    machine.do("systemctl stop shard-coordinator")
+    machine.execute("systemctl stop shard-coordinator")
     assert (machine.unit("ActiveState"), machine.unit("Result")) == ("inactive", "success")
-    assert "node_stopped" in machine.do("journalctl -u shard-coordinator --output=cat --lines=5")
+    assert "node_stopped" in machine.execute(
+        "journalctl -u shard-coordinator --output=cat --lines=5"
+    )

@@ -156,7 +156,7 @@ class Script:
         world = self.world
         assert world is not None
         assert world.controller is not None
-        soft = world.controller.soft_state(world.namespace, world.now)
+        soft = world.soft
         command = proceed_command(
             world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=b.AT_MS
         )

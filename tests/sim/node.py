@@ -195,7 +195,7 @@ class SimNode:
         """Propose a numbered command and record the response in the ledger."""
         checker = self._cluster.checker
 
-        def told(kind: str, result: Any) -> None:
+        def on_result(kind: str, result: Any) -> None:
             if kind == "done":
                 if result >= (checker.lost_from or 0):
                     checker.check_loss_reported(self.node_id)
@@ -203,7 +203,7 @@ class SimNode:
             elif kind == "refused":
                 checker.record_refused(command)
 
-        self.submit(numbered(command), told)
+        self.submit(numbered(command), on_result)
 
     def hand_over(self, target: str) -> None:
         """Transfer leadership, if this node leads and the target has caught up."""

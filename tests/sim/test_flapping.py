@@ -31,7 +31,7 @@ def settled(*without, skew=0.0):
     return cluster, leader, [name for name in cluster.names if name != leader]
 
 
-def leader_and_term(cluster, leader):
+def leadership_and_term(cluster, leader):
     return cluster.nodes[leader].raft.is_ready_leader, max(cluster.checker.leaders)
 
 
@@ -39,7 +39,7 @@ def leader_and_term(cluster, leader):
 @pytest.mark.parametrize("cut", ["from everyone", "from the leader", "its leader's voice"])
 def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, stays, cut):
     cluster, leader, (flapping, third) = settled(*without)
-    before = leader_and_term(cluster, leader)
+    before = leadership_and_term(cluster, leader)
     pairs = [(leader, flapping)]
     if cut != "its leader's voice":
         pairs += [(flapping, leader)]
@@ -52,14 +52,14 @@ def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, stays
         for pair in pairs:
             cluster.network.unblock(*pair)
         cluster.world.run_until(cluster.world.now + 0.4)
-    assert (leader_and_term(cluster, leader) == before) is stays
+    assert (leadership_and_term(cluster, leader) == before) is stays
 
 
 def test_a_cluster_whose_clocks_differ_by_a_tenth_keeps_its_leader():
     cluster, leader, _ = settled(skew=0.1)
-    before = leader_and_term(cluster, leader)
+    before = leadership_and_term(cluster, leader)
     cluster.world.run_until(cluster.world.now + 60.0)
-    assert leader_and_term(cluster, leader) == before
+    assert leadership_and_term(cluster, leader) == before
 
 
 def test_paused_leader_acknowledges_nothing_on_resume():

@@ -54,7 +54,7 @@ def run_until_true(cluster, condition, within_s=20.0):
     assert condition()
 
 
-def named(outcome):
+def resource_of(outcome):
     return outcome.resource
 
 
@@ -67,7 +67,7 @@ def force(cluster, name, former_id=OLD, cluster_id=NEW):
         SimStateMachine(),
         former_id=former_id,
         payload=lambda: encode_entry(command),
-        cluster_id_of=named,
+        cluster_id_of=resource_of,
         rng=random.Random(1),
         open_disk=lambda: cluster.disks[name],
     )

@@ -55,9 +55,9 @@ def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
     _, _, only = summary["first_failure"]["repeat"].partition(" --only ")
     repeated = [*arguments, *BROKEN, "--only", only, "--shrink", "0"]
     assert main(repeated) == 1
-    again = json.loads(capsys.readouterr().out)["first_failure"]
+    rerun = json.loads(capsys.readouterr().out)["first_failure"]
     assert main(repeated) == 1
-    assert json.loads(capsys.readouterr().out)["first_failure"] == again
+    assert json.loads(capsys.readouterr().out)["first_failure"] == rerun
 
 
 def test_resume_skips_saved_outcomes(tmp_path, capsys):

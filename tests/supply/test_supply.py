@@ -1,3 +1,5 @@
+"""The lock file, the bill of materials and reproducible builds."""
+
 import hashlib
 import json
 import os

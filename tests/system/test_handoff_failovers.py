@@ -113,9 +113,9 @@ async def settled(operator):
 
 def assert_one_at_a_time(first, two):
     spans = sorted(
-        [epoch, entered_at, ended, member.name]
+        [epoch, entered_at, left_at, member.name]
         for member in (first, two)
-        for epoch, entered_at, ended in member.spans
+        for epoch, entered_at, left_at in member.spans
     )
     for (epoch, _, ended_at, holder), (later, started_at, _, next_holder) in itertools.pairwise(
         spans

@@ -145,8 +145,11 @@ async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient)
         assert preview["moved_load"] == pytest.approx(0.3)
         assert preview["target_before"] == pytest.approx(0.2)
         assert preview["target_after"] == pytest.approx(0.5)
-    stays = (await api.post(f"{ns}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
-    assert (stays["moved_load"], stays["target_after"]) == (0.0, stays["target_before"])
+    pin_preview = (await api.post(f"{ns}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
+    assert (pin_preview["moved_load"], pin_preview["target_after"]) == (
+        0.0,
+        pin_preview["target_before"],
+    )
     parked = (await api.post(f"{ns}/shards/a/drain?dry_run=true")).body
     assert (parked["moved_load"], parked["room"]) == (pytest.approx(0.3), None)
     evicted = (await api.post(f"{ns}/executors/e1/evict?dry_run=true")).body

@@ -79,9 +79,9 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient
     assert preview["shards"] == 6
     assert (await api.get(f"{ns}/mass-failure")).body["state"] == "holding"
     action = {"reason": "rack 4"}
-    done = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
-    assert done.status == 200
-    assert (done.body["state"], done.body["by"], done.body["reason"]) == (
+    response = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
+    assert response.status == 200
+    assert (response.body["state"], response.body["by"], response.body["reason"]) == (
         "proceeded",
         "127.0.0.1",
         "rack 4",
@@ -92,8 +92,8 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient
 
     await until(is_over)
     assert await owners(api, ns) == {"e4"}
-    again = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
-    assert (again.status, again.body["state"]) == (200, "none")
+    repeated = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
+    assert (repeated.status, repeated.body["state"]) == (200, "none")
     kinds = [
         event["kind"]
         for event in (await api.get(f"{ns}/events")).body["events"]

@@ -196,8 +196,8 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
 ):
     operator = keys.bearer("any-operator")
     ns = f"{client.base}/v1/namespaces/open"
-    wanted = {"kind": "open", "policy": {"initial_hold_s": 0}}
-    async with client.session.put(ns, json=wanted, headers=operator) as response:
+    definition = {"kind": "open", "policy": {"initial_hold_s": 0}}
+    async with client.session.put(ns, json=definition, headers=operator) as response:
         assert response.status == 201
     await close_window([node], "open")
     heartbeat_body = {"incarnation": "a", "sequence": 1, "joining": True}

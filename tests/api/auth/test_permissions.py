@@ -97,5 +97,5 @@ def test_only_a_valid_authorization_header_is_accepted(text: str):
             with pytest.raises(ApiError) as raised:
                 access.authorize(request, {}, VIEWER_ROUTE)
             assert raised.value.reason in {"unauthenticated", "rate_limited"}
-    known = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
-    assert access.authorize(known, {}, VIEWER_ROUTE).label == "a"
+    valid_request = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
+    assert access.authorize(valid_request, {}, VIEWER_ROUTE).label == "a"

@@ -1,3 +1,5 @@
+"""Only a linearizable read asks a quorum to confirm the leader."""
+
 import pytest
 
 from tests.api.nodes import api_client, running, settings_of
@@ -10,20 +12,20 @@ async def test_linearizable_read_confirms_leadership_once(
 ):
     async with running(*settings_of()) as (node,), api_client(node) as caller:
 
-        async def leads() -> bool | None:
+        async def is_leader() -> bool | None:
             return (await caller.get("/leader")).status == 200 or None
 
-        await until(leads)
+        await until(is_leader)
         ns = await caller.namespace()
         calls = 0
         confirm = node.consensus.when_confirmed
 
-        def counted(*args, **kwargs):
+        def count_and_confirm(*args, **kwargs):
             nonlocal calls
             calls += 1
             return confirm(*args, **kwargs)
 
-        monkeypatch.setattr(node.consensus, "when_confirmed", counted)
+        monkeypatch.setattr(node.consensus, "when_confirmed", count_and_confirm)
         assert (await caller.get(f"{ns}/{path}")).status == 200
         assert calls == 0
         assert (await caller.get(f"{ns}/{path}?consistency=linearizable")).status == 200

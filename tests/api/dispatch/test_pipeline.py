@@ -1,3 +1,5 @@
+"""Handling common to all routes: headers, body limits, errors and shutdown."""
+
 import asyncio
 import contextlib
 import io
@@ -201,12 +203,12 @@ async def test_internal_error_reveals_no_details(
     await site.start()
     try:
         async with api.session.get(f"http://127.0.0.1:{site.port}/broken") as response:
-            handler = ApiResponse(response.status, response.headers, await response.read())
+            error = ApiResponse(response.status, response.headers, await response.read())
     finally:
         await runner.cleanup()
-    assert (handler.status, handler.reason) == (500, "internal")
-    assert b"secret" not in handler.raw
-    assert handler.headers["X-Request-Id"] in caplog.text
+    assert (error.status, handler.reason) == (500, "internal")
+    assert b"secret" not in error.raw
+    assert error.headers["X-Request-Id"] in caplog.text
 
 
 class RawClient:

@@ -1,3 +1,5 @@
+"""The executor routes: heartbeats, assignments, acknowledgements and deregistration."""
+
 import asyncio
 import json
 import math

@@ -24,4 +24,6 @@ async def test_a_reported_exit_ends_the_lease_of_that_incarnation_only(api):
     assert not await is_done()
     await until(is_done)
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    assert [one["kind"] for one in (await api.get(f"{ns}/shards/a")).body["strikes"]] == ["crash"]
+    assert [strike["kind"] for strike in (await api.get(f"{ns}/shards/a")).body["strikes"]] == [
+        "crash"
+    ]

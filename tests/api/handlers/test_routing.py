@@ -1,3 +1,5 @@
+"""Owner lookups and the routing table route."""
+
 import asyncio
 import gzip
 

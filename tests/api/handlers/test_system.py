@@ -1,3 +1,5 @@
+"""Health, documentation, metrics and cluster routes of a single node."""
+
 import asyncio
 
 import pytest

@@ -1,3 +1,5 @@
+"""Parsing and comparing cursors."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

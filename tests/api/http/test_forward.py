@@ -1,3 +1,5 @@
+"""Followers forward requests to the leader, or serve them from their own state."""
+
 import asyncio
 import contextlib
 import io

@@ -1,3 +1,5 @@
+"""Problem documents and the table of error reasons."""
+
 import msgspec
 import pytest
 

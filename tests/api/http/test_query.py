@@ -1,3 +1,5 @@
+"""Parsing of query parameters, names and shard keys."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

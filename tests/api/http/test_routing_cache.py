@@ -1,3 +1,5 @@
+"""Encoded routing tables are shared between requests, within size limits."""
+
 import asyncio
 import gzip
 import json

@@ -23,13 +23,13 @@ held = lock.take()
 lock.write(sys.argv[2])
 children = []
 if "children" in sys.argv:
-    heard, said = os.pipe()
+    read_end, write_end = os.pipe()
     children.append(os.fork())
     if children[0] == 0:
-        os.write(said, b"!")
+        os.write(write_end, b"!")
         time.sleep(20)
         os._exit(0)
-    os.read(heard, 1)  # it gives its copy up when it first runs, which may be late
+    os.read(read_end, 1)  # the child closes its copy when it first runs, which may be late
     started = subprocess.Popen(["sleep", "20"], close_fds=False)
     children.append(started.pid)
 print(held, lock.predecessor, *children, flush=True)

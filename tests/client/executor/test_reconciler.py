@@ -307,7 +307,7 @@ def test_a_lost_lease_stops_everything_and_releases_nothing():
     assert driver.feed(CallbackEnded("a")) == []
 
 
-def test_after_a_lost_lease_nothing_starts_below_the_cursor_that_restored_it():
+def test_after_a_lost_lease_only_assignments_newer_than_the_renewal_start_shards():
     driver = running()
     driver.feed(Lost(), CallbackEnded("a"))
     assert driver.feed(Renewed(at(7))) == []

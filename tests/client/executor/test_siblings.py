@@ -58,8 +58,8 @@ def lock(folder):
         return locks[-1]
 
     yield create
-    for one in locks:
-        one.close()
+    for lock in locks:
+        lock.close()
 
 
 def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(folder, lock):

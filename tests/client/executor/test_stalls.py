@@ -14,8 +14,8 @@ LEASE_S = 0.3
 class Log:
     """Records callbacks in order, with the result of `may_act()` in each."""
 
-    def __init__(self, stand_still):
-        self.stand_still = stand_still
+    def __init__(self, stall):
+        self.stall = stall
         self.lines = []
         self.shards = {}
         self.states = []
@@ -36,7 +36,7 @@ class Log:
     def block(self):
         if self.blocks.is_set() and self.woken_at is None:
             assert any(shard.may_act() for shard in self.shards.values())
-            self.stand_still(3 * LEASE_S)
+            self.stall(3 * LEASE_S)
             self.woken_at = len(self.lines)
             assert not any(shard.may_act() for shard in self.shards.values())
 
@@ -139,12 +139,15 @@ async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_t
 async def test_may_act_is_false_inside_on_lease(fake):
     shards, observed = [], []
 
-    def told(state):
+    def on_lease_change(state):
         if state is LeaseState.LOST:
             observed.append([(shard.may_act(), shard.lease_left_s > 0) for shard in shards])
 
     async with fake.executor(
-        leave_timeout_s=0.2, on_start=shards.append, on_stop=lambda _: None, on_lease=told
+        leave_timeout_s=0.2,
+        on_start=shards.append,
+        on_stop=lambda _: None,
+        on_lease=on_lease_change,
     ) as instance:
         await until(lambda: len(instance.running()) == 2)
         fake.ttl_s = 2.0  # the stops begin 0.2 s before its end
@@ -175,11 +178,11 @@ async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
 
 
 async def test_on_lease_must_be_a_plain_function(fake):
-    async def told(_):
+    async def on_lease_change(_):
         pytest.fail("called")
 
     with pytest.raises(TypeError, match="on_lease"):
-        fake.executor(leave_timeout_s=0.2, on_start=print, on_stop=print, on_lease=told)
+        fake.executor(leave_timeout_s=0.2, on_start=print, on_stop=print, on_lease=on_lease_change)
 
 
 async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
@@ -240,14 +243,14 @@ async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fak
 async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(fake, virtual_time):
     states, attempts = [], []
 
-    def stand_still():
+    def stall():
         virtual_time.skip(3 * LEASE_S)
         raise ZeroDivisionError
 
     async def start(shard):
         attempts.append(shard.key)
         if len(attempts) == 1:
-            stand_still()
+            stall()
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append

@@ -100,8 +100,8 @@ async def test_context_variables_reach_a_thread():
     import contextvars
 
     word = contextvars.ContextVar("word", default="")
-    word.set("told")
-    assert await run_callback(word.get) == "told"
+    word.set("inherited")
+    assert await run_callback(word.get) == "inherited"
 
 
 async def test_a_callback_waits_for_a_free_thread(monkeypatch):

@@ -14,11 +14,11 @@ from tests.waiting import until
 from tests.client.fake_coordinator import FakeCoordinator
 
 async def main():
-    fake, diary = FakeCoordinator(), CallbackLog()
+    fake, log = FakeCoordinator(), CallbackLog()
     fake.assign(a=(5, "run"))
-    async with fake.executor(diary) as executor:
+    async with fake.executor(log) as executor:
         await until(executor.running)
-        shard = diary.shards["e1", "a"]
+        shard = log.shards["e1", "a"]
         assert shard.may_act()
         child = os.fork()
         if child == 0:

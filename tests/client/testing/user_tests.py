@@ -64,8 +64,8 @@ async def test_a_shard_that_moved_is_counted_elsewhere(shard_cluster: LocalClust
         Counters(shard_cluster.endpoints, "b") as b,
     ):
         await shard_cluster.declare("clicks")
-        to, source, target = ("a", b, a) if "clicks" in b.shards else ("b", a, b)
-        await shard_cluster.move("clicks", to)
+        new_owner, source, target = ("a", b, a) if "clicks" in b.shards else ("b", a, b)
+        await shard_cluster.move("clicks", new_owner)
         assert target.count("clicks") == 1
         assert "clicks" not in source.shards
 

@@ -67,7 +67,7 @@ def inject_fault(world: World, rng: random.Random) -> None:
             change_policy(world, rng)
         case 10 if world.controller is not None and name in world.namespace.executors:
             record = world.namespace.executors[name]
-            leases = world.controller.soft_state(world.namespace, world.now).leases
+            leases = world.soft.leases
             leases.close(name, record.incarnation)
             world.apply_command(evict(name))
         case 11:
@@ -104,7 +104,7 @@ def proceed(world: World) -> None:
     """Fail over the silent executors, if the leader accepts the request."""
     if world.controller is None:
         return
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     command = proceed_command(world.namespace, soft, world.now, by="ops", reason="", at_ms=0)
     if not isinstance(command, Refused):
         world.apply_command(command)

@@ -76,7 +76,7 @@ def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
     assert moves(world, since) == []
     assert world.sent(c.StartHandoffs, since) == []
     assert world.controller is not None
-    assert world.controller.soft_state(world.namespace, world.now).rollout.away_since == {}
+    assert world.soft.rollout.away_since == {}
     assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
 
 
@@ -209,8 +209,7 @@ def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
     world.add("e5").version = "v2"
     since = world.now
     world.run(59)
-    soft = world.controller.soft_state(world.namespace, world.now) if world.controller else None
-    assert soft is not None
+    soft = world.soft
     assert soft.balancer.last_pass is not None
     assert soft.balancer.last_pass.skipped == "mixed_versions"
     assert moves(world, since) == []
@@ -526,13 +525,11 @@ def test_executors_present_at_the_first_placement_have_no_ramp() -> None:
     world = World(2, 12, policy=OFF)
     settled(world)
     assert world.controller is not None
-    arrivals = world.controller.soft_state(world.namespace, world.now).rollout.arrivals
+    arrivals = world.soft.rollout.arrivals
     assert set(arrivals.values()) == {None}
     world.members["e1"].is_alive = False
     world.run(20)
-    assert list(world.controller.soft_state(world.namespace, world.now).rollout.arrivals) == [
-        ("e2", "e2-1")
-    ]
+    assert list(world.soft.rollout.arrivals) == [("e2", "e2-1")]
 
 
 def test_reserved_shards_do_not_speed_up_a_ramp() -> None:
@@ -544,7 +541,7 @@ def test_reserved_shards_do_not_speed_up_a_ramp() -> None:
         Cause.RESTART,
     }
     assert world.controller is not None
-    arrivals = world.controller.soft_state(world.namespace, world.now).rollout.arrivals
+    arrivals = world.soft.rollout.arrivals
     assert arrivals["e1", "e1-2"] is None
 
 

@@ -69,8 +69,8 @@ def test_a_stable_cluster_writes_no_marks():
 
 
 def test_a_mark_applies_once_and_only_to_the_named_incarnation():
-    named = [("e1", "e1-1"), ("e1", "e1-1"), ("e2", "old"), ("gone", "1")]
-    incarnations = tuple(Incarnation(*name) for name in named)
+    marked = [("e1", "e1-1"), ("e1", "e1-1"), ("e2", "old"), ("gone", "1")]
+    incarnations = tuple(Incarnation(*name) for name in marked)
     mark = c.MarkSilent(namespace=NS, incarnations=incarnations, silent_s=1.0)
     assert settled(World()).apply_command(mark).count == 1
 

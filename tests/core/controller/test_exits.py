@@ -43,9 +43,9 @@ def test_one_of_two_fails_over_at_once_and_counts_as_a_crash():
 
 def test_executors_that_exit_together_get_no_shards_from_each_other():
     world = fleet(6)
-    began = world.now
+    started_at = world.now
     kill(world, "e1", "e2")
-    assert world.new_owners(began + 0.05) <= {"e3", "e4", "e5", "e6"}
+    assert world.new_owners(started_at + 0.05) <= {"e3", "e4", "e5", "e6"}
     assert not {"e1", "e2", None} & set(world.owners.values())
 
 
@@ -124,9 +124,9 @@ def test_a_poison_shard_is_parked_and_stops_at_most_two_executors_at_a_time(exec
     world = fleet(executors, 24)
     for member in world.members.values():
         member.restarts_after_s, member.proves_death = restart_s, True
-    began, fewest = world.now, executors
+    started_at, fewest = world.now, executors
     while world.namespace.shards["7"].state is not ShardState.PARKED:
-        assert world.now - began < 300
+        assert world.now - started_at < 300
         for member in world.members.values():
             if member.is_alive and "7" in member.running:
                 member.die(world.now)

@@ -43,8 +43,7 @@ def heal(world: World, *executors: str) -> None:
 
 def proceed(world: World) -> c.Outcome:
     """Proceed with the failover, as the API does on the leader."""
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     command = proceed_command(
         world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=WALL_MS
     )
@@ -181,8 +180,7 @@ def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
     world.load = lambda key: 50.0 if key in {"3", "9"} else 0.1
     world.run(60)
     assert world.moved(started_at) == []
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     assert balance_status(world.namespace, soft, world.now, WALL_MS).skipped == "mass_failure"
 
 
@@ -512,8 +510,7 @@ def test_a_loss_proposed_before_the_alarm_still_completes() -> None:
     world = fleet()
     cut_off(world, *names(1, 7))
     world.run(LEASE_S - 2)
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     soft.leases.close("e1", "e1-1")  # proposed, and its outcome never learned
     world.run(LATE_S)
     assert is_holding(world)

@@ -126,8 +126,8 @@ def test_a_manual_move_starts_a_cooldown() -> None:
 def test_outcomes_of_unrelated_commands_are_ignored() -> None:
     state = fleet(1, 0)
     controller = Controller(state, NOW)
-    gone = c.StartHandoffs(namespace="gone", moves=())
-    for command in (gone, c.Bootstrap(cluster_id="x", epoch_base=1), declare("a")):
+    unknown = c.StartHandoffs(namespace="gone", moves=())
+    for command in (unknown, c.Bootstrap(cluster_id="x", epoch_base=1), declare("a")):
         controller.record_outcome(command, c.Applied(), state, NOW)
     controller.record_outcome(
         c.InheritShards(namespace=NS, executor="e1", predecessor="x", at_ms=0), None, state, NOW

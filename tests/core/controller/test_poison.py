@@ -235,7 +235,7 @@ def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
     settled(world)
     world.run(30)
     assert world.controller is not None
-    tracker = world.controller.soft_state(world.namespace, world.now).crashes
+    tracker = world.soft.crashes
     assert len(tracker.newest_strikes) == 3
     forget = c.ForgetStrikes(
         namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0

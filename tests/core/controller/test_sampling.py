@@ -29,7 +29,7 @@ def uneven(key: str) -> float:
     return 1.0 + int(key) % 5
 
 
-def world(shards: int = 40, **fields: object) -> World:
+def build_world(shards: int = 40, **fields: object) -> World:
     policy = quick_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
     return World(4, shards, policy=changed, load=uneven)
@@ -92,7 +92,7 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
-    quiet = world(mode=BalancerMode.OFF).run(30.0)
+    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
     result = quiet.soft.samples.recent.merged_with((), 0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
     quiet.run(SAMPLE_S)
@@ -108,7 +108,7 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
 
 
 def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
-    busy = world().run(2 * PERIOD_S + 5)
+    busy = build_world().run(2 * PERIOD_S + 5)
     past = busy.namespace.saved_loads.past
     assert len(past) == 2
     recent = busy.soft.samples.recent.merged_with((), 0)
@@ -126,9 +126,9 @@ def test_an_empty_fleet_is_not_sampled() -> None:
 def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    quiet = world(mode=BalancerMode.OFF).run(30.0)
+    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
     assert quiet.soft.samples.recent.newest.mean == pytest.approx(30.0)  # from totals
-    busy = world().run(60.0)
+    busy = build_world().run(60.0)
     result = busy.soft
     assert result.balancer.last_pass is not None
     assert result.balancer.last_pass.plan is not None
@@ -146,14 +146,14 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    quiet = world(mode=BalancerMode.OFF).run(30.0)
+    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
     newest = quiet.soft.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
 
 
 def test_there_is_no_bound_without_open_executors() -> None:
-    drained = world(mode=BalancerMode.OFF).run(20.0)
+    drained = build_world(mode=BalancerMode.OFF).run(20.0)
     for name in drained.namespace.executors:
         drained.apply_command(cordon(name))
     drained.run(SAMPLE_S + 1)

@@ -120,13 +120,13 @@ def test_a_balanced_fleet_is_unchanged_by_a_leader_change() -> None:
 
 
 def test_the_same_events_give_the_same_commands() -> None:
-    def told() -> list[c.Command]:
+    def run_once() -> list[c.Command]:
         world = settled(World(4, 40, policy=quick_policy(), load=lambda key: int(key) % 7))
         world.members["e2"].is_alive = False
         world.run(40)
         return [command for _, command, _ in world.commands]
 
-    assert told() == told()
+    assert run_once() == run_once()
 
 
 # Joins and balance.
@@ -511,7 +511,7 @@ def test_shards_of_a_successor_that_dies_while_waiting_go_elsewhere() -> None:
 def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
     world = settled(World(2, 4, policy=OFF))
     assert world.controller is not None
-    world.controller.soft_state(world.namespace, world.now).leases.close("e1", "e1-1")
+    world.soft.leases.close("e1", "e1-1")
     world.apply_command(evict("e1"))
     took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 20)
     assert took_s >= BOUND_S - 3
@@ -653,8 +653,7 @@ def test_a_failed_start_is_forgotten_after_a_while() -> None:
     world.members["e1"].fails_on = {"0"}
     settled(world, 10)
     assert world.owners["0"] == "e2"
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     assert len(soft.failures) == 1
     world.run(130)
     assert len(soft.failures) == 0

@@ -60,8 +60,7 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
 
 def test_the_last_pass_is_recorded_with_its_reason() -> None:
     world = settled(World(2, 8, policy=quick_policy()))
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     world.apply_command(c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     world.run(15)
     assert soft.balancer.last_pass is not None

@@ -417,8 +417,8 @@ def test_bulk_move_emits_one_event() -> None:
         (K.HANDOFF_STARTED, None, "e1", "e2", "drain", 250)
     ]
     claims = tuple(Claim(k, epoch(state, k)) for k in held_by(state, "e1"))
-    done = replace(ack("e1"), released=claims)
-    assert summary_of(emitted_by(state, done)) == [
+    acknowledged = replace(ack("e1"), released=claims)
+    assert summary_of(emitted_by(state, acknowledged)) == [
         (K.HANDOFF_FINISHED, None, "e1", "e2", "drain", 250)
     ]
 

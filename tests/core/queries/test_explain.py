@@ -77,13 +77,13 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
 
 
 def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
-    def past_cooldown(w: World) -> list[str]:
+    def keys_in_cooldown(w: World) -> list[str]:
         until = w.soft.balancer.cooldown_until
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
 
     world = skewed_world()
-    world.run_until(lambda w: bool(past_cooldown(w)), 60.0)
-    cooling = past_cooldown(world)
+    world.run_until(lambda w: bool(keys_in_cooldown(w)), 60.0)
+    cooling = keys_in_cooldown(world)
     assert "is in cooldown for" in explanation_of(world, cooling[0]).stays
 
 

@@ -102,7 +102,7 @@ def test_lasting_overload_keeps_means_that_match_recent_loads():
     for key in world.owners:
         world.apply_command(pin(key, "e1"))
     world.run(240)
-    assert world.controller.soft_state(world.namespace, world.now).loads.measured_s("0") > 230
+    assert world.soft.loads.measured_s("0") > 230
     assert "blocked/pinned" in holds(world)
 
 

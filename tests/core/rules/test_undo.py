@@ -76,7 +76,7 @@ def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
 def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> None:
     state = fleet(2, 2)
     event = apply_action(state, action)
-    stood = (dict(namespace_of(state).drains), dict(namespace_of(state).cordons))
+    in_effect = (dict(namespace_of(state).drains), dict(namespace_of(state).cordons))
     entry = apply_undo(state, event, "wrong host")
     assert (entry.kind, entry.reason) == (kind, "wrong host")
     assert not namespace_of(state).drains
@@ -88,7 +88,7 @@ def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> N
         event.reason,
     )
     for before, now in zip(
-        stood, (namespace_of(state).drains, namespace_of(state).cordons), strict=True
+        in_effect, (namespace_of(state).drains, namespace_of(state).cordons), strict=True
     ):
         assert {t: replace(record, by="", since_ms=0) for t, record in before.items()} == {
             t: replace(record, by="", since_ms=0) for t, record in now.items()

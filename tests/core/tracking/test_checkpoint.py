@@ -27,7 +27,7 @@ def uneven(key: str) -> float:
     return 1.0 + int(key) % 5
 
 
-def world(shards: int = 40, **policy: float) -> World:
+def build_world(shards: int = 40, **policy: float) -> World:
     fields = {"smoothing_horizon_s": HORIZON_S, "cooldown_s": 1.0, **policy}
     return World(
         4, shards, policy=replace(quick_policy(), balancer=balancer(**fields).balancer), load=uneven
@@ -35,12 +35,11 @@ def world(shards: int = 40, **policy: float) -> World:
 
 
 def leader_loads(world: World) -> dict[str, float]:
-    assert world.controller is not None
-    return world.controller.soft_state(world.namespace, world.now).loads.means()
+    return world.soft.loads.means()
 
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
-    busy = world().run(2 * PERIOD_S + 5)
+    busy = build_world().run(2 * PERIOD_S + 5)
     assert len(busy.sent(c.RecordLoads)) == 2
     for member in busy.members.values():
         member.is_cut_off = True
@@ -86,30 +85,28 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
 
 
 def test_a_new_leader_restores_loads_and_tunes_early() -> None:
-    warm = world().run(SAMPLE_S + 2 * PERIOD_S)
+    warm = build_world().run(SAMPLE_S + 2 * PERIOD_S)
     saved_loads = leader_loads(warm)
     warm.elect()
     warm.run(1.0)
     assert set(leader_loads(warm)) == set(saved_loads)
     for key, load in leader_loads(warm).items():
         assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
-    soft = warm.controller.soft_state(warm.namespace, warm.now) if warm.controller else None
-    assert soft is not None
+    soft = warm.soft
     assert soft.balancer.tuning_from <= soft.began_at + warm.namespace.info.policy.lease_ttl_s
 
 
 def test_a_short_saved_sample_does_not_shorten_the_wait() -> None:
-    cold = world().run(PERIOD_S + 10)
+    cold = build_world().run(PERIOD_S + 10)
     assert cold.namespace.saved_loads.complete is not None
     cold.elect()
     cold.run(1.0)
-    assert cold.controller is not None
-    soft = cold.controller.soft_state(cold.namespace, cold.now)
+    soft = cold.soft
     assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
 
 
 def test_a_newcomer_is_filled_soon_after_an_election() -> None:
-    late = world().run(SAMPLE_S + 2 * PERIOD_S)
+    late = build_world().run(SAMPLE_S + 2 * PERIOD_S)
     late.elect()
     late.add("e5")
     took_s = late.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
@@ -117,9 +114,8 @@ def test_a_newcomer_is_filled_soon_after_an_election() -> None:
 
 
 def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
-    lossy = world().run(20.0)
-    assert lossy.controller is not None
-    soft = lossy.controller.soft_state(lossy.namespace, lossy.now)
+    lossy = build_world().run(20.0)
+    soft = lossy.soft
     at_ms = 1
     assert soft.checkpoint.write(lossy.namespace, soft.loads, lossy.now + PERIOD_S, at_ms) == []
     assert soft.checkpoint.next_at <= lossy.now + PERIOD_S  # at once, in the next step
@@ -131,7 +127,7 @@ def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
-    odd = world(3)
+    odd = build_world(3)
     odd.namespace.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
     odd.elect()
     odd.run(20.0)

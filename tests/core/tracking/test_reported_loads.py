@@ -153,8 +153,7 @@ def test_the_collector_does_not_track_reported_keys() -> None:
 def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
     world = settled(World(1, 4, policy=quick_policy(), kind=NamespaceKind.OPEN))
     world.run(15)
-    assert world.controller is not None
-    soft = world.controller.soft_state(world.namespace, world.now)
+    soft = world.soft
     assert len(soft.loads) == 4
     for key in ("0", "1"):
         world.apply_command(retire(key))

@@ -201,12 +201,7 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
     world.members[owner].keeps = set()
     world.run(3)
     assert world.controller is not None
-    assert (
-        find_strays(
-            world.namespace, world.controller.soft_state(world.namespace, world.now), world.now
-        )
-        == []
-    )
+    assert find_strays(world.namespace, world.soft, world.now) == []
 
 
 def test_a_stop_that_outlasts_its_lease_is_reported() -> None:

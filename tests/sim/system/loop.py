@@ -120,7 +120,7 @@ class Process:
             waiting.sort(key=lambda item: not item[0])
         for is_io, call, args in waiting:
             self.receive(call, *args, is_io=is_io)
-        self.loop.run_ready()
+        self.loop.schedule_iteration()
 
     def kill(self) -> None:
         """Kill the process. None of its callbacks run afterwards."""
@@ -156,14 +156,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             call(*args)
         except PowerCut:
             self._process.lost_power()
-        except Exception as error:  # noqa: BLE001 - told as a fault of the product
+        except Exception as error:  # noqa: BLE001 - reported as a product error
             self._process.on_error(f"{error!r}")
         finally:
             asyncio._set_running_loop(None)
         if self._process.is_alive:
             self._process.after_iteration()
 
-    def run_ready(self) -> None:
+    def schedule_iteration(self) -> None:
         """Schedule a loop iteration if there is work."""
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
@@ -178,7 +178,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 handle._run()  # type: ignore[attr-defined]
             if self._process.is_paused or not self._process.is_alive:
                 return
-        self.run_ready()
+        self.schedule_iteration()
 
     def _watch_turns(self) -> None:
         self._turns = self._turns + 1 if self._turned_at == self._world.now else 0
@@ -210,7 +210,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
-        self.run_ready()
+        self.schedule_iteration()
         return handle
 
     call_soon_threadsafe = call_soon

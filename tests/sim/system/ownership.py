@@ -207,7 +207,7 @@ class TableChecker:
             known = self._epochs.get(key, 0)
             if owner.epoch < known:
                 self._checker.record_epoch_regression(
-                    f"{self._name} is told epoch {owner.epoch} of {key} after {known}"
+                    f"{self._name} gets epoch {owner.epoch} of {key} after {known}"
                 )
             self._epochs[key] = owner.epoch
         self._checker.log(f"{self._name} is at {cursor.revision}")
