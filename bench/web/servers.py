@@ -1,5 +1,6 @@
 """Starts the applications under uvicorn, with Redis or a `local://` node of their own."""
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -72,4 +73,6 @@ async def serve(servers: Servers, app: str, workers: int = 2) -> AsyncIterator[S
 async def serve_all(servers: Servers, workers: int = 2) -> AsyncIterator[list[Server]]:
     """Run all three counters, so that their rounds can alternate."""
     async with contextlib.AsyncExitStack() as stack:
-        yield [await stack.enter_async_context(serve(servers, app, workers)) for app in APPS]
+        yield await asyncio.gather(
+            *(stack.enter_async_context(serve(servers, app, workers)) for app in APPS)
+        )

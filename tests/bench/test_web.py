@@ -1,0 +1,19 @@
+"""The web benchmark's check of the counts that it receives."""
+
+import pytest
+
+from bench.web.callers import Response, check_counts
+
+
+def responses(**counts):
+    return [Response(1, key, count) for key, values in counts.items() for count in values]
+
+
+@pytest.mark.parametrize(
+    ("counts", "error"),
+    [([1, 2, 2], "2 instead of 3"), ([3, 1], "3 instead of 2"), ([1, 2, 1], "1 instead of 2")],
+    ids=["repeated", "skipped", "reset"],
+)
+def test_only_the_key_with_a_wrong_count_fails_the_run(counts, error):
+    with pytest.raises(RuntimeError, match=f"key 'wrong' returned count {error}"):
+        check_counts(responses(reordered=[2, 1, 3], wrong=counts))
