@@ -44,12 +44,14 @@ class Lease:
     """The lease of one incarnation. Before its first renewal it is SUSPENDED."""
 
     def __init__(self) -> None:
+        self.ttl_s = 0.0  # of the last renewal
         self._deadlines = _Deadlines()
 
     def renew(self, sent_at: float, ttl_s: float, interval_s: float) -> None:
         """Extend the lease from the send time of an acknowledged heartbeat."""
         if self.is_closed:
             return  # a closed incarnation is never renewed
+        self.ttl_s = ttl_s
         act_until = sent_at + ttl_s * (1.0 - CLOCK_ERROR)
         stop_at = act_until - min(STOP_MARGIN_MAX_S, ttl_s * STOP_MARGIN_RATIO)
         suspend_at = sent_at + interval_s + max(GRACE_MIN_S, interval_s / 2)

@@ -24,18 +24,16 @@ import msgspec
 import uvloop
 
 from shard_coordinator import calls
-from shard_coordinator._support.retry import DEFAULT_LEASE_S, poll_limits_s, poll_wait_s
+from shard_coordinator._support.retry import DEFAULT_LEASE_S, poll_wait_s
 from shard_coordinator.connection import error_of
 from shard_coordinator.errors import ShardCoordinatorError, TimedOut
-from shard_coordinator.executor.assignments import PREFER, longest_poll_s, poll_retry_delay_s
-from shard_coordinator.executor.heartbeats import retry_delay_s
+from shard_coordinator.executor.assignments import PREFER, PollTiming
+from shard_coordinator.executor.heartbeats import attempt_timeout_s, retry_delay_s
 from shard_coordinator.executor.report_schedule import NEARLY_FULL_RATIO, Report, ReportSchedule
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
 from shard_coordinator.transport import Response
 from tests.rig.raw_http import NO_RESPONSE, Client
 
-TIMEOUT_S: Final = 2.5
-"""The kit's timeout for a heartbeat, if the lease is at least 10 s."""
 NEVER: Final = sys.float_info.max
 """Later than any time. JSON has no infinity."""
 
@@ -118,12 +116,13 @@ class SimulatedExecutor:
         """Send one heartbeat. Return None if it did not renew the lease."""
         self._sequence += 1
         sent_at, body = time.monotonic(), self._encode_heartbeat(has_report=has_report)
+        timeout_s = attempt_timeout_s(self._renewal.lease_ttl_s, self._renewal.heartbeat_interval_s)
         status, content = await self._heartbeats.request(
-            "POST", f"{self._path}/heartbeat", body, timeout_s=TIMEOUT_S
+            "POST", f"{self._path}/heartbeat", body, timeout_s=timeout_s
         )
         self.has_lapsed |= time.monotonic() > self.deadline
         if status != 200:
-            is_late = status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * TIMEOUT_S
+            is_late = status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * timeout_s
             self._error = (
                 TimedOut("no response") if is_late else error_of(Response(status, body=content))
             )
@@ -193,16 +192,16 @@ class SimulatedExecutor:
         cursor: str | None = None
         failures = 0
         while True:
-            longest_s = longest_poll_s(self._renewal.release_timeout_s or 0.0)
-            longest_s, slack_s = poll_limits_s(self._renewal.lease_ttl_s, longest_s)
-            wait_s = 0.0 if cursor is None else poll_wait_s(longest_s, self._rng)
+            renewal = self._renewal
+            timing = PollTiming.of(renewal.lease_ttl_s, renewal.release_timeout_s or 0.0)
+            wait_s = 0.0 if cursor is None else poll_wait_s(timing.wait_s, self._rng)
             call = calls.assignments(
                 self._group.namespace, self.name, self.name, after=cursor, wait_s=wait_s
             )
             status, content = await self._polls.request(
                 "GET",
                 call.target,
-                timeout_s=wait_s + slack_s,
+                timeout_s=wait_s + timing.slack_s,
                 headers=f"Prefer: {PREFER}\r\n",
             )
             failures = 0 if status in {200, 304} else failures + 1
@@ -212,7 +211,7 @@ class SimulatedExecutor:
                 cursor = response.cursor
             elif failures:
                 error = error_of(Response(status, body=content))
-                await asyncio.sleep(poll_retry_delay_s(error, failures, self._rng))
+                await asyncio.sleep(timing.retry_s(error, failures, self._rng))
 
     def _apply(self, response: AssignmentsAnswer) -> None:
         if response.removed is None:

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.retry import (
@@ -54,19 +54,28 @@ _STALE_RESPONSES_MAX: Final = 3
 ACKS_MAX: Final = 200
 
 
-def longest_poll_s(release_timeout_s: float) -> float:
-    """Return the limit that a namespace's release timeout sets on a poll's duration."""
-    return min(max(release_timeout_s / _POLLS_PER_RELEASE_TIMEOUT, POLL_WAIT_S), _POLL_WAIT_MAX_S)
+class PollTiming(NamedTuple):
+    """A poll's longest wait, and how much later its response may arrive."""
 
+    wait_s: float
+    slack_s: float
 
-def poll_retry_delay_s(
-    error: errors.ShardCoordinatorError, failures: int, rng: random.Random
-) -> float:
-    """Return the delay before a failed poll is repeated."""
-    if error.retry_after_s and isinstance(error, errors.Recovering):
-        # A recovering cluster chooses the delay by the size of its fleet.
-        return spread_s(error.retry_after_s, rng, cap_s=_POLL_WAIT_MAX_S)
-    return max(spread_s(error.retry_after_s or 0.0, rng, cap_s=CAP_S), full_jitter_s(failures, rng))
+    @classmethod
+    def of(cls, lease_s: float, release_timeout_s: float) -> Self:
+        """Return the timing for a policy. Longer polls are also more patient with a busy node."""
+        longest_s = release_timeout_s / _POLLS_PER_RELEASE_TIMEOUT
+        wait_s, slack_s = poll_limits_s(lease_s, min(max(longest_s, POLL_WAIT_S), _POLL_WAIT_MAX_S))
+        return cls(wait_s, max(slack_s, wait_s / 4))
+
+    def retry_s(
+        self, error: errors.ShardCoordinatorError, failures: int, rng: random.Random
+    ) -> float:
+        """Return the delay before a failed poll is repeated. It grows with the poll's duration."""
+        if error.retry_after_s and isinstance(error, errors.Recovering):
+            # A recovering cluster chooses the delay by the size of its fleet.
+            return spread_s(error.retry_after_s, rng, cap_s=_POLL_WAIT_MAX_S)
+        requested_s = spread_s(error.retry_after_s or 0.0, rng, cap_s=CAP_S)
+        return max(requested_s, full_jitter_s(failures, rng) * max(1.0, self.wait_s / POLL_WAIT_S))
 
 
 class AssignmentPoller:
@@ -91,7 +100,7 @@ class AssignmentPoller:
         self._rng: Final = rng
         self._on_closed: Final = on_closed  # called when a node reports the incarnation closed
         self._limiter: Final = PollLimiter()
-        self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
+        self._lease_s: float | None = None  # from the last poll that reported it
         self._failures = 0
         self._stale_responses = 0
 
@@ -129,8 +138,9 @@ class AssignmentPoller:
 
     async def _poll_once(self, incarnation: str, base: AssignmentSet | None) -> None:
         after = None if base is None else base.cursor
-        wait_s = 0.0 if after is None else poll_wait_s(self._wait_s, self._rng)
-        timeout_s = wait_s + self._slack_s
+        timing = self._timing()
+        wait_s = 0.0 if after is None else poll_wait_s(timing.wait_s, self._rng)
+        timeout_s = wait_s + timing.slack_s
         call = calls.assignments(
             self._profile.namespace,
             self._profile.name,
@@ -142,9 +152,7 @@ class AssignmentPoller:
             response = await self._connection.once(
                 replace(call, prefer=PREFER), timeout_s=timeout_s
             )
-            if lease_s := response.lease_s:
-                longest_s = longest_poll_s(self._runner.stops.release_timeout_s)
-                self._wait_s, self._slack_s = poll_limits_s(lease_s, longest_s)
+            self._lease_s = response.lease_s or self._lease_s
             if response.leader_contact_s > _CONTACT_MAX_S:
                 self._connection.move_on()
             if response.status == NOT_MODIFIED:
@@ -154,6 +162,10 @@ class AssignmentPoller:
             self._failures = 0
         except errors.ShardCoordinatorError as error:
             await self._back_off(error)
+
+    def _timing(self) -> PollTiming:
+        lease_s = self._lease_s or max(DEFAULT_LEASE_S, self._runner.lease.ttl_s)
+        return PollTiming.of(lease_s, self._runner.stops.release_timeout_s)
 
     def _reapply_assignments(self) -> None:
         """Reapply the current assignments, which resends any lost acknowledgements."""
@@ -201,7 +213,7 @@ class AssignmentPoller:
             self._on_closed()
         elif isinstance(error, errors.NotFound):
             self._connection.move_on()  # this node has not applied the join yet
-        await asyncio.sleep(poll_retry_delay_s(error, self._failures, self._rng))
+        await asyncio.sleep(self._timing().retry_s(error, self._failures, self._rng))
 
     def _log_level(self, error: errors.ShardCoordinatorError) -> int:
         if self._failures > 1:

@@ -142,7 +142,7 @@ class HeartbeatSender:
 
     async def _send(self) -> None:
         self._sequence += 1
-        timeout_s = min(max(self._lease_ttl_s * _TIMEOUT_RATIO, _TIMEOUT_MIN_S), _TIMEOUT_MAX_S)
+        timeout_s = attempt_timeout_s(self._lease_ttl_s, self.interval_s)
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
@@ -318,6 +318,15 @@ class HeartbeatSender:
     def _retry_s(self, error: errors.ShardCoordinatorError, failures: int) -> float:
         has_joined = self.joined.is_set()
         return retry_delay_s(error, failures, self.interval_s, self._rng, has_joined=has_joined)
+
+
+def attempt_timeout_s(lease_ttl_s: float, interval_s: float) -> float:
+    """Return the timeout of one heartbeat.
+
+    A long interval allows a longer one. Giving up on a busy leader wastes its work and reconnects.
+    """
+    longest_s = max(_TIMEOUT_MAX_S, interval_s / 2)
+    return min(max(lease_ttl_s * _TIMEOUT_RATIO, _TIMEOUT_MIN_S), longest_s)
 
 
 def retry_delay_s(

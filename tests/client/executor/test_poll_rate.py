@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from shard_coordinator import calls
+from shard_coordinator.executor.assignments import PollTiming
+from shard_coordinator.executor.heartbeats import attempt_timeout_s
 from shard_coordinator.testing import LocalCluster
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 
@@ -60,3 +62,14 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypat
         async with cluster.executor("a", namespace="new", on_start=nothing, on_stop=nothing):
             await asyncio.sleep(35)
     assert pause_s <= times[1] - times[0] <= 1.5 * pause_s + 0.1
+
+
+def test_timeouts_are_longer_only_with_a_slow_policy():
+    assert PollTiming.of(10, 30) == PollTiming.of(10, 120) == PollTiming.of(45, 30) == (5, 2)
+    assert PollTiming.of(45, 120) == (20, 5)
+    assert [attempt_timeout_s(*policy) for policy in [(10, 2), (45, 2), (45, 15), (20, 10)]] == [
+        2.5,
+        2.5,
+        7.5,
+        5.0,
+    ]
