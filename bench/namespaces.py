@@ -20,30 +20,35 @@ TIMEOUT_S: Final = 300.0
 POLL_S: Final = 0.01
 
 
+class LeaseLostError(RuntimeError):
+    """An executor that was still running lost its lease."""
+
+
 async def create_namespace(
-    nodes: Nodes, shards: int | None, lease: Mapping[str, float] = DEFAULT_LEASE
+    nodes: Nodes, shards: int | None, timing: Mapping[str, float] = DEFAULT_LEASE
 ) -> None:
     """Create a fixed namespace, or an open one if `shards` is None.
 
-    The balancer plans but moves nothing, so that every move is caused by the benchmark.
+    `timing` holds the policy's lease settings. The balancer plans but moves nothing, so that every
+    move is caused by the benchmark.
     """
     kind = {"kind": "open"} if shards is None else {"kind": "fixed", "shard_count": shards}
     policy = {"initial_hold_s": 1.0, "max_shards": 1_000_000, "balancer": {"mode": "dry_run"}}
     await nodes.request_ok("PUT", PATH, {**kind, "policy": policy | SHORT_LEASE})
-    await nodes.request_ok("PATCH", PATH, {"policy": lease})
+    await nodes.request_ok("PATCH", PATH, {"policy": timing})
 
 
 async def until_they_own(executors: Sequence[SimulatedExecutor], shards: int) -> float:
     """Return the seconds until all these executors have joined and know of this many shards.
 
-    Raises RuntimeError if one of them loses its lease.
+    Raises LeaseLostError if one of them loses its lease.
     """
     began = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S):
         while True:
             counts = count(executors)
             if counts.lost:
-                raise RuntimeError(f"{counts.lost} running executors lost their leases")
+                raise LeaseLostError(f"{counts.lost} running executors lost their leases")
             if (counts.joined, counts.shards) == (len(executors), shards):
                 return time.monotonic() - began
             await asyncio.sleep(POLL_S)

@@ -1,8 +1,9 @@
 """Measures bulk work and memory on three nodes with journals and up to a million shards.
 
-Simulated executors use the default lease and report a load for every shard. Each round starts a new
-cluster, declares the shards, fetches the routing table, crashes a tenth of the executors and
-restarts a follower. The run fails if a running executor loses its lease.
+Each round starts a new cluster, declares the shards, starts simulated executors that report a load
+for every shard, fetches the routing table, crashes a tenth of the executors and restarts a
+follower. A round ends early if a running executor loses its lease. Up to the design target that
+fails the run; above it, the caption reports it.
 """
 
 import asyncio
@@ -15,17 +16,30 @@ from pathlib import Path
 from typing import Final
 
 from bench.cli import Result, add_rounds, make_parser, new_folder, positive, run_benchmark
-from bench.namespaces import NAMESPACE, PATH, TIMEOUT_S, create_namespace, until_they_own
+from bench.namespaces import (
+    NAMESPACE,
+    PATH,
+    TIMEOUT_S,
+    LeaseLostError,
+    create_namespace,
+    until_they_own,
+)
 from bench.samples import Samples
 from tests.rig.elections import leaders_by_term
 from tests.rig.nodes import Nodes, running_nodes
 from tests.rig.results import progress
-from tests.rig.simulated_executors import Group, SimulatedExecutor, simulate
+from tests.rig.simulated_executors import Group, simulate
 
+DESIGN_TARGET: Final = 100_000
 KEYS_PER_REQUEST: Final = 2_000
 UTILIZATION: Final = 0.5
-REPORT_S: Final = 2.0
-"""One heartbeat interval, in which every executor reports the loads of its new shards."""
+JOIN_S: Final = 2.0
+HEARTBEAT_S: Final = 5.0
+POLICY: Final = {
+    "lease_ttl_s": 15.0,
+    "heartbeat_interval_s": HEARTBEAT_S,
+    "initial_hold_s": JOIN_S + 1.0,  # or the first executors would get more than their share
+}
 
 
 async def timed(work: Awaitable[object]) -> float:
@@ -35,15 +49,11 @@ async def timed(work: Awaitable[object]) -> float:
     return time.monotonic() - began
 
 
-async def declare_and_place(
-    nodes: Nodes, executors: Sequence[SimulatedExecutor], shards: int
-) -> None:
-    """Declare the shards, and wait until the executors know of all of them."""
+async def declare(nodes: Nodes, shards: int) -> None:
     for first in range(0, shards, KEYS_PER_REQUEST):
         numbers = range(first, min(shards, first + KEYS_PER_REQUEST))
         keys = [f"tenant-{number:07}" for number in numbers]
         await nodes.request_ok("POST", f"{PATH}/shards", {"keys": keys})
-    await until_they_own(executors, shards)
 
 
 async def restart_follower(nodes: Nodes) -> None:
@@ -70,15 +80,15 @@ def peak_memory_mb(nodes: Nodes) -> float:
 async def run_round(folder: Path, shards: int, size: int) -> AsyncIterator[tuple[str, float, str]]:
     """Yield the label, value and unit of each measurement with `size` executors."""
     async with running_nodes(folder, has_journal=True) as nodes:
-        await create_namespace(nodes, None)
+        await create_namespace(nodes, None, POLICY)
         first_terms = len(leaders_by_term(folder, nodes.names))
-        group = Group(nodes.urls, NAMESPACE, size, shard_load=UTILIZATION * size / shards)
+        yield "Declare all shards", await timed(declare(nodes, shards)), "s"
+        load = UTILIZATION * size / shards
+        group = Group(nodes.urls, NAMESPACE, size, shard_load=load, join_s=JOIN_S)
         async with simulate(group) as executors:
-            await until_they_own(executors, 0)
             gc.freeze()  # the executors' objects live until the round ends
-            placed_s = await timed(declare_and_place(nodes, executors, shards))
-            yield "Declare and place all shards", placed_s, "s"
-            await asyncio.sleep(REPORT_S)
+            yield "Place them, from the first join", await until_they_own(executors, shards), "s"
+            await asyncio.sleep(HEARTBEAT_S)  # every executor reports its loads
             fetched_s = await timed(nodes.request_ok("GET", f"{PATH}/routing"))
             yield "Fetch the full routing table", fetched_s, "s"
             crashed, running = executors[: size // 10], executors[size // 10 :]
@@ -94,14 +104,19 @@ async def run_round(folder: Path, shards: int, size: int) -> AsyncIterator[tuple
 
 async def measure(root: Path, rounds: int, shard_counts: Sequence[int], size: int) -> Result:
     """Run all rounds at each number of shards."""
-    samples = Samples()
+    samples, notes = Samples(), []
     for shards in shard_counts:
         column = f"{shards:,} shards"
         for _ in range(rounds):
-            async for label, value, unit in run_round(new_folder(root), shards, size):
-                progress(f"{column}: {label}: {value:.1f} {unit}")
-                samples.add(label, column, value, unit)
-    return Result({"scale": samples.table(f"{size:,} executors")})
+            try:
+                async for label, value, unit in run_round(new_folder(root), shards, size):
+                    progress(f"{column}: {label}: {value:.1f} {unit}")
+                    samples.add(label, column, value, unit)
+            except LeaseLostError as error:
+                if shards <= DESIGN_TARGET:
+                    raise
+                notes.append(f"A round with {column} ended early: {error}.")
+    return Result({"scale": samples.table(f"{size:,} executors")}, notes=notes)
 
 
 def main(argv: Sequence[str]) -> int:
