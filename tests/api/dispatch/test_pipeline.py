@@ -206,7 +206,7 @@ async def test_internal_error_reveals_no_details(
             error = ApiResponse(response.status, response.headers, await response.read())
     finally:
         await runner.cleanup()
-    assert (error.status, handler.reason) == (500, "internal")
+    assert (error.status, error.reason) == (500, "internal")
     assert b"secret" not in error.raw
     assert error.headers["X-Request-Id"] in caplog.text
 
