@@ -98,3 +98,23 @@ async def test_a_handoff_pauses_only_for_the_last_request_the_save_and_the_load(
     waited_s, epoch = await fleet.ask(caller, "x")
     assert epoch > (await last)[1]
     assert waited_s - (0.012 + 0.047 + 0.033) == NO_TIME
+
+
+async def test_handoffs_in_quick_succession_do_not_wait_for_rate_limits(fleet):
+    cluster, operator = fleet.cluster, fleet.cluster.operator()
+    await cluster.place({"x": "a"})
+    fleet.load_s = 0.002
+
+    async def longest_wait_s(name, old_epoch):
+        waits_s, epoch = [], old_epoch
+        while epoch == old_epoch:
+            await asyncio.sleep(0.001)
+            waited_s, epoch = await fleet.ask(name, "x")
+            waits_s.append(waited_s)
+        return max(waits_s)
+
+    for target in "ba" * 20:
+        _, epoch = await fleet.ask("a", "x")
+        await operator.move_shard("test", "x", target, reason="test")
+        waits_s = await asyncio.gather(*(longest_wait_s(name, epoch) for name in "abc"))
+        assert max(waits_s) <= 0.01 + 1e-6  # one retry, if the new owner's table was behind
