@@ -230,6 +230,7 @@ RESPONSES: list[tuple[Record, Record]] = [
     (protocol.AcksAnswer, data_plane.CursorResponse),
     (protocol.NextOwner, data_plane.NextOwner),
     (protocol.OwnerAnswer, data_plane.OwnerResponse),
+    (protocol.OwnersAnswer, data_plane.OwnersResponse),
     (protocol.RoutedExecutor, data_plane.RoutedExecutor),
     (protocol.RoutingAnswer, data_plane.RoutingResponse),
     (protocol.Problem, problems.Problem),
