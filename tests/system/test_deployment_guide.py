@@ -1,4 +1,4 @@
-"""Runs the commands in docs/deployment.md."""
+"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md."""
 
 import asyncio
 import grp
@@ -27,6 +27,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "deployment.md").read_text()
+BACKUP = (ROOT / "docs" / "backup.md").read_text()
 UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
 
 
@@ -73,10 +74,10 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
                 url = f"{api}/v1/namespaces/orders/{path}"
                 status, response = await nodes.request("POST", url, body=body, timeout_s=10)
                 assert status in {200, 202}, response
-            await run_script(block("Back up", "backup save"), tmp_path, SHARDCTL_ENDPOINTS=api)
+            await run_script(block("Save", "backup save", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api)
             lose = "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
             await run_script(
-                lose + block("Back up", "backup restore"), tmp_path, SHARDCTL_ENDPOINTS=api
+                lose + block("Restore", "backup restore", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api
             )
             async with Operator([api]) as operator:
                 assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
