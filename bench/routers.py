@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -30,15 +31,18 @@ CHANGES: Final = 3
 """Changes per round. Their median is the round's value."""
 PAUSE_S: Final = 1.0
 """Time before a change, in which the nodes read the routers' next polls."""
-CONNECTS_PER_S: Final = 5_000
+CONNECTS_AT_ONCE: Final = 250
+"""With many more, connections would wait in the listen queue until they time out."""
+FIRST_ADDRESS: Final = IPv4Address("127.1.0.1")
+"""Each of our routers has its own loopback address, as it would in production."""
 RETRY_S: Final = 0.4
 """The longest delay before a router tries another node."""
 TIMEOUT_S: Final = 120.0
 
 Record = Callable[[int], None]
 """Called by a router with each revision that it receives, starting when it is connected."""
-Follow = Callable[[random.Random, Record], Coroutine[None, None, None]]
-"""Runs one router until it is cancelled."""
+Follow = Callable[[int, Record], Coroutine[None, None, None]]
+"""Runs the router with this number until it is cancelled."""
 Change = Callable[[int], Awaitable[int]]
 """Changes the shard with this number and returns the new revision."""
 
@@ -46,11 +50,16 @@ Change = Callable[[int], Awaitable[int]]
 class Routers:
     """The latest revision of each router, and when the last one arrived."""
 
-    def __init__(self, size: int) -> None:
-        self._revisions = [-1] * size
+    def __init__(self) -> None:
+        self._revisions: list[int] = []
         self._last_arrival = 0.0
 
-    def record(self, router: int, revision: int) -> None:
+    def add(self) -> Record:
+        """Add a router, and return the function to which it reports."""
+        self._revisions.append(-1)
+        return partial(self._record, len(self._revisions) - 1)
+
+    def _record(self, router: int, revision: int) -> None:
         if revision > self._revisions[router]:
             self._revisions[router], self._last_arrival = revision, time.monotonic()
 
@@ -65,15 +74,13 @@ class Routers:
 @contextlib.asynccontextmanager
 async def running_routers(size: int, follow: Follow) -> AsyncIterator[Routers]:
     """Run routers until the context exits. Waits until all are connected."""
-    routers, rng = Routers(size), random.Random(1)
-
-    async def run(number: int) -> None:
-        await asyncio.sleep(number / CONNECTS_PER_S)
-        await follow(rng, partial(routers.record, number))
-
+    routers = Routers()
+    tasks: list[asyncio.Task[None]] = []
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(run(number)) for number in range(size)]
-        await routers.all_reached(0)
+        for first in range(0, size, CONNECTS_AT_ONCE):
+            numbers = range(first, min(size, first + CONNECTS_AT_ONCE))
+            tasks += [group.create_task(follow(number, routers.add())) for number in numbers]
+            await routers.all_reached(0)
         gc.freeze()  # scanning thousands of tasks would pause this process during a change
         yield routers
         for task in tasks:
@@ -90,9 +97,10 @@ async def time_changes(routers: Routers, change: Change) -> float:
     return median(times_s)
 
 
-async def long_poll(urls: list[str], cursor: str, rng: random.Random, record: Record) -> None:
+async def long_poll(urls: list[str], cursor: str, number: int, record: Record) -> None:
+    rng = random.Random(number)
     wait_s = 0  # the first response only shows that the router is connected
-    with contextlib.closing(Client(urls, rng)) as client:
+    with contextlib.closing(Client(urls, rng, source=str(FIRST_ADDRESS + number))) as client:
         while True:
             path = f"{PATH}/routing?after={cursor}&wait={wait_s}s"
             status, content = await client.request("GET", path, timeout_s=TIMEOUT_S)
@@ -135,8 +143,8 @@ async def on_etcd(folder: Path, size: int) -> float:
     """Return the time for a change."""
     async with etcd.running_cluster(folder) as cluster:
 
-        async def follow(rng: random.Random, record: Record) -> None:
-            async for entries in etcd.watch(rng.choice(cluster.urls), "/shards/"):
+        async def follow(number: int, record: Record) -> None:
+            async for entries in etcd.watch(cluster.urls[number % len(cluster.urls)], "/shards/"):
                 record(entries[-1].revision if entries else 0)
 
         async with running_routers(size, follow) as routers:

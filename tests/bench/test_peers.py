@@ -36,13 +36,14 @@ async def test_a_failed_request_ends_the_load():
 
 
 async def test_a_change_is_complete_only_when_every_router_has_it():
-    routers = Routers(2)
-    routers.record(0, 7)
-    routers.record(1, 6)
+    routers = Routers()
+    first, second = routers.add(), routers.add()
+    first(7)
+    second(6)
     waiting = asyncio.create_task(routers.all_reached(7))
     await asyncio.sleep(0)
     assert not waiting.done()
-    routers.record(1, 8)
+    second(8)
     assert await waiting > 0
 
 
