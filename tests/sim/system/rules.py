@@ -91,7 +91,7 @@ def _answered_while_closing(_: Any) -> Any:
 
 
 def _any_set(_: Any) -> Any:
-    def arrived(self: Reconciler, assigned: AssignmentSet, now: float) -> Any:
+    def arrived(self: Reconciler, assigned: AssignmentSet, _delta: object, now: float) -> Any:
         if self._floor is None:
             return []
         if self._assigned is not None and assigned.cursor.revision < self._assigned.cursor.revision:

@@ -176,7 +176,7 @@ CASES = {
 """Rule -> the scenario that fails without it."""
 DIRECTED: Mapping[str, str] = {
     "cursor-floor": "client/executor/test_reconciler.py::"
-    "test_after_a_lost_lease_nothing_starts_below_the_cursor_that_restored_it",
+    "test_after_a_lost_lease_only_assignments_newer_than_the_renewal_start_shards",
 }
 """Rule -> its unit test, for rules whose absence another rule masks in the whole system."""
 
