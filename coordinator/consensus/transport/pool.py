@@ -240,14 +240,22 @@ class LinkPool:
             if peer in self.up:  # the peer dialled in the meantime
                 return self.up[peer]
             try:
-                async with asyncio.timeout(self.policy.connect_s):
-                    _, link = await self.loop.create_connection(
-                        lambda: Link(self, peer), host, port
-                    )
-                    return link
+                return await self._connect_to(peer, host, port)
             except OSError as error:
                 failure = error
         raise failure
+
+    async def _connect_to(self, peer: str, host: str, port: int) -> Link:
+        link = Link(self, peer)
+        try:
+            async with asyncio.timeout(self.policy.connect_s):
+                await self.loop.create_connection(lambda: link, host, port)
+        except OSError:
+            # On a busy node the timeout can fire after `connection_made`. uvloop then closes the
+            # transport without `connection_lost`, and every write to the link would raise.
+            link.abort()
+            raise
+        return link
 
     # The LinkOwner interface.
 

@@ -5,6 +5,7 @@ import contextlib
 import pickle
 import random
 import struct
+from unittest.mock import Mock
 
 import pytest
 from pysyncobj import SyncObj, SyncObjConf
@@ -418,3 +419,18 @@ async def test_a_link_closed_while_paused_stays_closed():
         await asyncio.sleep(0)
         assert not socket.is_reading
         assert len(delivered) == SMALL_PER_TURN
+
+
+async def test_a_link_is_closed_if_its_dial_times_out_after_it_has_connected(monkeypatch):
+    were_closed = []
+
+    async def connect_too_late(make_link, _host, _port):
+        link = make_link()
+        link.connection_made(Mock())
+        asyncio.get_running_loop().call_soon(lambda: were_closed.append(link.closed.done()))
+        raise TimeoutError
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", connect_too_late)
+    async with lone_member():
+        await until(lambda: were_closed)
+    assert all(were_closed)
