@@ -25,6 +25,8 @@ OWN_PREFIX: Final = "coordinator."
 """Module prefix of the types that are assumed to form no cycles."""
 PER_SHARD: Final = 1
 """Long-lived objects per shard: its record. Its load is an array element, not an object."""
+PER_EXECUTOR: Final = 16
+"""An estimate for an executor's record, lease, timers and last report."""
 PER_CONNECTION: Final = 64
 """Tracked objects per connection with a waiting request. Measured: about 50."""
 THRESHOLDS: Final = (7_000, 0, 0)

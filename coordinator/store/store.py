@@ -29,7 +29,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
-from coordinator.runtime.gc_tuning import PER_CONNECTION, PER_SHARD, GcTuner
+from coordinator.runtime.gc_tuning import PER_CONNECTION, PER_EXECUTOR, PER_SHARD, GcTuner
 from coordinator.runtime.heap import trim_heap
 from coordinator.store import added_fields
 from coordinator.store.codec import (
@@ -123,7 +123,8 @@ class StateMachine:
     def _count_long_lived(self) -> int:
         """Estimate the long-lived objects in use."""
         shards = sum(len(namespace.shards) for namespace in self.state.namespaces.values())
-        return PER_SHARD * shards + PER_CONNECTION * self.connections()
+        executors = sum(len(namespace.executors) for namespace in self.state.namespaces.values())
+        return PER_SHARD * shards + PER_EXECUTOR * executors + PER_CONNECTION * self.connections()
 
     def parts(self) -> Iterator[bytes]:
         """Encode a snapshot of the current state. Equal log indexes give equal bytes."""
