@@ -67,9 +67,8 @@ async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
 async def _grow(cluster: Cluster, sizes: Sizes, executors: int, patience_s: float) -> None:
     """Add groups, until one has not joined `patience_s` after its last executor started."""
     with contextlib.suppress(TimeoutError):
-        for before in range(0, executors, sizes.group):
-            total = min(before + sizes.group, executors)
-            await cluster.simulate(total - before, sizes.join_s)
+        for total in reversed(range(executors, 0, -sizes.group)):
+            await cluster.simulate(min(total, sizes.group), sizes.join_s)
             await _until_joined(cluster, total, sizes.join_s + patience_s)
 
 
