@@ -48,7 +48,7 @@ async def _start_kits(cluster: Cluster, sizes: Sizes) -> None:
     names = [f"executor-{number}" for number in range(sizes.kit)]
     for first in range(0, sizes.kit, KIT_PER_PROCESS):
         some = names[first : first + KIT_PER_PROCESS]
-        part = Part(cluster.nodes.urls, NAMESPACE, some, KIT_SHARDS, sizes.join_s)
+        part = Part(cluster.nodes.urls, NAMESPACE, some, KIT_SHARDS, sizes.join_s / 2)
         await cluster.start_driver("bench.capacity.kit", part)
     await cluster.until(lambda counts: counts.joined == sizes.kit)
     await cluster.until_recovered()  # or the longer lease would lengthen the claim window

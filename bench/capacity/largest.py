@@ -33,7 +33,7 @@ async def measure(folder: Path, sizes: Sizes) -> Table:
 async def _default_round(folder: Path, sizes: Sizes, samples: Samples) -> None:
     shards = sizes.groups * sizes.group * SHARDS_EACH
     async with running_cluster(folder, shards, sizes.policy) as cluster:
-        await _grow(cluster, sizes, sizes.groups * sizes.group, patience_s=sizes.join_s)
+        await _grow(cluster, sizes, sizes.groups * sizes.group, patience_s=sizes.window_s)
         await cluster.place()
         await _record_size(cluster, samples, DEFAULT, sizes.window_s)
         await _kill_leader(cluster, samples, DEFAULT)

@@ -16,8 +16,8 @@ class Sizes:
     """Simulated executors per driver process."""
     groups: int = 5
     """The largest fleet has this many groups."""
-    join_s: float = 8.0
-    """The time over which the executors of one process join."""
+    join_s: float = 20.0
+    """The time over which one group joins. Faster joins overload nodes that share two cores."""
     settle_s: float = 12.0
     """After a change, executors report their loads with every heartbeat for 10 s."""
     window_s: float = 5.0
