@@ -8,20 +8,7 @@ from tests.fleet.mixed import mixed
 from tests.fleet.scenarios import RECOVERY
 from tests.fleet.stability import STABILITY
 
-pytestmark = pytest.mark.timeout(600)
-
-# These simulate 20 minutes or more, or a thousand shards.
-COSTLY = {
-    "at_rest_no_loads",
-    "brief_spikes",
-    "crashing_executor",
-    "early_start_large",
-    "failing_executor",
-    "hot_shard",
-    "new_shards",
-    "slow_drain",
-    "square_wave",
-}
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def check(scenario, case):
@@ -30,13 +17,7 @@ def check(scenario, case):
     assert run(scenario, case).unmet == (), f"python -m bench fleet {arguments} --trace"
 
 
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        pytest.param(scenario, marks=[pytest.mark.long] if scenario.__name__ in COSTLY else [])
-        for scenario in (*RECOVERY, *STABILITY)
-    ],
-)
+@pytest.mark.parametrize("scenario", [*RECOVERY, *STABILITY])
 def test_a_small_fleet_meets_the_requirements(scenario):
     check(scenario, Case(seed=0, size=4))
 
