@@ -1,6 +1,5 @@
 """Behavior when the file descriptor limit is below the configured connection limit."""
 
-import asyncio
 import resource
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from coordinator.runtime.fd_limits import RESERVED, max_connections, raise_limit
 from tests.hostile.callers import RawClient, raw_clients
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
+from tests.waiting import until
 
 FILES = 200
 FEW_FILES = (
@@ -66,15 +66,18 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             statuses = []
             for _ in range(FILES):
                 callers.append(caller := await RawClient.connect(port))
-                statuses.append((await caller.request(get)).split()[1])
+                statuses.append((await caller.request(get))[9:12])  # empty after a reset
             assert statuses.count(b"200") >= FILES // 4
-            assert statuses[-1] == b"503"
+            assert set(statuses[-10:]) - {b""} == {b"503"}
             assert await nodes.first_write("afterwards") < 20  # on an existing connection
             for caller in callers:
                 caller.close()
-            await asyncio.sleep(0.1)
-            callers.append(caller := await RawClient.connect(port))
-            assert b" 200 " in await caller.request(get)
+
+            async def is_admitted() -> bool:
+                callers.append(caller := await RawClient.connect(port))
+                return b" 200 " in await caller.request(get)
+
+            await until(is_admitted)
         finally:
             await nodes.close()
         log = (tmp_path / "n1.log").read_text()

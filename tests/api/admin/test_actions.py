@@ -389,7 +389,7 @@ async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
 
 async def test_last_pass_lists_its_moves(api: ApiClient):
     ns = await api.namespace(
-        lease_ttl_s=1,
+        lease_ttl_s=4,  # the first pass waits for one lease
         heartbeat_interval_s=0.5,
         join_ramp_ratio=1,
         # The next pass replaces `last_pass`, so leave time to read it.

@@ -321,17 +321,26 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(ce
         reader, writer = await connect_with(nodes, client_context(certs, "n3"))
         writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
         await read_frame(reader)
-        old_serial = await presented_serial(nodes)
-        assert old_serial == serial_of(certs, "n1")
-        make_certs(certs, "n1")
-        renewed = serial_of(certs, "n1")
-        assert renewed != old_serial
-        async with asyncio.timeout(5.0):
-            while await presented_serial(nodes) != renewed:
+
+        async def keep_link_alive():
+            while not writer.is_closing():
                 writer.write(framed(b"\x81\xa4type\xa4ping"))
                 await asyncio.sleep(0.1)
+
+        pings = asyncio.create_task(keep_link_alive())
+        old_serial = await presented_serial(nodes)
+        assert old_serial == await asyncio.to_thread(serial_of, certs, "n1")
+        await asyncio.to_thread(make_certs, certs, "n1")
+        renewed = await asyncio.to_thread(serial_of, certs, "n1")
+        assert renewed != old_serial
+
+        async def presents_renewed():
+            return await presented_serial(nodes) == renewed
+
+        await until(presents_renewed)
         assert "n3" in nodes.nodes["n1"]._links.up
         writer.close()
+        await pings
 
 
 async def test_a_half_renewed_certificate_is_not_used_until_complete(certs, caplog):
