@@ -2,7 +2,7 @@
 
 `rest` reports CPU use with the default policy. `largest` offers 10,000 simulated executors to a
 cluster with default settings, and to one with configs/large-fleet.toml, and then kills
-leaders and executors. Together they take about eleven minutes, and need 20,000 open files.
+leaders and executors. Together they take up to 15 minutes, and need 20,000 open files.
 """
 
 from collections.abc import Sequence
