@@ -1,4 +1,12 @@
-"""The middleware over real sockets. `via` is the owner, or a worker that has to forward."""
+"""`ShardMiddleware` runs each request in the web worker that owns the key in its path, `/k/KEY`.
+
+The `fleet` fixture has a real node and starts uvicorn workers in this process. `pair` has started
+workers "a" and "b" (executors "a-0" and "b-0"), and "a" owns the default key "x". `via` is the
+worker that receives a request, so via "b" the request is forwarded over a *link* between them.
+
+`events` records "start" and "stop" of each shard's state, and what the routes in `service.py` do:
+`/slow` records "begun", waits for `gate`, and records "ended".
+"""
 
 import asyncio
 import hashlib
@@ -31,13 +39,15 @@ async def test_the_owner_sees_the_original_request(pair, via):
         "worker": "a",
         "shard": "x",
         "state": "state of x",
-        "app": ["a", "a"],
+        "app": ["a", "a"],  # the owner's application and its lifespan state
         "client": "192.0.2.7",
         "url": pair.url(via, "/k/x?q=%26"),
         "tags": ["1", "2"],
     }
+    # A path without a key is served where it arrives.
     assert await pair.json(via, "/plain") == via
     assert (await pair.json(via, "/k/caf%C3%A9%20%3F"))["shard"] == "café ?"
+    # Invalid keys: one character too long, and with a NUL.
     for key in ("x" * 257, "a%00b"):
         assert (await pair.get(via, f"/k/{key}")).status == 400
 
@@ -54,17 +64,19 @@ async def test_bodies_of_any_size_arrive_whole(pair):
 async def test_a_stalled_client_pauses_only_its_own_stream(pair):
     activity = pair.worker("a").executor.owned("x").activity
     async with pair.http.get(pair.url("b", "/k/x/stream?size=100000&pause_s=0")):
+        # The client reads nothing. Wait until the endless stream produces no more chunks.
         chunks = -1
         while chunks != (chunks := pair.events.count("chunk")):
-            assert chunks < 500
+            assert chunks < 500  # 50 MB, more than the buffers on the way can hold
             await asyncio.sleep(0.2)
         assert (await pair.json("b"))["worker"] == "a"
-        assert activity.idle_s == 0
+        assert activity.idle_s == 0  # the paused stream still uses the shard
     await until(lambda: activity.idle_s > 0)  # the disconnect reaches the owner
 
 
 @both_ways
 async def test_a_request_that_reached_the_application_is_not_retried(pair, via, caplog):
+    # 421 and `Misdirected` normally mean a wrong owner, but here the application produces them.
     assert (await pair.get(via, "/k/x/bytes?count=1&status=421")).status == 421
     assert (await pair.get(via, "/k/x/fail")).status == 500
     assert pair.events == ["start", "bytes", "fail"]
@@ -89,7 +101,7 @@ async def test_a_handoff_finishes_requests_and_holds_new_ones(pair, via):
     await until(lambda: not pair.worker("a").executor.owned("x"))
     bodies = [b"small", b"large" * 100_000]
     posts = asyncio.gather(*(pair.http.post(pair.url(via, "/k/x/digest"), data=b) for b in bodies))
-    await asyncio.sleep(0.4)
+    await asyncio.sleep(0.4)  # the POSTs arrive while the slow request delays the handoff
     pair.gate.set()
     assert await slow == "a"
     for body, response in zip(bodies, await posts, strict=True):
@@ -109,8 +121,8 @@ async def test_a_handoff_ends_streams_and_websockets(pair, via, monkeypatch):
         await socket.send_str("é")
         assert (socket.protocol, await socket.receive_bytes()) == ("chat", "a:é".encode())
         await pair.move("b")
-        assert (await socket.receive()).data == 1012
-        assert await events.read() == b"\n"
+        assert (await socket.receive()).data == 1012  # close code: service restart
+        assert await events.read() == b"\n"  # the event stream ends cleanly
         with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
             await download.read()
     assert (await pair.json(via))["worker"] == "b"
@@ -170,6 +182,7 @@ async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(fle
 @both_ways
 async def test_a_backlog_of_cpu_bound_requests_lets_other_tasks_run(pair, via):
     await asyncio.gather(*(pair.json(via, "/k/x/loop?cpu_s=0.03") for _ in range(8)))
+    # Each handler records "burn", and schedules "next iteration" on the event loop.
     assert pair.events[1:] == ["burn", "next iteration"] * 8
 
 
@@ -178,6 +191,7 @@ async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
     monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
     stalled = fleet.worker("a")
     await until(lambda: stalled._ticks_without_lease == 0)
+    # Block the event loop for longer than OUTAGE_S, until the lease renewal is overdue.
     time.sleep(1.0)  # noqa: ASYNC251
     while stalled._is_connected:
         time.sleep(0.1)  # noqa: ASYNC251
@@ -186,15 +200,15 @@ async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
 
 async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch, caplog):
     await fleet.cluster.stop()
-    late = Cluster(1)
+    late_cluster = Cluster(1)
     with monkeypatch.context() as patch:
         patch.setattr(worker, "OUTAGE_S", 0.2)
-        await fleet.start("a", endpoints=late.endpoints, join_timeout_s=0.5, timeout_s=600)
+        await fleet.start("a", endpoints=late_cluster.endpoints, join_timeout_s=0.5, timeout_s=600)
         statuses = [(await fleet.get("a", path)).status for path in ("/plain", "/readyz", "/k/x")]
     assert statuses == [200, 503, 503]
     await until(lambda: "join_failed" in caplog.text)
-    await late.start()
-    fleet.cluster.nodes, fleet.cluster.urls = late.nodes, late.urls
+    await late_cluster.start()
+    fleet.cluster.nodes, fleet.cluster.urls = late_cluster.nodes, late_cluster.urls
     await until(lambda: fleet.worker("a").is_ready)
     assert (await fleet.get("a", "/readyz")).status == 200
     await fleet.json("a")
@@ -223,7 +237,7 @@ async def test_two_executors_with_one_address_are_logged(fleet, caplog):
             assert "executor_address_shared" in caplog.text
 
 
-async def test_the_private_port_needs_registered_keys_on_both_sides(pair):
+async def test_the_port_between_workers_needs_registered_keys_on_both_sides(pair):
     address = (await pair.operator.executor(NAMESPACE, "a-0")).address
     assert address.startswith("wss://127.0.0.1:")
     unregistered = PeerClient(Credentials())
@@ -231,6 +245,7 @@ async def test_the_private_port_needs_registered_keys_on_both_sides(pair):
         with pytest.raises(Misdirected, match="403"):
             await unregistered.link(address, name)
     await unregistered.close()
+    # The host and port of worker "a", with the fingerprint of another key pair.
     reused_port = Credentials().address("127.0.0.1", address.partition("#")[0].rpartition(":")[2])
     with pytest.raises(Misdirected, match="FingerprintMismatch"):
         await pair.worker("b").peers.link(reused_port, "b-0")
@@ -249,6 +264,7 @@ async def test_a_fixed_namespace_with_a_key_function_and_a_plain_generator(fleet
     assert (await fleet.json("a", headers={"x-user": "042"}))["state"] == int(shard_for("42", 3))
     assert (await fleet.get("a")).status == 400
     await fleet.stop("a")
+    # All three shards stop before the application's own lifespan ends.
     assert fleet.events == ["stop", "stop", "stop", "shutdown"]
 
 

@@ -1,4 +1,10 @@
-"""Keys, identities, settings and the lifespan."""
+"""Unit tests of the parts of `ShardMiddleware` that need no coordinator.
+
+They cover reading the shard key from a request, checking options, the lifespan, and sending an
+exception to another worker. They also cover a web worker's identity: the `WorkerNumber` that ends
+its executor name and is held by a file lock, and the key pair (`Credentials`) with which it proves
+who it is to other workers.
+"""
 
 import asyncio
 import inspect
@@ -31,11 +37,11 @@ from shard_coordinator.connection import Access
         ("/{room}/live", "/a/lively", "", None),
     ],
 )
-def test_path_templates(template, path, root, key):
+def test_a_path_template_reads_the_key_below_the_root_path(template, path, root, key):
     assert key_reader(template)({"path": path, "root_path": root}) == key
 
 
-def test_key_functions():
+def test_a_key_function_reads_the_request_and_must_return_a_valid_key():
     headers = [(b"x-t", b"1"), (b"x-t", b"2"), (b"cookie", b'a=1; t="c=d"')]
     scope = {"headers": headers, "query_string": b"t=1&t=%C3%A9"}
     assert key_reader(lambda request: request.headers["X-T"])(scope) == "1"
@@ -51,14 +57,14 @@ def test_key_functions():
     [
         {"key": "room"},
         {"key": "/{a}/{b}"},
-        {"key": asyncio.sleep},
-        {"state": dict},
+        {"key": asyncio.sleep},  # a coroutine function
+        {"state": dict},  # not a generator function
         {"shard_count": 0},
         {"peer_host": "0.0.0.0"},
-        {"sate": None},
+        {"sate": None},  # misspelled
     ],
 )
-def test_a_wrong_option_is_named(option):
+def test_the_error_for_a_wrong_option_names_it(option):
     with pytest.raises((TypeError, ValueError), match=next(iter(option))):
         ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
 
@@ -85,10 +91,12 @@ def test_the_executor_accepts_every_option_that_is_passed_on():
 def test_a_replacement_gets_the_number_of_the_worker_that_exited():
     first, second, other = WorkerNumber("a"), WorkerNumber("a"), WorkerNumber("b")
     first.close()
+    # Each service counts from 0. The last worker reuses the number that `first` released.
     numbers = [first, second, other, WorkerNumber("a")]
     assert [number.value for number in numbers] == [0, 1, 0, 0]
     for number in numbers:
         number.close()
+    # The folder of the lock files is refused once other users can write to it.
     next(Path(tempfile.gettempdir()).iterdir()).chmod(0o777)
     with pytest.raises(PermissionError, match="TMPDIR"):
         WorkerNumber("a")
@@ -104,7 +112,7 @@ def test_a_worker_without_a_temporary_folder_uses_shared_memory_or_says_what_it_
     monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path))
     WorkerNumber("a").close()
     Credentials().server_context()
-    assert [path.name for path in tmp_path.glob("*/*")] == ["a+0"]
+    assert [path.name for path in tmp_path.glob("*/*")] == ["a+0"]  # only the lock file remains
     monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path / "missing"))
     with pytest.raises(OSError, match=r"need a writable folder .* set TMPDIR"):
         WorkerNumber("a")
@@ -119,20 +127,21 @@ def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
     rebuilt = rebuild_error(describe_error(error))
     assert (type(rebuilt), rebuilt.args) == (KeyError, ("key", "file"))
     assert vars(rebuilt) == {"code": 7, "connection": "socket"}
+    # Only `Exception` subclasses from modules that are already imported are rebuilt.
     for name in (("os", "system"), ("builtins", "SystemExit"), ("not_imported", "Error")):
         assert rebuild_error({"classes": [name], "args": [], "attributes": {}}) is None
 
 
-def test_a_proof_is_valid_for_one_pair_of_workers():
+def test_a_proof_of_identity_is_valid_only_from_its_sender_to_its_recipient():
     a, b, c = Credentials(), Credentials(), Credentials()
     proof = a.proof_for(b.address("::1", 2))
     assert b.accepts(proof, a.address("::1", 1))
-    assert not c.accepts(proof, a.address("::1", 1))
-    assert not b.accepts(proof, c.address("::1", 3))
+    assert not c.accepts(proof, a.address("::1", 1))  # another recipient
+    assert not b.accepts(proof, c.address("::1", 3))  # another sender
     assert not any(b.accepts(invalid, a.address("::1", 1)) for invalid in ("", "é", proof[1:]))
 
 
-def test_the_private_address_is_on_loopback_only_if_all_nodes_are(monkeypatch):
+def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopback(monkeypatch):
     assert local_ip(["http://localhost:7070"]) == "127.0.0.1"
 
     def source_ip(host):
@@ -146,7 +155,7 @@ def test_the_private_address_is_on_loopback_only_if_all_nodes_are(monkeypatch):
         local_ip(["http://here", "http://unresolved"])
 
 
-async def test_a_failed_application_startup_joins_nothing():
+async def test_a_worker_does_not_join_if_its_application_fails_to_start():
     async def app(_scope, receive, send):
         await receive()
         await send({"type": "lifespan.startup.failed"})

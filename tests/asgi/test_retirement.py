@@ -1,4 +1,8 @@
-"""Requests through the middleware while their shards time out."""
+"""Requests through `ShardMiddleware` while shards are retired for being idle or finished.
+
+`pair` has web workers "a" and "b", of which "a" owns the key "x". `via` is the worker that receives
+a request. `events` records "start" and "stop" of each shard's state.
+"""
 
 import asyncio
 
@@ -10,16 +14,18 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 
-async def test_requests_wait_for_capacity_and_for_recreated_shards(pair):
+async def test_requests_wait_for_room_below_max_shards_and_for_idle_shards_to_be_recreated(pair):
     await pair.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5, "max_shards": 4})
 
     async def visit(number):
+        """Request one key twice, with a pause in which its shard may be retired as idle."""
         for via in "ab":
             assert (await pair.json(via, f"/k/r{number}"))["shard"] == f"r{number}"
             await asyncio.sleep(0.5 + number * 0.03)
 
     await asyncio.gather(*map(visit, range(10)))
     await until(lambda: pair.events.count("start") == pair.events.count("stop"))
+    # "x" and the ten keys make 11 starts, so at least one shard was created again.
     assert pair.events.count("start") > 11
     async with pair.http.get(f"{pair.endpoints[0]}/metrics") as response:
         assert f'ended_total{{namespace="{NAMESPACE}",reason="idle"}}' in await response.text()

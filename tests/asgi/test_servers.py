@@ -1,4 +1,9 @@
-"""The documented examples under real uvicorn and gunicorn processes."""
+"""The documented `ShardMiddleware` examples, under real uvicorn and gunicorn processes.
+
+Most tests extract the example from its page and run it in the folder of the `servers` fixture. The
+README's example counts requests per key: `POST /count/KEY` returns the count and the PID of the
+worker process, as "worker". It saves a count to `counts.db` when the key's shard stops.
+"""
 
 import asyncio
 import collections
@@ -42,8 +47,8 @@ def saved_counts(folder):
 
 @pytest.fixture
 async def operator(servers):
-    """Starts the development node."""
-    ports = free_ports(4)
+    """Start a development node for the servers, and yield an operator client for it."""
+    ports = free_ports(4)  # the node needs two adjacent ones
     await servers.start_dev(next(port for port in ports if port + 1 in ports))
     async with Operator(servers.endpoints, timeout_s=60) as operator:
         yield operator
@@ -90,22 +95,24 @@ class Traffic:
             await asyncio.sleep(0.1)
 
     async def remove(self, url):
+        """Take a server out of the rotation, and wait for its requests to end."""
         self.targets.remove(url)
         await until(lambda: not self._in_flight[url], 60)
 
-    async def served(self):
-        """Wait until every key has been served again."""
+    async def wait_until_served(self):
+        """Wait for three more responses for every key, and assert that no request has failed."""
         expected = {key: len(self.responses[key]) + 3 for key in KEYS}
         await until(lambda: all(len(self.responses[key]) >= expected[key] for key in KEYS), 60)
         assert self.failures == []
 
-    def owners(self):
+    def owner_pids(self):
         return {responses[-1]["worker"] for responses in self.responses.values()}
 
 
 def test_the_readme_example_adds_at_most_ten_lines(tmp_path):
     save_examples("README.md", tmp_path)
     lines = (tmp_path / "app.py").read_text().splitlines()
+    # The README marks each line that sharding adds to a plain application with "# +".
     assert len([line for line in lines if "# +" in line]) <= 10
     assert not [line for line in lines if "# +" not in line and "shard" in line.lower()]
 
@@ -130,30 +137,34 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         await operator.create_namespace("counts", kind="open", policy=policy)
         await start("a")
         async with traffic.running():
-            await traffic.served()
+            await traffic.wait_until_served()
 
+            # Scale out: two servers with two workers each.
             await start("b")
-            await until(lambda: len(traffic.owners()) == 4, 60)
+            await until(lambda: len(traffic.owner_pids()) == 4, 60)
 
+            # Drain one worker.
             drained = (await operator.executors("counts"))[0].executor
             await operator.drain_executor("counts", drained, reason="test")
-            await until(lambda: len(traffic.owners()) == 3, 60)
-            await traffic.served()
+            await until(lambda: len(traffic.owner_pids()) == 3, 60)
+            await traffic.wait_until_served()
             await operator.undrain_executor("counts", drained)
 
-            before = traffic.owners()
+            # Restart the servers one at a time.
+            before = traffic.owner_pids()
             for name in ports:
                 await traffic.remove(servers.urls[name])
                 await servers.stop(name)
                 await start(name)
-                await traffic.served()
-            assert not before & traffic.owners()
+                await traffic.wait_until_served()
+            assert not before & traffic.owner_pids()
 
+            # Kill the coordinator's leader.
             await nodes.kill(await nodes.leader())
             async with http.post(f"{servers.urls['a']}/count/new") as response:
                 assert response.status == 200
             await asyncio.sleep(11)  # a lease that was not renewed would have ended
-            await traffic.served()
+            await traffic.wait_until_served()
         assert len(await operator.executors("counts")) == 4  # the replacements reused the names
         await asyncio.gather(*map(servers.stop, ports))
 
@@ -167,7 +178,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
 
 
 @pytest.mark.usefixtures("operator")
-async def test_django(servers, http):
+async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers, http):
     save_examples("docs/web.md", servers.folder)
     (servers.folder / "settings.py").write_text(
         'SECRET_KEY = "test"\nROOT_URLCONF = "urls"\nALLOWED_HOSTS = ["127.0.0.1"]\n'
@@ -183,11 +194,14 @@ async def test_django(servers, http):
     assert responses == [{"count": count, "worker": owner} for count in (1, 2, 3, 4)]
     await servers.stop("a")
     async with http.get(f"{servers.urls['b']}/count/x") as response:
+        # The Django example saves nothing, so the new owner counts from 1.
         assert await response.json() == {"count": 1, "worker": servers.processes.running["b"].pid}
     assert "Traceback" not in servers.log("a") + servers.log("b")
 
 
-async def test_flask_under_gunicorn(servers, operator, http):
+async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_exit(
+    servers, operator, http
+):
     port = free_port()
     settings = "python:shard_coordinator.examples.flask_counters"
     argv = ["gunicorn", "-c", settings, "--workers=2", f"--bind=127.0.0.1:{port}"]
@@ -203,12 +217,13 @@ async def test_flask_under_gunicorn(servers, operator, http):
     async def executors():
         return {view.executor for view in await operator.executors("counters")}
 
-    async def have_joined():
+    async def has_two_workers():
         return len(await executors()) == 2
 
     await count("first")
-    await until(have_joined, 60)
+    await until(has_two_workers, 60)
     names = await executors()
+    # Pin a key to each worker, named after it. All requests for the key must run there.
     for name in names:
         await operator.declare_shards("counters", [name])
         await operator.pin_shard("counters", name, name, reason="test")
@@ -219,7 +234,7 @@ async def test_flask_under_gunicorn(servers, operator, http):
 
     servers.processes.send("web", signal.SIGTTOU)  # one worker exits
     await until(lambda: "Worker exiting" in servers.log("web"), 60)
-    while await have_joined():
+    while await has_two_workers():
         await asyncio.gather(*map(count, names))
     assert {owner for _, owner in await asyncio.gather(*map(count, names))} == await executors()
     await servers.stop("web")
@@ -228,6 +243,7 @@ async def test_flask_under_gunicorn(servers, operator, http):
 
 
 async def has_moved(operator, name):
+    """Whether the shard `name` has arrived on the executor of the same name."""
     shard = await operator.shard("counters", name)
     return shard.executor == name and shard.next is None
 
@@ -253,6 +269,7 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
     for name in ("other", "owner"):
         assert not streams[name].content.is_eof()
         _, closed = await asyncio.gather(servers.stop(name), sockets[name].receive())
+        # The WebSocket closes with 1012 (service restart), and the event stream ends cleanly.
         assert (closed.data, await streams[name].read()) == (1012, b"data: w\n\n")
         assert "Traceback" not in servers.log(name)
 
@@ -262,6 +279,7 @@ async def test_periodic_saves_survive_a_crash(servers, http):
     save_examples("README.md", servers.folder)
     save_examples("docs/web.md", servers.folder)
     app = servers.folder / "app.py"
+    # Replace the README's `counting` with the one from docs/web.md, which saves periodically.
     app.write_text(app.read_text().replace("app = ", "from counting import counting\napp = "))
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
@@ -272,7 +290,7 @@ async def test_periodic_saves_survive_a_crash(servers, http):
     owner = (await count())["worker"]
     await until(lambda: saved_counts(servers.folder) == {"x": 1})
     os.kill(owner, signal.SIGKILL)
-    await servers.wait_for_log("a", "Application startup complete", 3)
+    await servers.wait_for_log("a", "Application startup complete", 3)  # 2, and the replacement
     assert (await count())["count"] == 2
     await servers.stop("a")
     assert saved_counts(servers.folder) == {"x": 2}
@@ -282,7 +300,7 @@ async def test_periodic_saves_of_a_previous_owner_are_rejected(tmp_path, monkeyp
     save_examples("docs/web.md", tmp_path)
     monkeypatch.chdir(tmp_path)
     counting = contextlib.asynccontextmanager(runpy.run_path("counting.py")["counting"])
-    key = "../" + "x" * 253
+    key = "../" + "x" * 253  # the longest key, and unsafe as a file name
     old, new = (counting(types.SimpleNamespace(namespace="n", key=key, epoch=n)) for n in (1, 2))
     paused = await old.__aenter__()
     async with new as counter:

@@ -1,4 +1,12 @@
-"""`Sticky` sessions. The ids are tested alone, and their routing over real sockets."""
+"""With `key=Sticky(...)`, the middleware sends each session to the web worker in which it began.
+
+Sessions are not shards. The middleware prefixes the application's session id with `wTAG~`, where
+the *tag* names the worker, and removes the prefix from requests. While the application sets no
+session cookie, the middleware sets its own, `sid-worker`.
+
+The first tests check this rewriting alone. The others run uvicorn workers with a real node; `via`
+is the worker that receives a request.
+"""
 
 import asyncio
 import collections
@@ -17,12 +25,16 @@ from tests.asgi.service import build_app
 from tests.client.conftest import NAMESPACE
 from tests.waiting import until
 
-TAG, OTHER = "0123456789abcdef", "f" * 16
+TAG, OTHER_TAG = "0123456789abcdef", "f" * 16
 COOKIE, HEADER = Sticky(cookie="sid"), Sticky(header="X-Session")
 
 
-async def exchange(sticky, request, response=(), scheme="http"):
-    """Return the tags, and the headers that the application and the client get."""
+async def rewrite_headers(sticky, request, response=(), scheme="http"):
+    """Pass request and response headers through the worker `TAG`.
+
+    Returns three lists: the tags found in the request, the header values that the application gets,
+    and the header values that the client gets.
+    """
     scope = {"headers": [(name.encode(), text.encode()) for name, text in request]}
     session, sent = SessionId(sticky, scope := scope | {"scheme": scheme}), asyncio.Queue()
     session.worker = TAG
@@ -32,29 +44,34 @@ async def exchange(sticky, request, response=(), scheme="http"):
     return session.tags, *([text.decode() for _, text in headers] for headers in both)
 
 
-@pytest.mark.parametrize("value", ["abc", '"a b"', "a=b==", f"w{OTHER}~abc", "é"])
+@pytest.mark.parametrize("value", ["abc", '"a b"', "a=b==", f"w{OTHER_TAG}~abc", "é"])
 async def test_the_application_sees_its_original_session_id(value):
-    _, _, (sent,) = await exchange(HEADER, [], [("X-Session", value)])
-    assert await exchange(HEADER, [("x-session", sent)]) == ([TAG], [value], [])
-    _, _, (sent,) = await exchange(COOKIE, [], [("Set-Cookie", f"sid={value}; Secure")])
+    _, _, (sent,) = await rewrite_headers(HEADER, [], [("X-Session", value)])
+    assert await rewrite_headers(HEADER, [("x-session", sent)]) == ([TAG], [value], [])
+    _, _, (sent,) = await rewrite_headers(COOKIE, [], [("Set-Cookie", f"sid={value}; Secure")])
     assert sent.endswith("; Secure")
+    # Other cookies are unchanged, even `xsid`, whose name ends alike and whose value looks tagged.
     cookies = [("cookie", f"a=1; {sent.removesuffix('; Secure')}; xsid=w{TAG}~2")]
-    assert await exchange(COOKIE, cookies) == ([TAG], [f"a=1; sid={value}; xsid=w{TAG}~2"], [])
+    assert await rewrite_headers(COOKIE, cookies) == (
+        [TAG],
+        [f"a=1; sid={value}; xsid=w{TAG}~2"],
+        [],
+    )
 
 
 @pytest.mark.parametrize("deletion", ["sid=; Max-Age=0", 'sid=""; Max-Age=0'])
 async def test_a_deleted_cookie_names_no_worker(deletion):
     request = [("cookie", f"sid=w{TAG}~1; sid-worker=w{TAG}~2")]
-    _, cookies, sent = await exchange(COOKIE, request, [("set-cookie", deletion)])
+    _, cookies, sent = await rewrite_headers(COOKIE, request, [("set-cookie", deletion)])
     assert cookies == ["sid=1"]
     assert sent == [deletion, "sid-worker=; Max-Age=0; Path=/; HttpOnly; SameSite=Lax"]
 
 
-async def test_an_application_without_a_cookie_never_sees_the_middlewares():
-    _, _, (sent,) = await exchange(COOKIE, [], scheme="https")
+async def test_the_middleware_sets_a_cookie_of_its_own_and_hides_it_from_the_application():
+    _, _, (sent,) = await rewrite_headers(COOKIE, [], scheme="https")
     assert sent.startswith(f"sid-worker=w{TAG}~")
     assert sent.endswith("SameSite=None; Secure")
-    assert await exchange(COOKIE, [("cookie", sent.partition(";")[0])]) == ([TAG], [], [])
+    assert await rewrite_headers(COOKIE, [("cookie", sent.partition(";")[0])]) == ([TAG], [], [])
 
 
 def test_wrong_options_are_explained():
@@ -70,10 +87,11 @@ def test_wrong_options_are_explained():
 
 
 def test_cpu_load_outweighs_session_count():
+    # Load(sessions, CPU in cores). `cost` is that of giving the worker one more session.
     assert Load(3, 0.01).cost < Load(4, 0.02).cost < Load(100, 0.1).cost < Load(3, 0.9).cost
 
 
-async def start(fleet, worker, key=HEADER, **options):
+async def start_worker(fleet, worker, key=HEADER, **options):
     """Start a worker whose `/session` route creates and recognizes sessions."""
     app, sessions, numbers = build_app(worker, fleet.events, fleet.gate), set(), itertools.count()
 
@@ -93,15 +111,17 @@ async def start(fleet, worker, key=HEADER, **options):
     await fleet.serve(worker, app)
 
 
-async def begin(fleet, via):
+async def begin_session(fleet, via):
     """Return a new session's worker, and the headers that continue the session."""
     response = await fleet.get(via, "/session")
     return (await response.json())["worker"], {"x-session": response.headers["x-session"]}
 
 
-async def begin_on(fleet, worker):
+async def begin_session_on(fleet, worker):
+    """Begin sessions until one lands on `worker`, and return the headers that continue it."""
+
     async def attempt():
-        served_by, headers = await begin(fleet, worker)
+        served_by, headers = await begin_session(fleet, worker)
         return served_by == worker and headers
 
     return await until(attempt)
@@ -110,22 +130,23 @@ async def begin_on(fleet, worker):
 @pytest.fixture
 async def two_workers(fleet):
     """Workers "a" and "b", with "a" aware of both."""
-    await start(fleet, "a")
-    await start(fleet, "b")
+    await start_worker(fleet, "a")
+    await start_worker(fleet, "b")
     await until(lambda: len(fleet.worker("a").router.executors()) == 2)
     return fleet
 
 
 @pytest.mark.long
-async def test_sessions_spread_and_stay_through_a_scale_out_without_shards(two_workers):
-    sessions = [await begin(two_workers, "a") for _ in range(24)]
+async def test_sessions_spread_over_workers_and_stay_there_after_a_scale_out(two_workers):
+    sessions = [await begin_session(two_workers, "a") for _ in range(24)]
+    # Each worker gets at least half of its even share of 12.
     assert min(collections.Counter(worker for worker, _ in sessions)[name] for name in "ab") >= 6
-    await start(two_workers, "c")
+    await start_worker(two_workers, "c")
     for (worker, headers), via in itertools.product(sessions, "abc"):
         body = await two_workers.json(via, "/session", headers=headers)
         assert (body["worker"], body["is_known"]) == (worker, True)
-    assert (await begin(two_workers, "c"))[0] == "c"
-    assert two_workers.worker("a").router.owners() == {}
+    assert (await begin_session(two_workers, "c"))[0] == "c"  # the new worker has the fewest
+    assert two_workers.worker("a").router.owners() == {}  # no shard was created
 
 
 @pytest.mark.long
@@ -133,7 +154,7 @@ async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two_workers, monke
     for name, cpu in (("a", 0.1), ("b", 0.95)):  # they share this process's CPU clock
         monkeypatch.setattr(two_workers.worker(name).sessions, "sample", lambda: None)
         two_workers.worker(name).sessions._own.cpu = cpu
-    assert {(await begin(two_workers, "a"))[0] for _ in range(10)} == {"a"}
+    assert {(await begin_session(two_workers, "a"))[0] for _ in range(10)} == {"a"}
 
 
 @pytest.mark.long
@@ -152,7 +173,7 @@ async def test_sessions_work_in_litestar_beside_a_key_that_always_runs(fleet):
 
     for name in "ab":
         await fleet.serve(name, build(name))
-    headers = await begin_on(fleet, "b")
+    headers = await begin_session_on(fleet, "b")
     for via in "ab":
         response = await fleet.get(via, "/session", headers=headers)
         assert await response.json() == {"worker": "b"}
@@ -161,17 +182,18 @@ async def test_sessions_work_in_litestar_beside_a_key_that_always_runs(fleet):
 
 
 @pytest.mark.long
-async def test_a_call_to_itself_does_not_hide_the_servers_socket(fleet):
-    await start(fleet, "a")
+async def test_the_listening_socket_is_found_even_if_the_first_request_is_in_process(fleet):
+    """A worker finds that socket from a request, and watches it to notice the server's exit."""
+    await start_worker(fleet, "a")
     fleet.worker("a").watch_server({"server": ("app", None)})  # as httpx's ASGITransport has it
-    await begin(fleet, "a")
+    await begin_session(fleet, "a")
     assert fleet.worker("a")._listeners
 
 
 @pytest.mark.long
 async def test_a_browser_follows_a_rotated_cookie(fleet):
     for name in "ab":
-        await start(fleet, name, COOKIE)
+        await start_worker(fleet, name, COOKIE)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as fleet.http:
         (worker,) = {await fleet.json(via, "/plain") for via in "abab"}
         await fleet.json("a", "/session")
@@ -182,16 +204,16 @@ async def test_a_browser_follows_a_rotated_cookie(fleet):
 
 @pytest.mark.long
 async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(two_workers):
-    old = (await begin_on(two_workers, "b"))["x-session"]
+    old = (await begin_session_on(two_workers, "b"))["x-session"]
     await two_workers.stop("b")
-    assert (await two_workers.json("a", "/session", headers={"x-session": old}))[
-        "is_known"
-    ] is False
-    await start(two_workers, "b")
+    body = await two_workers.json("a", "/session", headers={"x-session": old})
+    assert body["is_known"] is False
+    await start_worker(two_workers, "b")
     assert two_workers.worker("b").name == "b-0"
     await until(
         lambda: two_workers.worker("a").router.cursor == two_workers.worker("b").router.cursor
     )
+    # An unknown tag is removed, and a malformed one stays. Either way, both workers agree.
     garbled = ["w~", "b-0~x", f"w{TAG[1:]}~x", "x" * 5000]
     for sent, plain in [(f"w{TAG}~x", "x"), *zip(garbled, garbled, strict=True)]:
         first, second = [
@@ -199,6 +221,8 @@ async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(tw
         ]
         assert first == second
         assert (first["id"], first["is_known"]) == (plain, False)
+    # A cordoned worker still gets its own sessions. The old id goes to "a", so it does not name the
+    # replacement, although that has the same executor name.
     await two_workers.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
     await until(lambda: two_workers.worker("a").router.executors()["b-0"].status != "active")
     assert (await two_workers.json("a", "/session", headers={"x-session": old}))["worker"] == "a"
@@ -207,13 +231,13 @@ async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(tw
 @pytest.mark.long
 @pytest.mark.parametrize("action", ["drain_executor", "cordon_executor"])
 async def test_a_worker_out_of_service_keeps_its_sessions_and_gets_no_more(two_workers, action):
-    headers = await begin_on(two_workers, "b")
+    headers = await begin_session_on(two_workers, "b")
     async with two_workers.http.ws_connect(
         two_workers.url("a", "/k/x/ws"), headers=headers
     ) as socket:
         await getattr(two_workers.operator, action)(NAMESPACE, "b-0", reason="test")
         await until(lambda: two_workers.worker("b").router.executors()["b-0"].status != "active")
-        assert {(await begin(two_workers, via))[0] for via in "ab" * 5} == {"a"}
+        assert {(await begin_session(two_workers, via))[0] for via in "ab" * 5} == {"a"}
         for via in "ab":
             assert (await two_workers.json(via, "/session", headers=headers))["is_known"]
         await socket.send_str("open")
@@ -223,7 +247,7 @@ async def test_a_worker_out_of_service_keeps_its_sessions_and_gets_no_more(two_w
 @pytest.mark.long
 @pytest.mark.parametrize("via", ["a", "b"])
 async def test_an_exit_finishes_requests_and_ends_streams(two_workers, via):
-    headers = await begin_on(two_workers, "b")
+    headers = await begin_session_on(two_workers, "b")
     slow = asyncio.create_task(two_workers.json(via, "/k/x/slow", headers=headers))
     await until(lambda: "begun" in two_workers.events)
     async with (
@@ -232,9 +256,9 @@ async def test_an_exit_finishes_requests_and_ends_streams(two_workers, via):
     ):
         assert await stream.content.readline() == b"data: b\n"
         stopping = asyncio.create_task(two_workers.stop("b"))
-        assert (await socket.receive()).data == 1012
+        assert (await socket.receive()).data == 1012  # close code: service restart
         assert await stream.read() == b"\n"
-    assert (await begin(two_workers, "a"))[0] == "a"
+    assert (await begin_session(two_workers, "a"))[0] == "a"
     two_workers.gate.set()
     assert await slow == "b"
     await stopping
@@ -242,17 +266,17 @@ async def test_an_exit_finishes_requests_and_ends_streams(two_workers, via):
 
 @pytest.mark.long
 async def test_sessions_begin_and_continue_while_the_coordinator_is_down(two_workers):
-    headers = await begin_on(two_workers, "b")
+    headers = await begin_session_on(two_workers, "b")
     await two_workers.cluster.stop()
     assert (await two_workers.json("a", "/session", headers=headers))["is_known"]
-    assert {(await begin(two_workers, "a"))[0] for _ in range(8)} == {"a", "b"}
+    assert {(await begin_session(two_workers, "a"))[0] for _ in range(8)} == {"a", "b"}
 
 
 @pytest.mark.long
 async def test_an_unreachable_worker_is_not_treated_as_gone(fleet):
-    await start(fleet, "b")
-    headers = await begin_on(fleet, "b")
-    await start(fleet, "a", timeout_s=0.5)
+    await start_worker(fleet, "b")
+    headers = await begin_session_on(fleet, "b")
+    await start_worker(fleet, "a", timeout_s=0.5)
     sessions = fleet.worker("b").sessions
     address, sessions.address = sessions.address, ""  # it rejects all requests
     response = await fleet.get("a", "/session", headers=headers)

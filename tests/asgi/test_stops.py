@@ -1,4 +1,10 @@
-"""What delays a save, and for how long. `test_matrix.py` has the servers' own processes."""
+"""How long requests and signals may delay the stop of a shard under `ShardMiddleware`.
+
+The stop runs the code after the `yield` of the `state` generator, in which an application saves.
+The `fleet` fixture runs uvicorn workers in this process, and `events` records each "start" and
+"stop". `GET /slow` records "begun" and then waits, like a long poll; `POST /digest` is a write.
+`test_matrix.py` tests exits of real server processes.
+"""
 
 import asyncio
 import contextlib
@@ -35,6 +41,7 @@ async def test_a_move_ends_long_polls_and_waits_for_writes(fleet, monkeypatch):
     write = asyncio.ensure_future(fleet.http.post(fleet.url("b", "/k/x/digest"), data=slow_body()))
     await until(lambda: fleet.events.count("begun") == 2 and "digest" in fleet.events)
     await fleet.move("b")
+    # The GETs are cancelled after the grace period, but the unfinished POST delays the stop.
     assert [poll.status for poll in await polls] == [504, 504]
     assert "stop" not in fleet.events
     may_end.set()
@@ -82,11 +89,11 @@ async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(pair
     assert (await poll).status == 504
     with pytest.raises(aiohttp.ClientPayloadError):
         await stream.read()
-    assert "stop" not in pair.events
+    assert "stop" not in pair.events  # the shard is on "a", which keeps running
 
 
 @pytest.mark.long
-async def test_a_use_that_cannot_be_cancelled_does_not_prevent_the_save(fleet, caplog):
+async def test_a_shard_stops_after_the_timeout_even_inside_an_in_use_block(fleet, caplog):
     await fleet.start("a", finish_timeout_s=0.1)
     await fleet.json("a")
     with fleet.worker("a").executor.owned("x").in_use():
@@ -96,7 +103,9 @@ async def test_a_use_that_cannot_be_cancelled_does_not_prevent_the_save(fleet, c
 
 
 @pytest.mark.long
-async def test_a_plain_generator_keeps_its_sqlite_connection(fleet):
+async def test_a_synchronous_state_generator_starts_and_stops_in_one_thread(fleet):
+    """SQLite raises if a connection is used outside the thread that opened it."""
+
     def state(shard):
         with contextlib.closing(sqlite3.connect(":memory:")) as database:
             yield shard.key
@@ -110,6 +119,7 @@ async def test_a_plain_generator_keeps_its_sqlite_connection(fleet):
 
 @pytest.mark.long
 async def test_a_mounted_application_with_state_is_refused(fleet, caplog):
+    """A mounted application gets no lifespan events, so its state would not be saved at exit."""
     parent, app = FastAPI(), build_app("a", fleet.events, fleet.gate)
     options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": "a"}
     app.add_middleware(ShardMiddleware, key="/k/{key}", state=fleet.state, **options)
@@ -125,6 +135,7 @@ async def test_a_mounted_application_with_state_is_refused(fleet, caplog):
 
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
 def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatch, tmp_path):
+    """A server that recycles a worker sends no signal, so the worker watches for this to close."""
     monkeypatch.chdir(tmp_path)
     is_unix = family == socket.AF_UNIX
     with (
@@ -143,7 +154,7 @@ def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatc
 
 
 @pytest.fixture
-def handled():
+def server_signals():
     """The signals that have reached the server's handler."""
     received = []
     numbers = (signal.SIGTERM, signal.SIGINT)
@@ -155,27 +166,31 @@ def handled():
         signal.signal(number, original)
 
 
-async def test_without_a_lifespan_only_a_second_ctrl_c_does_not_wait(handled):
+async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_second_ctrl_c(
+    server_signals,
+):
+    """`ExitSignals` notifies the worker at once, which calls `release` after its shards stop."""
     notified = asyncio.Event()
     with contextlib.closing(ExitSignals(notified.set, has_lifespan=False)) as signals:
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
             signal.raise_signal(number)
         await notified.wait()
-        assert handled == []
+        assert server_signals == []
         signal.raise_signal(signal.SIGINT)
-        assert handled == [signal.SIGINT]
+        assert server_signals == [signal.SIGINT]
         signals.release()
-        assert signal.SIGTERM in handled
+        assert signal.SIGTERM in server_signals
 
 
-async def test_a_forked_child_delays_no_signal(handled, monkeypatch):
+async def test_a_forked_child_delays_no_signal(server_signals, monkeypatch):
     with contextlib.closing(ExitSignals(pytest.fail, has_lifespan=False)):
         with monkeypatch.context() as patch:
-            patch.setattr(os, "getpid", os.getppid)
+            patch.setattr(os, "getpid", os.getppid)  # another PID, as after a fork
             signal.raise_signal(signal.SIGTERM)
-        assert handled == [signal.SIGTERM]
+        assert server_signals == [signal.SIGTERM]
 
 
+# `print` stands for a handler that the server installed.
 @pytest.mark.parametrize("handler", [signal.SIG_DFL, signal.SIG_IGN, print])
 async def test_a_hangup_waits_for_the_saves_only_if_it_would_end_the_process(handler, monkeypatch):
     notified, raised = asyncio.Event(), []

@@ -1,4 +1,10 @@
-"""Tests of the balance benchmark's rules, input files and results."""
+"""The balance benchmark, which compares our planner with hashing and two published rules.
+
+Each method moves shards in cycles; `cycle(fleet, in_cooldown)` returns the keys that it moved.
+`Uber` moves shards from executors above 1.15 times the mean load to the coldest, if that is below
+0.9 times the mean or the hottest has reached 1.3 times. `Mergify` unloads an executor above 1.25
+times the mean until it is at 1.10 times. A *snapshot* here is a CSV file of shard loads.
+"""
 
 import gzip
 import json
@@ -19,8 +25,8 @@ ROOT = Path(__file__).parents[2]
 DATA = ROOT / "bench" / "data"
 
 
-def fleet(*shard_loads: list[float]) -> Fleet:
-    """Shards `a0`, `a1` on the first executor, `b0` on the second."""
+def fleet_of(*shard_loads: list[float]) -> Fleet:
+    """One executor per list of loads. The first has shards `a0`, `a1`, the second `b0`, `b1`."""
     named = [
         (f"{chr(97 + at)}{number}", at, load)
         for at, shards in enumerate(shard_loads)
@@ -31,58 +37,59 @@ def fleet(*shard_loads: list[float]) -> Fleet:
 
 
 def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> None:
-    one = fleet([6, 3, 1], [5], [1])
-    assert Uber().cycle(one, ()) == ["a1"]
-    assert one.owners["a1"] == 2
+    fleet = fleet_of([6, 3, 1], [5], [1])
+    assert Uber().cycle(fleet, ()) == ["a1"]
+    assert fleet.owners["a1"] == 2  # loads 10 and 1 become 7 and 4
 
 
-def test_uber_leaves_what_is_within_its_bands() -> None:
-    assert Uber().cycle(fleet([11], [9.1], [9.9]), ()) == []
+def test_uber_moves_nothing_while_all_loads_are_near_the_mean() -> None:
+    assert Uber().cycle(fleet_of([11], [9.1], [9.9]), ()) == []
 
 
 def test_uber_does_not_make_the_cold_host_hot_unless_it_is_unguarded() -> None:
-    assert Uber().cycle(fleet([10, 2], [4], [5]), ()) == ["a1"]
-    assert Uber(is_guarded=False).cycle(fleet([6, 5], [4], [4]), ()) == ["a1"]
-    assert Uber().cycle(fleet([6, 5], [4], [4]), ()) == []
+    assert Uber().cycle(fleet_of([10, 2], [4], [5]), ()) == ["a1"]
+    # This move raises the target to 9, above 1.15 times the mean of 6.33.
+    assert Uber(is_guarded=False).cycle(fleet_of([6, 5], [4], [4]), ()) == ["a1"]
+    assert Uber().cycle(fleet_of([6, 5], [4], [4]), ()) == []
 
 
 def test_uber_skips_shards_in_cooldown_and_moves_one_shard_in_a_hundred() -> None:
-    one = fleet([1.0] * 200, [1.0] * 20)
-    assert len(Uber().cycle(one, ())) == 3
-    assert Uber().cycle(fleet([6, 3], [1]), {"a0", "a1"}) == []
+    fleet = fleet_of([1.0] * 200, [1.0] * 20)
+    assert len(Uber().cycle(fleet, ())) == 3  # 1 % of 220, rounded up
+    assert Uber().cycle(fleet_of([6, 3], [1]), {"a0", "a1"}) == []
 
 
 def test_uber_uses_any_target_once_the_hottest_is_far_above_the_mean() -> None:
-    # No executor is below 0.9 times the mean, and one is above 1.3 times.
-    one = fleet([9, 5], [9.8], [9.8], [9.8])
-    assert Uber(is_guarded=False).cycle(one, ()) == []
-    hot = fleet([10, 4, 1, 0.6], [9.8], [9.8], [9.8], [9.8], [9.8])
+    # No executor is below 0.9 times the mean. The hottest is at 1.29 times, and then at 1.45.
+    fleet = fleet_of([9, 5], [9.8], [9.8], [9.8])
+    assert Uber(is_guarded=False).cycle(fleet, ()) == []
+    hot = fleet_of([10, 4, 1, 0.6], [9.8], [9.8], [9.8], [9.8], [9.8])
     assert Uber().cycle(hot, ()) == ["a2"]
 
 
-def test_mergify_relieves_from_its_high_to_its_low_mark_two_moves_a_run() -> None:
-    one = fleet([1.0] * 20, [1.0] * 8, [1.0] * 8)
+def test_mergify_unloads_from_its_high_to_its_low_mark_with_two_moves_per_cycle() -> None:
+    fleet = fleet_of([1.0] * 20, [1.0] * 8, [1.0] * 8)
     rule = Mergify()
-    assert len(rule.cycle(one, ())) == 2
-    run(rule, one)
-    assert one.totals[0] <= 1.10 * one.mean
-    assert one.totals[0] > 1.10 * one.mean - 1.0
-    assert Mergify().cycle(fleet([14], [10], [10]), ()) == []
+    assert len(rule.cycle(fleet, ())) == 2
+    run(rule, fleet)
+    assert fleet.totals[0] <= 1.10 * fleet.mean
+    assert fleet.totals[0] > 1.10 * fleet.mean - 1.0  # no move more than needed
+    assert Mergify().cycle(fleet_of([14], [10], [10]), ()) == []  # 1.24 times the mean
 
 
 def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
-    assert Mergify().cycle(fleet([9, 0.1], [5, 4], [4]), ()) == []
+    assert Mergify().cycle(fleet_of([9, 0.1], [5, 4], [4]), ()) == []
 
 
 def test_a_rule_that_never_converges_is_an_error() -> None:
-    class Restless:
+    class MovesForever:
         def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
             assert not in_cooldown
             fleet.move("a0", 1 - fleet.owners["a0"])
             return ["a0"]
 
     with pytest.raises(RuntimeError, match="does not converge"):
-        run(Restless(), fleet([1.0], []))
+        run(MovesForever(), fleet_of([1.0], []))
 
 
 def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) -> None:
@@ -114,16 +121,21 @@ def test_an_invalid_load_is_an_error(tmp_path: Path, load: str) -> None:
         read_snapshot(path)
 
 
-def test_each_snapshot_is_tried_on_two_counts_the_second_without_a_dominant_shard() -> None:
+def test_a_snapshot_is_run_with_two_different_executor_counts() -> None:
+    """The first count depends on the number of shards, and is 6 for all of these.
+
+    The second is the largest, up to the first, at which no shard exceeds the mean executor load. It
+    is at least 2, and is halved if it equals the first.
+    """
     even = Snapshot("even", {f"s{at}": 1.0 for at in range(53)})
     assert executor_counts(even) == (6, 3)
     heavy = Snapshot("heavy", {**even.loads, "x": 13.0})
-    assert executor_counts(heavy) == (6, 5)
+    assert executor_counts(heavy) == (6, 5)  # 66 / 5 >= 13
     assert executor_counts(Snapshot("alone", {"x": 1.0, "y": 0.0})) == (6, 2)
     assert executor_counts(Snapshot("idle", {"x": 0.0})) == (6, 3)
 
 
-def hashed(name, size):
+def hashed_fleet(name, size):
     return Fleet.hashed(read_snapshot(DATA / name).loads, size)
 
 
@@ -131,8 +143,9 @@ def hashed(name, size):
     ("name", "size"), [("flights_routes_week.csv.gz", 10), ("mergify_like.csv", 9)]
 )
 def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(name, size):
+    # With `TIGHT_GAP`, our planner balances as far as it can, whatever the moves cost.
     rules = [Hashing(), Uber(), Ours(), Ours(TIGHT_GAP, TIGHT_GAP)]
-    start, uber, ours, tight = (run(rule, hashed(name, size)) for rule in rules)
+    start, uber, ours, tight = (run(rule, hashed_fleet(name, size)) for rule in rules)
     bound = best_possible(start.loads, [1.0] * size).max
     assert start.hottest > uber.hottest > ours.hottest >= tight.hottest >= bound
     assert tight.hottest <= 1.015 * bound
@@ -145,7 +158,7 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
     shipped = settings["namespaces"]["tenants"]["policy"]["balancer"]
     assert (shipped["quiet_mark"], shipped["high_mark"]) == (0.65, 0.75)
     rules = [Ours(shipped["start_gap"], shipped["stop_gap"], 65.0), Mergify(75, 65, 2, mean=1.0)]
-    ours, theirs = (run(rule, hashed("mergify_like.csv", processes)) for rule in rules)
+    ours, theirs = (run(rule, hashed_fleet("mergify_like.csv", processes)) for rule in rules)
     assert ours.hottest <= theirs.hottest + 1e-9
     assert ours.hottest <= max(65.0, 1.04 * best_possible(ours.loads, [1.0] * processes).max)
     assert ours.moves <= 10
@@ -154,6 +167,7 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
 @pytest.mark.long
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
     series = replay.read_flights()
+    # The excess is how far the hottest executor is above the best possible, on average.
     uber_excess, _ = replay.replay(series, Uber(), horizon_h=72, cooldown_h=0)
     excess, moves = replay.replay(series, Ours(), horizon_h=72, cooldown_h=18)
     assert excess <= min(0.06, 0.9 * uber_excess)
@@ -162,12 +176,12 @@ def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
 
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
 def test_the_solver_finds_the_best_placement_of_a_small_fleet():
-    assert solver.improve(fleet([3, 3, 2, 2, 2], []), seconds=1).hottest == 6
+    assert solver.improve(fleet_of([3, 3, 2, 2, 2], []), seconds=1).hottest == 6  # 3+3, 2+2+2
 
 
-def test_the_planner_continues_after_a_pass_that_ran_out_of_moves():
+def test_a_planner_pass_that_runs_out_of_moves_is_marked_unfinished():
     rule = Ours()
-    assert len(rule.cycle(fleet([1.0] * 300, [1.0] * 20, [1.0] * 40), ())) == 4
+    assert len(rule.cycle(fleet_of([1.0] * 300, [1.0] * 20, [1.0] * 40), ())) == 4  # 1 % of 360
     assert rule.is_unfinished
 
 

@@ -1,4 +1,8 @@
-"""The load generator, and the messages and executors for etcd and Redis."""
+"""The parts that benchmarks use to compare the coordinator with its *peers*, etcd and Redis.
+
+These are the encoders of their wire formats, the load generator, and the trackers with which the
+routing and handoff benchmarks decide that a change has completed.
+"""
 
 import asyncio
 
@@ -25,7 +29,7 @@ def test_a_missing_server_names_its_package(capsys):
     assert "no-such-server is skipped" in capsys.readouterr().err
 
 
-async def test_a_failed_request_ends_the_load():
+async def test_a_failed_request_stops_the_load_generator():
     async def send(number):
         if number == 3:
             raise RuntimeError("refused")
@@ -37,14 +41,15 @@ async def test_a_failed_request_ends_the_load():
 
 async def test_a_change_is_complete_only_when_every_router_has_it():
     routers = Routers()
-    first, second = routers.add(), routers.add()
-    first(7)
-    second(6)
+    # Each router gets a function with which it reports the revision that it has received.
+    report_first, report_second = routers.add(), routers.add()
+    report_first(7)
+    report_second(6)
     waiting = asyncio.create_task(routers.all_reached(7))
     await asyncio.sleep(0)
     assert not waiting.done()
-    second(8)
-    assert await waiting > 0
+    report_second(8)
+    assert await waiting > 0  # the time of the last arrival
 
 
 def test_a_start_before_the_stop_is_an_overlap():
@@ -62,5 +67,6 @@ def test_a_start_before_the_stop_is_an_overlap():
 async def test_executors_on_etcd_hand_a_shard_over(tmp_path):
     ownership = handoff.Ownership()
     async with handoff.on_etcd(tmp_path, ownership) as move:
+        # One move: shard "0" goes from the executor "first" to "second".
         await handoff.time_moves(ownership, move, 1)
     assert (ownership.owners["0"], ownership.overlaps) == ("second", [])

@@ -1,4 +1,8 @@
-"""The benchmarks' commands, their medians and their sections of the page."""
+"""The `python -m bench` command line, and how it reports results.
+
+A benchmark runs several rounds. Its table shows their median and range, and replaces the text
+between that benchmark's markers in docs/benchmarks.md.
+"""
 
 import re
 
@@ -18,6 +22,7 @@ def test_a_cell_is_the_median_and_range_of_its_rounds():
     for seconds in (0.5, 0.02, 0.03):
         samples.add("outage", "ours", seconds, "s")
         samples.add("elections", "theirs", 0)
+    # "corner" is the heading above the row labels.
     assert samples.table("corner") == Table(
         ["corner", "ours", "theirs"], [["outage", "30 ms (20 to 500)", ""], ["elections", "", "0"]]
     )

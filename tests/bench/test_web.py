@@ -1,4 +1,7 @@
-"""The web benchmark's check of the counts that it receives."""
+"""The web benchmark fails unless each key's counter returned 1, 2, 3 and so on, in any order.
+
+A repeated, skipped or reset count would mean two owners, a request that ran twice, or lost state.
+"""
 
 import pytest
 
@@ -6,6 +9,7 @@ from bench.web.callers import Response, check_counts
 
 
 def responses(**counts):
+    """One response from worker 1 for each count of each key."""
     return [Response(1, key, count) for key, values in counts.items() for count in values]
 
 

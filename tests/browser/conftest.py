@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-ARGUMENTS = [
+CHROMIUM_ARGUMENTS = [
     "--no-sandbox",  # required as root; only our own page is loaded
     "--disable-gpu",
     "--disable-background-networking",
@@ -32,9 +32,11 @@ async def browser(chromium_path: str) -> AsyncIterator[Any]:
         "playwright.async_api", reason="Playwright is not installed (pip install '.[browser]')"
     )
     async with playwright.async_playwright() as driver:
-        opened = await driver.chromium.launch(executable_path=chromium_path, args=ARGUMENTS)
-        yield opened
-        await opened.close()
+        chromium = await driver.chromium.launch(
+            executable_path=chromium_path, args=CHROMIUM_ARGUMENTS
+        )
+        yield chromium
+        await chromium.close()
 
 
 class Window:
@@ -57,10 +59,10 @@ class Window:
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def window(browser: Any) -> AsyncIterator[Callable[..., Coroutine[Any, Any, Window]]]:
-    """Open pages, each in a new browser context."""
+    """Yield a function that opens a URL in a new browser context and returns its `Window`."""
     contexts = []
 
-    async def opened(
+    async def open_window(
         url: str, *, dark: bool = False, width: int = 1360, height: int = 1000, **options: Any
     ) -> Window:
         context = await browser.new_context(
@@ -75,7 +77,7 @@ async def window(browser: Any) -> AsyncIterator[Callable[..., Coroutine[Any, Any
         await window.page.goto(url)
         return window
 
-    yield opened
+    yield open_window
     for context in contexts:
         await context.close()
 
@@ -96,7 +98,7 @@ def screenshot(request: pytest.FixtureRequest) -> Screenshot:
 
 @pytest.fixture
 def axe(request: pytest.FixtureRequest) -> str:
-    """The source of axe-core, from the path given by `--axe`."""
+    """The source of axe-core, the accessibility checker, from the path given by `--axe`."""
     path = request.config.getoption("--axe")
     if not path:
         pytest.skip("pass --axe PATH/axe.min.js (npm pack axe-core)")

@@ -1,4 +1,8 @@
-"""Three-node clusters with executors, for the browser tests."""
+"""Three-node clusters of real processes, with executors, for the dashboard's browser tests.
+
+`cluster` starts the nodes. `executors` adds a few real executors to it, and `large_fleet` simulates
+many by sending their heartbeats directly.
+"""
 
 import asyncio
 import contextlib
@@ -36,25 +40,29 @@ class Fleet:
         self.operator = operator
 
     async def get(self, path: str, node: str | None = None) -> Any:
+        """Return the JSON at `path`, retrying while the node responds with 503."""
         url = self.nodes.api[node or self.nodes.running[0]]
 
-        async def answer() -> Any:
+        async def response_unless_503() -> Any:
             response = await self.nodes.request("GET", url + path, timeout_s=20.0)
             return response[0] != HTTPStatus.SERVICE_UNAVAILABLE and response  # during an election
 
-        status, body = await until(answer, TIMEOUT_S)
+        status, body = await until(response_unless_503, TIMEOUT_S)
         assert status == 200, body
         return msgspec.json.decode(body)
 
     async def create(self, name: str, policy: Mapping[str, Any], **options: Any) -> None:
-        """Create a namespace, with a short lease until its claim window has closed."""
+        """Create a namespace and wait for its claim window to close.
+
+        The window's length depends on the lease, so the policy's own lease is set only afterwards.
+        """
         short = {"lease_ttl_s": 2.0, "heartbeat_interval_s": 0.5}
         await self.operator.create_namespace(name, policy={**policy, **short}, **options)
 
-        async def is_open() -> bool:
+        async def is_claim_window_closed() -> bool:
             return not (await self.get(f"/v1/namespaces/{name}"))["recovering"]
 
-        await until(is_open, TIMEOUT_S)
+        await until(is_claim_window_closed, TIMEOUT_S)
         await self.operator.change_policy(name, {key: policy[key] for key in short})
 
     async def follower(self) -> str:
@@ -124,10 +132,12 @@ async def _have_joined(fleet: Fleet, names: Mapping[str, str]) -> bool:
 
 
 async def is_measured(fleet: Fleet, namespace: str) -> bool:
+    """Whether every shard has an owner and a reported load."""
     body = await fleet.get(f"/v1/namespaces/{namespace}/balance/placement")
     return body["vacant"] == body["unmeasured"] == 0 and body["hottest"] > 0.0
 
 
+# The namespace and the settings of `large_fleet`.
 LARGE = "large"
 LEASE_S = 120.0
 HEARTBEAT_S = 15.0
@@ -148,7 +158,7 @@ async def large_fleet(fleet: Fleet, count: int, shards: int) -> AsyncIterator[No
         beating = asyncio.create_task(raw.keep_alive(names))
         try:
             await until(lambda: _is_placed(fleet), 3 * TIMEOUT_S)
-            await raw.report(names)
+            await raw.report_loads(names)
             await until(lambda: is_measured(fleet, LARGE), TIMEOUT_S)
             yield
         finally:
@@ -185,7 +195,8 @@ class RawExecutors:
         self._sequence += 1
         await asyncio.gather(*(self._heartbeat(name, self._sequence, **fields) for name in names))
 
-    async def report(self, names: list[str]) -> None:
+    async def report_loads(self, names: list[str]) -> None:
+        """Fetch each executor's assignments, and report them as running with random loads."""
         await asyncio.gather(*map(self._report, names))
 
     async def _report(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads and waits for the dashboard's page."""
+"""Helpers with which browser tests read the dashboard and wait for it, and their pytest marks."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -24,7 +24,7 @@ async def text(window: Window, selector: str) -> str:
 
 
 async def table(window: Window, body: str) -> dict[str, dict[str, str]]:
-    """The visible cells of a table, by first cell and column heading."""
+    """The visible cells of the table whose `<tbody>` has the id `body`: [first cell][heading]."""
     rows = await window.page.evaluate(
         "id => [...document.getElementById(id).parentElement.rows].map(row => [...row.cells]"
         ".filter(cell => !cell.hidden).map(cell => cell.innerText.trim()))",
@@ -34,7 +34,7 @@ async def table(window: Window, body: str) -> dict[str, dict[str, str]]:
 
 
 async def overflowing(window: Window) -> list[str]:
-    """The start of each part of the page that is wider than its box."""
+    """The first 120 characters of HTML of each part of the page that is wider than its box."""
     result: list[str] = await window.page.locator("html, .card, .scroll, dialog").evaluate_all(
         "all => all.filter(one => one.scrollWidth > one.clientWidth)"
         ".map(one => one.outerHTML.slice(0, 120))"
@@ -43,6 +43,7 @@ async def overflowing(window: Window) -> list[str]:
 
 
 async def wait_until_live(window: Window) -> None:
+    """Wait until the page is connected to a node and lists executors."""
     await window.page.wait_for_selector("#status.live")
     await wait_for_script(window, "document.querySelectorAll('#executors tr').length > 0")
 

@@ -1,4 +1,9 @@
-"""The dashboard in Chromium, compared with the API of real clusters."""
+"""The dashboard in Chromium, compared with the API of real clusters.
+
+`window(url)` opens a browser window; its `page` is Playwright's, and `errors` collects console
+errors. The shared `fleet` has three nodes, 6 executors and 90 shards, with balancing off. `#map` is
+the canvas that draws each executor's shards, and `#chart` is the history of utilisation.
+"""
 
 import asyncio
 import re
@@ -70,7 +75,7 @@ async def test_values_match_the_api(window: OpenPage, fleet: Fleet, screenshot: 
     data = {row.split("\t")[0]: row.split("\t") for row in rows}
     assert set(data) == {item["executor"] for item in balance["executors"]}
     for item in balance["executors"]:
-        assert int(data[item["executor"]][5]) == item["shards"]
+        assert int(data[item["executor"]][5]) == item["shards"]  # the Shards column
     assert await text(page, "#tile-shards") == "90"
     assert await text(page, "#tile-executors") == "6"
     status = await fleet.get("/v1/cluster")
@@ -94,7 +99,7 @@ async def test_a_move_arrives_by_long_poll(window: OpenPage, fleet: Fleet):
     page = await window(fleet.nodes.urls[1])
     await wait_until_live(page)
     await page.page.wait_for_selector("#events tr")
-    # Without the periodic requests, only the long poll can deliver the move.
+    # Leave every request but the long poll unanswered, so that only it can deliver the move.
     await page.page.route(lambda url: "wait=" not in url, lambda _: None)
     shard = await fleet.operator.shard(NAMESPACE, "route-001")
     target = "executor-1" if shard.executor != "executor-1" else "executor-2"
@@ -164,6 +169,7 @@ async def test_history_survives_a_reload(window: OpenPage, fleet: Fleet):
     await wait_for_script(page, "document.querySelectorAll('#chart-rows tr').length > 2")
     line = await page.page.get_attribute("path.line.hottest", "d")
     assert line is not None
+    # The SVG path has one M or L command per point. The first point predates the reload.
     assert len(re.findall(r"[ML]", line)) >= len(data) - 1
     first = time.strptime(data[0]["at"][:19], "%Y-%m-%dT%H:%M:%S")
     assert time.mktime(first) - time.timezone < started_at
@@ -179,7 +185,7 @@ async def test_request_rate_is_bounded(window: OpenPage, fleet: Fleet):
     await asyncio.sleep(10.0)
     # Three requests every 2 s, three every 5 s, and the rest less often.
     assert len(requested) < 4 * (time.monotonic() - started_at), requested
-    assert len([item for item in requested if "wait=" in item]) <= 2
+    assert len([item for item in requested if "wait=" in item]) <= 2  # long polls
     assert not any("/shards" in item for item in requested)
 
 
@@ -215,12 +221,12 @@ async def test_keyboard_navigation(window: OpenPage, fleet: Fleet, screenshot: S
     await page.page.evaluate(
         "window.reached = []; addEventListener('focusin', event => reached.push(event.target.id))"
     )
-    for _ in range(140):
+    for _ in range(140):  # enough to pass every control
         await page.page.keyboard.press("Tab")
     reached = await page.page.evaluate("reached")
     for name in ("namespace", "chart", "map", "find-key", "executors-filter", "events-kind"):
         assert name in reached
-    assert page.errors_except("404") == []
+    assert page.errors_except("404") == []  # from the search for no-such-shard
 
 
 async def test_user_supplied_names_stay_text(window: OpenPage, fleet: Fleet):
@@ -251,8 +257,8 @@ async def test_axe_finds_no_serious_violations(
     await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
     await screenshot(page.page, f"small-{'dark' if dark else 'light'}")
     await page.page.evaluate(axe)
-    for opened in (False, True):
-        if opened:
+    for with_dialog in (False, True):
+        if with_dialog:
             await page.page.focus("#map")
             await page.page.keyboard.press("ArrowRight")
             await page.page.keyboard.press("Enter")
@@ -286,14 +292,15 @@ async def test_failover_to_another_node_and_total_outage(
         await fleet.operator.drain_shard(NAMESPACE, "route-003", reason="after the failover")
         await page.page.wait_for_selector("#events:has-text('after the failover')")
         await screenshot(page.page, "node-lost-light")
-        requested = (await text(page, "#status")).rpartition(" ")[2]
-        other = next(name for name in fleet.nodes.running if name != requested)
+        # Without a majority, the node that the page is connected to has no leader.
+        connected = (await text(page, "#status")).rpartition(" ")[2]
+        other = next(name for name in fleet.nodes.running if name != connected)
         await fleet.nodes.kill(other)
         await page.page.wait_for_selector("#status.lost")
         await page.page.wait_for_selector("#banner:has-text('lost contact with the leader')")
         await page.page.wait_for_selector("#fleet.stale")
         await screenshot(page.page, "no-leader-light")
-        await fleet.nodes.kill(requested)
+        await fleet.nodes.kill(connected)
         await wait_for_script(
             page, "document.querySelector('#status').textContent === 'Disconnected'"
         )
@@ -364,11 +371,13 @@ async def test_namespace_token_sees_the_nodes_but_no_other_namespace(
         assert page.errors_except("401") == []
 
 
-async def test_large_fleet(window: OpenPage, tmp_path: Path, screenshot: Screenshot):
+async def test_a_large_fleet_is_paged_and_keeps_responses_and_the_page_small(
+    window: OpenPage, tmp_path: Path, screenshot: Screenshot
+):
     async with cluster(tmp_path) as fleet, large_fleet(fleet, 1_000, 100_000):
         sizes: dict[str, int] = {}
         page = await window("about:blank")
-        page.page.on("response", lambda response: sizes.update(_size(response)))
+        page.page.on("response", lambda response: sizes.update(_size_by_path(response)))
         await page.page.goto(f"{fleet.nodes.urls[0]}/#ns={LARGE}")
         await wait_until_live(page)
         assert await text(page, "#tile-executors") == "1,000"
@@ -392,7 +401,7 @@ async def test_large_fleet(window: OpenPage, tmp_path: Path, screenshot: Screens
         assert page.errors == []
 
 
-def _size(response: Any) -> dict[str, int]:
+def _size_by_path(response: Any) -> dict[str, int]:
     path = response.url.partition("/v1/")[2]
     length = response.headers.get("content-length")
     return {path.partition("?")[0]: int(length)} if path and length else {}

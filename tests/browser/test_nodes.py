@@ -1,4 +1,8 @@
-"""The health of real nodes, also before a namespace exists."""
+"""The dashboard's table of nodes shows each node's faults, even before a namespace exists.
+
+The page asks every node for its health. The faults here are a tokens file that cannot be reloaded,
+tokens that differ between nodes, and replicas whose state has diverged.
+"""
 
 import asyncio
 from pathlib import Path
@@ -31,12 +35,13 @@ async def wait_for_health(page: Window, *expected: str) -> None:
 async def test_an_empty_cluster_shows_the_faults_of_every_node(
     window: OpenPage, tmp_path: Path, screenshot: Screenshot
 ):
+    # n1 and n2 share a tokens file with the token "wall". n3 has its own copy.
     shared = Keys(tmp_path, wall={"role": "viewer"})
-    own = tmp_path / "n3.toml"
-    own.write_text(shared.path.read_text())
-    own.chmod(0o600)
+    n3_tokens = tmp_path / "n3.toml"
+    n3_tokens.write_text(shared.path.read_text())
+    n3_tokens.chmod(0o600)
     *others, third = settings_of(3, shared.settings)
-    third = replace(third, security=replace(third.security, tokens_file=str(own)))
+    third = replace(third, security=replace(third.security, tokens_file=str(n3_tokens)))
     async with running(*others, third) as nodes:
         await until(lambda: all(node.consensus.status().leader for node in nodes), 60.0)
         page = await window(others[0].api_url, width=390)
@@ -46,19 +51,19 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         await wait_for_health(page, "no faults", "no faults", "no faults")
         assert await page.page.is_visible("#nodes")
 
-        own.write_text("")
+        n3_tokens.write_text("")
         await wait_for_health(page, "no faults", "no faults", "reload refused")
         await page.page.wait_for_selector("#banner:has-text('Faults on n3.')")
         assert await overflowing(page) == []
         await screenshot(page.page, "refused-reload-narrow")
 
-        own.write_text(shared.path.read_text())
+        n3_tokens.write_text(shared.path.read_text())
         shared.add("new", role="viewer")
         await wait_for_health(page, "tokens than n3", "tokens than n3", "tokens than n1, n2")
         assert page.errors_except("401") == []
 
         # A node that rejects the token does not cause a prompt.
-        own.write_text(shared.path.read_text().replace('"wall"', "# "))
+        n3_tokens.write_text(shared.path.read_text().replace('"wall"', "# "))
         await wait_for_health(page, "no faults", "no faults", "unknown")
         assert await page.page.is_hidden("#login")
 
@@ -72,6 +77,7 @@ async def test_divergence_is_shown(
     cluster = Cluster(tmp_path)
     try:
         await cluster.begin()
+        # Reproduce a bug of an earlier release, after which n3's state differs from the others'.
         await cluster.expire_as_released("n3")
         await until(lambda: cluster.comparison("n3").is_outvoted, 60.0)
         page = await window(cluster.settings["n1"].api_url)

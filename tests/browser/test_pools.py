@@ -1,4 +1,9 @@
-"""Pools, ceilings and waiting shards in Chromium, on a real cluster."""
+"""How the dashboard shows pools, ceilings and the shards that wait for room, in Chromium.
+
+The tests share a real cluster. Pool `eu` has 17 shards and room for 10 + 4. The default pool runs
+the 16 `us` shards, and the 2 of the empty pool `batch`. The only shard of `acme` has nowhere to
+run. Its key, and one zone's name, contain HTML that the page must show as text.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -73,6 +78,7 @@ async def _have_joined(fleet: Fleet) -> bool:
 
 async def _is_placed(fleet: Fleet) -> bool:
     body = await fleet.get(f"/v1/namespaces/{NAMESPACE}/balance/placement")
+    # Three shards of `eu` and the one of `acme` cannot be placed.
     return bool(body["vacant"] == 4 and body["unmeasured"] == 0)
 
 
@@ -97,6 +103,7 @@ async def test_pools_show_waiting_shards_with_their_reason(
     assert await text(page, "#tile-shards-more") == "4 unassigned (4 without room)"
     assert MARKUP in await text(page, "#holds")
     await page.page.wait_for_selector("#capacity-waiting")
+    # That zone runs 18 shards, and 4 wait already.
     assert f"Without the largest zone, {ZONE}, 22 shards would wait" in await text(
         page, "#capacity-text"
     )
@@ -159,7 +166,7 @@ async def test_misplaced_shards_are_shown_until_the_rule_is_removed(
     assert page.errors == []
 
 
-async def test_nothing_is_added_without_limits(window: OpenPage, fleet: Fleet):
+async def test_a_namespace_without_pools_or_ceilings_shows_neither(window: OpenPage, fleet: Fleet):
     await fleet.operator.create_namespace("plain", kind="open")
     page = await window(f"{fleet.nodes.urls[0]}/#ns={NAMESPACE}")
     await page.page.wait_for_selector("#pools-card")

@@ -1,4 +1,7 @@
-"""The dashboard in Chromium, behind the example nginx configuration: TLS, a token and a prefix."""
+"""The dashboard works in Chromium behind the example nginx configuration.
+
+That proxy serves three nodes under the path prefix `/shards`, with TLS and tokens.
+"""
 
 import os
 import shutil

@@ -1,4 +1,9 @@
-"""Names, bars, colours, sorting, narrow screens and right-to-left keys, on one real node."""
+"""How the dashboard lays out and draws a namespace in Chromium, on one real node.
+
+The tests cover labels, utilisation bars, colours, sorting, narrow screens and right-to-left keys.
+`#map` is the canvas with one column per executor. `LOADS` gives each executor's shards and their
+loads; with a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
+"""
 
 from collections.abc import AsyncIterator
 
@@ -23,12 +28,12 @@ from tests.browser.page import (
 pytestmark = MARKS
 
 HEBREW, ARABIC = "שלום עולם", "مرحبا"
-OVERRIDE = "a\N{POP DIRECTIONAL ISOLATE}\N{RIGHT-TO-LEFT OVERRIDE}bcd"
+BIDI_OVERRIDE_KEY = "a\N{POP DIRECTIONAL ISOLATE}\N{RIGHT-TO-LEFT OVERRIDE}bcd"
 LONG_KEY = "tenant/" + "0123456789" * 24
 LONG_NAME = "worker-7d9f8c6b5-in-a-deployment-with-a-long-name-x2k4q"
 LOADS = {
     "e1": {"k10": 0.5, "k9": 0.15, HEBREW: 0.05},
-    "e2": {ARABIC: 0.3, OVERRIDE: 0.1},
+    "e2": {ARABIC: 0.3, BIDI_OVERRIDE_KEY: 0.1},
     LONG_NAME: {LONG_KEY: 0.2},
     "old": {},
 }
@@ -50,21 +55,21 @@ async def url(api: ApiClient) -> str:
     return f"{api.base}/#ns={name}"
 
 
-async def opened(window: OpenPage, url: str, **options) -> Window:
+async def open_dashboard(window: OpenPage, url: str, **options) -> Window:
     page = await window(url, **options)
     await wait_until_live(page)
     await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
     return page
 
 
-async def bars(page: Window) -> list[str]:
+async def bar_widths(page: Window) -> list[str]:
     return await page.page.locator("#executors .bar:visible > span").evaluate_all(
         "bars => bars.map(bar => bar.style.width)"
     )
 
 
 async def test_column_labels_are_centered(window: OpenPage, url: str):
-    page = await opened(window, url)
+    page = await open_dashboard(window, url)
     names = page.page.locator("#map-names li")
     assert await names.all_text_contents() == [
         "e1 0.350",
@@ -104,11 +109,12 @@ async def test_bars_are_scaled_to_capacity(
 ):
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
     name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
-    page = await opened(window, f"{api.base}/#ns={name}")
-    assert await bars(page) == widths
+    page = await open_dashboard(window, f"{api.base}/#ns={name}")
+    assert await bar_widths(page) == widths
     assert await page.page.locator("#executors .meter.bad").count() == warnings
 
 
+# Reads a pixel in the middle of the last of the four columns, that of the drained executor.
 LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
   .getImageData(canvas.width * 7 / 8, canvas.height * 0.9, 1, 1).data].slice(0, 3)"""
 
@@ -117,7 +123,7 @@ LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
 async def test_a_drained_executor_has_its_own_colour_and_a_label(
     window: OpenPage, url: str, screenshot: Screenshot, *, dark: bool
 ):
-    page = await opened(window, url, dark=dark)
+    page = await open_dashboard(window, url, dark=dark)
     colours = dict(
         await page.page.locator(".badge").evaluate_all(
             "all => all.map(one => [one.textContent, getComputedStyle(one).color])"
@@ -139,10 +145,11 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
 
 
 async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
-    page = await opened(window, url)
+    page = await open_dashboard(window, url)
     rows = await table(page, "heaviest")
-    by_load = ["k10", ARABIC, LONG_KEY, "k9", OVERRIDE, HEBREW]
+    by_load = ["k10", ARABIC, LONG_KEY, "k9", BIDI_OVERRIDE_KEY, HEBREW]
     assert list(rows) == by_load
+    # 71 % is the shard's share of its executor's load: 0.5 of 0.7.
     assert list(rows["k10"].values()) == ["k10", "e1", "0.500", "71 %", "pinned"]
 
     async def sort(heading: str) -> tuple[str, list[str]]:
@@ -152,10 +159,11 @@ async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
         return order, list(await table(page, "heaviest"))
 
     assert await sort("Load") == ("ascending", by_load[::-1])
-    by_share = [LONG_KEY, ARABIC, "k10", OVERRIDE, "k9", HEBREW]
+    by_share = [LONG_KEY, ARABIC, "k10", BIDI_OVERRIDE_KEY, "k9", HEBREW]
     assert await sort("Share of executor") == ("descending", by_share)
-    by_key = [OVERRIDE, "k9", "k10", LONG_KEY, HEBREW, ARABIC]
+    by_key = [BIDI_OVERRIDE_KEY, "k9", "k10", LONG_KEY, HEBREW, ARABIC]
     assert await sort("Shard") == ("ascending", by_key)
+    # The order survives a refresh.
     for _ in range(2):  # the second request follows the rendering of the first
         await page.page.wait_for_event("response", lambda response: "placement" in response.url)
     assert list(await table(page, "heaviest")) == by_key
@@ -166,13 +174,13 @@ async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
 
 
 async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: OpenPage, url: str):
-    async def as_released(route):
+    async def respond_without_heaviest(route):
         body = await (await route.fetch()).json()
         del body["heaviest"]
         await route.fulfill(json=body)
 
     page = await window("about:blank")
-    await page.page.route("**/balance/placement", as_released)
+    await page.page.route("**/balance/placement", respond_without_heaviest)
     await page.page.goto(url)
     await wait_until_live(page)
     assert await page.page.is_hidden("#heaviest-card")
@@ -184,11 +192,11 @@ async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Ope
 async def test_no_value_needs_sideways_scrolling(
     window: OpenPage, url: str, screenshot: Screenshot, width: int
 ):
-    page = await opened(window, url, width=width)
+    page = await open_dashboard(window, url, width=width)
     await page.page.click("#chart-table summary")
     await page.page.wait_for_selector("#chart-rows tr")
     assert await overflowing(page) == []
-    if width < 860:
+    if width < 860:  # narrow tables label each cell instead of each column
         label = await page.page.locator("#executors .meter").first.evaluate(
             "cell => getComputedStyle(cell, '::before').content"
         )
@@ -200,12 +208,12 @@ async def test_no_value_needs_sideways_scrolling(
 
 
 async def test_narrow_page_is_accessible(window: OpenPage, url: str, axe: str):
-    page = await opened(window, url, width=390, bypass_csp=True)
+    page = await open_dashboard(window, url, width=390, bypass_csp=True)
     await page.page.evaluate(axe)
     assert await serious_violations(page) == []
 
 
-REORDERED = """() => {
+FIND_REORDERED_TEXT = """() => {
   const found = [], range = document.createRange();
   for (const parent of document.querySelectorAll("td, dd, li, p, h2, code")) {
     if (parent.closest("#map-names") || !/[^\\0-\\u058f\\u2010-\\u2027→]/.test(parent.textContent)) continue;
@@ -229,7 +237,7 @@ REORDERED = """() => {
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
     window: OpenPage, api: ApiClient, url: str, screenshot: Screenshot
 ):
-    page = await opened(window, url)
+    page = await open_dashboard(window, url)
     name = url.rpartition("=")[2]
     async with Operator(api.base) as operator:
         await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
@@ -238,16 +246,17 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
     for key in ("ArrowRight", "ArrowUp", "ArrowUp"):
         await page.page.keyboard.press(key)
     assert HEBREW in await text(page, "#map-readout")
-    assert await page.page.evaluate(REORDERED) == []
-    for key in (OVERRIDE, f"{ARABIC}/1/2", HEBREW):
+    assert await page.page.evaluate(FIND_REORDERED_TEXT) == []
+    for key in (BIDI_OVERRIDE_KEY, f"{ARABIC}/1/2", HEBREW):
         await page.page.keyboard.press("Escape")
         await page.page.fill("#find-key", key)
         await page.page.press("#find-key", "Enter")
         await page.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
         assert await text(page, "#detail-title") == f"Shard {key}"
-        assert await page.page.evaluate(REORDERED) == []
+        assert await page.page.evaluate(FIND_REORDERED_TEXT) == []
     assert f"shard inspect '{HEBREW}'" in await text(page, "#detail .command code")
     await screenshot(page.page, "right-to-left")
+    # The invisible override character is shown as its code.
     displayed = await page.page.locator("#heaviest bdi[data-code]").last.evaluate(
         "control => getComputedStyle(control, '::before').content"
     )
