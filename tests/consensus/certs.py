@@ -14,6 +14,7 @@ def make_certs(folder, *nodes, days=365):
 
 
 def files_of(folder, node, **names):
+    """Return the certificate settings of `node`. `names` maps members to certificate names."""
     return PeerCertificates(
         ca=str(folder / "ca.pem"),
         certificate=str(folder / f"{node}.pem"),

@@ -13,7 +13,7 @@ from tests.waiting import PATIENCE_S, until
 
 
 class Register:
-    """Stores payloads in order and returns each one's position."""
+    """A state machine that stores payloads in order. Applying one returns its position, from 1."""
 
     def __init__(self):
         self.values = []
@@ -69,11 +69,13 @@ class Cluster:
         await self.nodes.pop(name).stop()
 
     def leader(self):
+        """Return the only leader, once it has applied an entry of its term. Otherwise None."""
         leaders = [node for node in self.nodes.values() if node.status().role == "leader"]
         ready = [node for node in leaders if node._raft.is_ready_leader]
         return ready[0] if len(leaders) == 1 and ready else None
 
     async def elected(self, timeout_s=PATIENCE_S):
+        """Wait for a leader and return it."""
         return await until(self.leader, timeout_s)
 
     def followers(self):

@@ -1,4 +1,9 @@
-"""A single RaftMember with scripted peers and a manual clock."""
+"""A single `RaftMember` with a manual clock, whose peers are played by the test.
+
+A new log holds one placeholder entry (index 1, term 0), and a new leader appends a no-op. After
+`lead()`, the first proposal therefore has index 3. `next_node_idx` is PySyncObj's response to an
+append, and `stamp` is the sender's term.
+"""
 
 import random
 
@@ -14,7 +19,12 @@ from tests.consensus.cluster import Register
 
 
 class Harness:
-    """Member n1 of three. `without` omits patches, and `admitted` skips quarantine."""
+    """Member n1 of three.
+
+    `without` names patches (our corrections to PySyncObj) to omit. `admitted` skips the quarantine,
+    in which a node that starts empty may not vote. `rig` is an extra patch. `results` collects
+    (result, result code) for each finished proposal.
+    """
 
     def __init__(
         self, *without, admitted=True, machine=None, rig=None, seed=1, disk=None, **settings
@@ -44,6 +54,7 @@ class Harness:
         self.results = []
 
     def read(self):
+        """The clock of the member."""
         self.now += 1e-5  # loops that wait for time to pass must end
         return self.now
 
@@ -61,7 +72,7 @@ class Harness:
         self.raft.receive(peer, {"type": kind, **fields})
 
     def sent(self, peer=None, kind=None):
-        """Return the messages sent since the last call."""
+        """Empty the whole outbox, and return its messages that match `peer` and `kind`."""
         outbox = self.raft.take_outbox()
         return [
             message
@@ -73,7 +84,7 @@ class Harness:
     # Roles.
 
     def follow(self, term=1, leader="n2", entries=(), prev=(1, 0), commit=1):
-        """Deliver an append from `leader`."""
+        """Deliver an append from `leader`. `prev` is the (index, term) before `entries`."""
         self.receive(
             leader,
             "append_entries",
@@ -124,6 +135,7 @@ class Harness:
         self.raft.propose(payload, lambda result, error: self.results.append((result, error)), 0)
 
     def match(self, peer):
+        """Return the highest index that the leader knows `peer` to have."""
         return self.engine.match_index[Member(peer)]
 
     def log(self):
@@ -132,7 +144,7 @@ class Harness:
 
 
 def entry(index, term, payload=b"x"):
-    """Build a log entry in wire format."""
+    """Build a log entry in wire format. The first byte marks a regular command."""
     return (b"\0" + payload, index, term)
 
 

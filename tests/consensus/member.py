@@ -1,7 +1,7 @@
-"""A consensus node as a process: proposes without end while it leads, and says what happens.
+"""A consensus node as a process, for `test_processes.py`. It proposes continuously while it leads.
 
-`python -m tests.consensus.member NAME PEERS_JSON`: one JSON line per event on stdout. Ends when
-its stdin does.
+`python -m tests.consensus.member NAME PEERS_JSON` prints one JSON line for each change of role and
+each committed write. It exits when its stdin closes.
 """
 
 import asyncio

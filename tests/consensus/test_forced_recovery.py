@@ -1,4 +1,10 @@
-"""Forcing a new cluster, with real journals and links. Crashes are tested in `tests/sim`."""
+"""Forced recovery: the only surviving member turns its journal into a new cluster.
+
+A node that starts empty is quarantined: it may not vote, and sends `rejoin` with a nonce that
+identifies its new state. The survivor *adopts* such nodes, which lets them vote for it alone. The
+journal note `sole` is set until a second member has the state. Crashes during the procedure are
+tested in `tests/sim`.
+"""
 
 import fcntl
 import random
@@ -13,53 +19,54 @@ from tests.waiting import until
 
 
 async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
-    created = Cluster(3)
-    folders = {name: tmp_path / name for name in created.addresses}
+    members = Cluster(3)
+    folders = {name: tmp_path / name for name in members.addresses}
 
     async def boot(name):
-        return await created.boot(name, storage_dir=str(folders[name]))
+        return await members.boot(name, storage_dir=str(folders[name]))
 
     try:
-        for name in created.addresses:
+        for name in members.addresses:
             await boot(name)
-        leader = await created.elected()
-        for node in created.nodes.values():
+        leader = await members.elected()
+        for node in members.nodes.values():
             node.set_cluster_id("old")
         for number in range(20):
             await leader.propose(b"%d" % number)
-        await until(lambda: all(len(m.values) == 20 for m in created.machines.values()))
-        for name in list(created.nodes):
-            await created.kill(name)
-        shutil.move(folders["n3"], tmp_path / "away")
+        await until(lambda: all(len(m.values) == 20 for m in members.machines.values()))
+        for name in list(members.nodes):
+            await members.kill(name)
+        shutil.move(folders["n3"], tmp_path / "away")  # n3 returns later with this old journal
         shutil.rmtree(folders["n2"])
 
-        assert force(created, folders["n1"]) == "new"
+        assert force_new_cluster_on_n1(members, folders["n1"]) == "new"
         await boot("n1")
         await boot("n2")
-        leader = await created.elected()
-        assert await leader.propose(b"after") == 22
-        await until(lambda: created.machines["n2"].values[-1:] == ["after"])
-        assert created.machines["n1"].values == [*map(str, range(20)), "force", "after"]
-        assert created.machines["n2"].values == created.machines["n1"].values
-        created.nodes["n2"].set_cluster_id("new")  # normally done by the state machine
+        leader = await members.elected()
+        assert await leader.propose(b"after") == 22  # after 20 values and "force"
+        await until(lambda: members.machines["n2"].values[-1:] == ["after"])
+        assert members.machines["n1"].values == [*map(str, range(20)), "force", "after"]
+        assert members.machines["n2"].values == members.machines["n1"].values
+        members.nodes["n2"].set_cluster_id("new")  # normally done by the state machine
 
         shutil.move(tmp_path / "away", folders["n3"])
-        fates = []
+        fatal_errors = []
         node = await boot("n3")
-        node.on_fatal = fates.append
-        (event,) = await until(lambda: fates)
+        node.on_fatal = fatal_errors.append
+        (event,) = await until(lambda: fatal_errors)
         assert "belongs to cluster old, but a majority of the members is in another" in event
         assert "move the directory aside, list all members in node.peers and restart" in event
-        await created.kill("n3")
+        await members.kill("n3")
         shutil.rmtree(folders["n3"])
         await boot("n3")
-        await until(lambda: created.machines["n3"].values == created.machines["n1"].values)
+        await until(lambda: members.machines["n3"].values == members.machines["n1"].values)
     finally:
-        for name in list(created.nodes):
-            await created.kill(name)
+        for name in list(members.nodes):
+            await members.kill(name)
 
 
-def force(nodes, folder):
+def force_new_cluster_on_n1(nodes, folder):
+    """Return the new cluster id. It is "new" only if the command follows the 20 old values."""
     return force_new_cluster(
         nodes.config("n1", storage_dir=str(folder)),
         Register(),
@@ -71,29 +78,29 @@ def force(nodes, folder):
 
 
 def test_a_journal_in_use_is_left_alone(tmp_path):
-    created = Cluster(3)
+    members = Cluster(3)
     with (tmp_path / "lock").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(ConsensusError, match="in use by another process"):
-            force(created, tmp_path)
+            force_new_cluster_on_n1(members, tmp_path)
 
 
 async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
-    created = Cluster(3, storage_dir=str(tmp_path / "n1"))
-    node = await created.boot("n1")
+    members = Cluster(3, storage_dir=str(tmp_path / "n1"))
+    node = await members.boot("n1")
     try:
         node.set_cluster_id("new")
         node._raft.engine.log.note("sole", "1")
-        node._on_foreign_majority()
+        node._on_foreign_majority()  # a majority reports another cluster id
         assert node._raft.fatal is None
         node._raft.engine.log.note("sole", "")
         node._on_foreign_majority()
         assert "belongs to cluster new" in node._raft.fatal
     finally:
-        await created.kill("n1")
+        await members.kill("n1")
 
 
-# Adoption.
+# Adoption. `Harness` runs n1 on a manual clock, and the test plays n2 and n3.
 
 
 def receive_adoption(harness, nonce, **changes):
@@ -118,6 +125,7 @@ def empty_node():
 
 
 def request_vote(harness, peer, term=8):
+    """Ask for a vote as `peer`, and return the number of votes that n1 sent."""
     harness.receive(peer, "request_vote", term=term, last_log_index=9, last_log_term=7)
     return len(harness.sent(peer, "response_vote"))
 
@@ -154,7 +162,8 @@ def sole_survivor():
     return harness
 
 
-def adoptions(harness, peer, nonce):
+def send_rejoin(harness, peer, nonce):
+    """Deliver a `rejoin` from `peer`, and return whether each reply adopts it."""
     harness.sent()
     harness.receive(peer, "rejoin", nonce=nonce, views={})
     return [m.get("adopts", False) for m in harness.sent(peer, "rejoin_ack")]
@@ -162,10 +171,10 @@ def adoptions(harness, peer, nonce):
 
 def test_a_survivor_adopts_one_nonce_per_member_until_one_is_admitted():
     harness = sole_survivor()
-    assert adoptions(harness, "n2", "first") == [True]
-    assert adoptions(harness, "n2", "second") == [False]
-    assert adoptions(harness, "n2", "first") == [True]
-    assert adoptions(harness, "n3", "third") == [True]
+    assert send_rejoin(harness, "n2", "first") == [True]
+    assert send_rejoin(harness, "n2", "second") == [False]
+    assert send_rejoin(harness, "n2", "first") == [True]
+    assert send_rejoin(harness, "n3", "third") == [True]
     harness.receive("n3", "admitted", nonce="third")
-    assert adoptions(harness, "n2", "first") == [False]
+    assert send_rejoin(harness, "n2", "first") == [False]
     assert harness.engine.log.notes["sole"] == ""

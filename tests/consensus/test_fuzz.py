@@ -1,6 +1,9 @@
-"""Decoders reject invalid bytes quickly and with the documented error.
+"""The decoders of peer input reject invalid bytes quickly and with the documented error.
 
-`python -m tests.fuzz` runs the same targets longer, guided by coverage.
+Each target in `tests/fuzz/targets.py` feeds bytes to one decoder and raises if it misbehaves, so
+calling it is the check. A link is a connection between two nodes. It starts with a hello, and
+`Owner` records its messages and errors. `python -m tests.fuzz` runs the same targets longer, guided
+by coverage.
 """
 
 import random
@@ -90,7 +93,8 @@ def test_framing_is_independent_of_read_boundaries(data):
     ids=["array", "map", "nested arrays", "nested maps", "deep", "bytes"],
 )
 def test_false_lengths_in_the_largest_frame_cost_no_memory_or_time(frame):
-    data = frame + b"\xc0" * (FRAME_BYTES_MAX - len(frame) - 1000)
+    """Each frame starts with msgpack headers that announce more data than follows."""
+    data = frame + b"\xc0" * (FRAME_BYTES_MAX - len(frame) - 1000)  # padded with nil values
     tracemalloc.start()
     try:
         started_at = time.process_time()
@@ -112,26 +116,25 @@ def test_memory_for_an_unknown_client_is_bounded():
         if link.transport is None:
             break
     assert owner.events == ["link_malformed"]
-    assert len(link._buffer) < 20_000
+    assert len(link._buffer) < 20_000  # one announced frame and one read
 
 
-def test_fuzz_targets_report_failures():
-    """An assertion of a target that is broken is not swallowed."""
+def test_an_invalid_frame_is_reported_and_the_link_targets_accept_empty_input():
     with pytest.raises(AssertionError):
-        frames_with_a_broken_check()
+        expect_no_error_after_an_invalid_frame()
     unidentified_peer(b"")
     frames(b"")
 
 
-def frames_with_a_broken_check():
+def expect_no_error_after_an_invalid_frame():
     owner = Owner()
     link, _ = linked(owner)
     link.data_received(framed(encode_hello(HELLO)))
-    link.data_received(framed(b"\xc1"))
+    link.data_received(framed(b"\xc1"))  # never valid in msgpack
     assert owner.events == []
 
 
-def test_without_atheris_the_command_says_so_and_ends_with_2():
+def test_the_fuzz_command_exits_with_status_2_if_atheris_is_missing():
     hidden = "import sys; sys.modules['atheris'] = None; import runpy; sys.argv = ['tests.fuzz']"
     result = subprocess.run(
         [sys.executable, "-c", f"{hidden}; runpy.run_module('tests.fuzz', run_name='__main__')"],

@@ -1,4 +1,9 @@
-"""Members change over real links with mutual TLS."""
+"""Adding, removing and moving Raft members, with real nodes, journals and mutual TLS.
+
+Each test starts with a cluster that n1 founded alone and that n2 and n3 then joined. A node stores
+the member list in its journal, so the `node.peers` of its settings file may be outdated. A move
+gives a member a new address.
+"""
 
 import shutil
 from dataclasses import replace
@@ -23,14 +28,14 @@ class GrowingCluster(Cluster):
     def __init__(self, folder):
         super().__init__(1)
         self.folder = folder
-        self.files = {}
+        self.peers_settings = {}
         """By node, its `peers` where they differ from `addresses`."""
         self.fatal = {}
 
     def config(self, name):
         return replace(
             super().config(name),
-            peers=dict(self.files.get(name, self.addresses)),
+            peers=dict(self.peers_settings.get(name, self.addresses)),
             certificates=files_of(self.folder / "certs", name),
             storage_dir=str(self.folder / name),
         )
@@ -57,6 +62,7 @@ class GrowingCluster(Cluster):
         await (await self.elected()).propose(b"started")
 
     async def move(self, name, revision):
+        """Restart a member at a new address. `revision` orders the moves."""
         await self.kill(name)
         self.addresses[name] = f"127.0.0.1:{free_port()}"
         for node in self.nodes.values():
@@ -65,9 +71,11 @@ class GrowingCluster(Cluster):
         await until(lambda: name in node._links.addresses.moved and node.status().leader)
 
     def check(self, name, peers):
+        """Return the warnings from comparing `peers` with the members in the journal of `name`."""
         return check_peers(name, peers, str(self.folder / name))
 
     async def add(self, name):
+        """Add and start a member, then commit its name as a value."""
         self.addresses[name] = f"127.0.0.1:{free_port()}"
         leader = await self.elected()
         await leader.change_members(leader.plan_add(name, self.addresses[name]))
@@ -96,6 +104,7 @@ async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(
         three_members.addresses[name] = f"127.0.0.1:{free_port()}"
     await three_members.boot("n2")
     await three_members.boot("n3")
+    # Each of the two `add` calls wrote a value.
     assert await (await three_members.elected()).propose(b"third") == 3
 
 
@@ -119,7 +128,7 @@ async def test_removed_nodes_exit_even_if_they_were_down(three_members):
     assert await leader.confirm_leadership() == term
 
 
-async def test_files_that_list_a_removed_member_give_a_warning(three_members, caplog):
+async def test_settings_that_list_a_removed_member_give_a_warning(three_members, caplog):
     leader = await three_members.elected()
     three_members.addresses["n4"] = f"127.0.0.1:{free_port()}"
     await leader.change_members(leader.plan_add("n4", three_members.addresses["n4"]))
@@ -132,7 +141,7 @@ async def test_files_that_list_a_removed_member_give_a_warning(three_members, ca
     await three_members.stop_all()
     caplog.clear()
     await three_members.start_all("n1", "n2", "n3")
-    assert caplog.text.count("lists nodes that are not members: n4") == 3
+    assert caplog.text.count("lists nodes that are not members: n4") == 3  # once per node
 
 
 async def test_the_check_reads_the_members_of_a_running_node(three_members):
@@ -155,21 +164,22 @@ async def test_the_check_reads_the_members_of_a_running_node(three_members):
 
 @pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
 async def test_all_nodes_get_new_addresses_after_moves(three_members, moved):
-    before = {}
+    old_moves = {}
     for revision, name in enumerate(moved, 1):
         await three_members.move(name, revision)
-        before[name] = (three_members.addresses[name], revision)
+        old_moves[name] = (three_members.addresses[name], revision)
     await three_members.stop_all()
     three_members.addresses = {name: f"127.0.0.1:{free_port()}" for name in three_members.addresses}
     await three_members.start_all("n1", "n2", "n3")
     for node in three_members.nodes.values():  # as the state machine does when it replays the moves
-        for name, move in before.items():
+        for name, move in old_moves.items():
             node.set_address(name, *move)
         assert all(
             peer.address == three_members.addresses[peer.name] for peer in node.status().peers
         )
     await three_members.stop_all()
-    three_members.files = {
+    # Each node lists only itself, so the other addresses must come from its journal.
+    three_members.peers_settings = {
         name: {name: address} for name, address in three_members.addresses.items()
     }
     await three_members.start_all("n1", "n2", "n3")
@@ -178,7 +188,7 @@ async def test_all_nodes_get_new_addresses_after_moves(three_members, moved):
 async def test_a_founder_that_lost_its_journal_and_lists_only_itself_exits(three_members):
     await three_members.kill("n1")
     shutil.rmtree(three_members.folder / "n1")
-    three_members.files["n1"] = {"n1": three_members.addresses["n1"]}
+    three_members.peers_settings["n1"] = {"n1": three_members.addresses["n1"]}
     await three_members.boot("n1", cluster_id="second")
     await until(lambda: three_members.fatal)
     assert three_members.fatal.keys() == {"n1"}

@@ -1,4 +1,10 @@
-"""Real nodes on loopback: elections, proposals, lost memory, probes, transfers, limits."""
+"""`ConsensusNode`, the interface to Raft, with real nodes on loopback.
+
+The state machine is a list of values, and `propose` returns the value's position, from 1. The nodes
+have no journal, so a killed node restarts empty, and is quarantined (may not vote) until it has
+caught up. Leadership is confirmed by a probe round that a majority acknowledges. A turn is one
+iteration of the event loop.
+"""
 
 import asyncio
 import os
@@ -28,28 +34,28 @@ from tests.waiting import until
 
 
 async def test_one_member_alone_leads_and_applies():
-    async with cluster(1) as c:
-        leader = await c.elected()
+    async with cluster(1) as nodes:
+        leader = await nodes.elected()
         assert await leader.propose(b"a") == 1
         assert await leader.propose(b"b") == 2
-        assert c.machines["n1"].values == ["a", "b"]
+        assert nodes.machines["n1"].values == ["a", "b"]
         assert await leader.confirm_leadership() == leader.status().term
 
 
 async def test_three_fresh_members_elect_one_leader_and_agree_on_the_order():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         outcomes = await asyncio.gather(*[leader.propose(f"{n}".encode()) for n in range(500)])
         assert sorted(outcomes) == list(range(1, 501))
-        await until(lambda: all(len(m.values) == 500 for m in c.machines.values()))
-        values = {tuple(m.values) for m in c.machines.values()}
+        await until(lambda: all(len(m.values) == 500 for m in nodes.machines.values()))
+        values = {tuple(m.values) for m in nodes.machines.values()}
         assert len(values) == 1
 
 
 async def test_a_follower_refuses_a_proposal_and_names_the_leader():
-    async with cluster() as c:
-        leader = await c.elected()
-        follower = c.followers()[0]
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        follower = nodes.followers()[0]
         await until(lambda: follower.status().leader == leader.config.name)
         with pytest.raises(NotLeader) as raised:
             await follower.propose(b"x")
@@ -58,39 +64,39 @@ async def test_a_follower_refuses_a_proposal_and_names_the_leader():
 
 
 async def test_a_killed_leader_is_replaced_and_comes_back_empty_as_a_voter():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         assert await leader.propose(b"before") == 1
         name = leader.config.name
-        started = c.clock.monotonic()
-        await c.kill(name)
-        successor = await c.elected()
+        started = nodes.clock.monotonic()
+        await nodes.kill(name)
+        successor = await nodes.elected()
         assert await successor.propose(b"after") == 2
-        assert c.clock.monotonic() - started < 1.5
-        returned = await c.boot(name)
+        assert nodes.clock.monotonic() - started < 1.5  # the longest election timeout is 1 s
+        returned = await nodes.boot(name)
         await until(lambda: returned.status().role == "follower")
-        await until(lambda: c.machines[name].values == ["before", "after"])
+        await until(lambda: nodes.machines[name].values == ["before", "after"])
         # Its vote is needed now: another member goes, the two others must elect.
-        await c.kill(successor.config.name)
-        third = await c.elected()
+        await nodes.kill(successor.config.name)
+        third = await nodes.elected()
         assert await third.propose(b"last") == 3
 
 
 async def test_a_payload_above_the_limit_is_refused_and_one_at_the_limit_is_applied():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         with pytest.raises(TooLarge):
             await leader.propose(b"x" * (ENTRY_BYTES_MAX + 1))
         assert await leader.propose(b"x" * ENTRY_BYTES_MAX) == 1
 
 
 async def test_a_leadership_is_transferred_to_a_caught_up_follower():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         await leader.propose(b"a")
         target = await leader.transfer_leadership()
         assert target != leader.config.name
-        successor = await c.elected()
+        successor = await nodes.elected()
         assert successor.config.name == target
         assert await successor.propose(b"b") == 2
 
@@ -105,24 +111,24 @@ async def test_a_port_that_is_taken_is_an_error_at_once():
         await created.kill("n1")
 
 
-async def cut_off(c, leader):
-    """The leader's peers are gone, and it does not know yet."""
-    await asyncio.gather(*[c.kill(n.config.name) for n in c.followers()])
+async def kill_followers(nodes, leader):
+    """Kill both followers, and return before the leader has noticed."""
+    await asyncio.gather(*[nodes.kill(n.config.name) for n in nodes.followers()])
     assert leader.status().role == "leader"
 
 
 async def test_a_proposal_without_a_majority_ends_as_unknown_at_its_deadline():
-    async with cluster() as c:
-        leader = await c.elected()
-        await cut_off(c, leader)
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        await kill_followers(nodes, leader)
         with pytest.raises(OutcomeUnknown):
             await leader.propose(b"x", timeout_s=0.1)
 
 
 async def test_a_leadership_is_not_confirmed_without_a_majority():
-    async with cluster() as c:
-        leader = await c.elected()
-        await cut_off(c, leader)
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        await kill_followers(nodes, leader)
         with pytest.raises(ProbeTimeout):
             await leader.confirm_leadership(timeout_s=0.1)
         with pytest.raises(NotLeader):  # it steps down before the timeout
@@ -132,65 +138,68 @@ async def test_a_leadership_is_not_confirmed_without_a_majority():
 
 
 async def test_many_callers_share_few_probes_and_all_get_the_term():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         terms = await asyncio.gather(*[leader.confirm_leadership() for _ in range(500)])
         assert set(terms) == {leader.status().term}
-        assert leader._raft.probe._id <= 3
+        assert leader._raft.probe._id <= 3  # the id counts probe rounds
 
 
 async def test_slow_confirmation_callbacks_do_not_block_the_loop():
-    async with cluster() as c:
-        leader = await c.elected()
-        turns_before: list[int] = []
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        callback_turns: list[int] = []
         turns = 0
 
         def on_confirmed(result: int | ConsensusError) -> None:
             assert result == leader.status().term
-            turns_before.append(turns)
+            callback_turns.append(turns)
             time.sleep(NOTIFY_BUDGET_S / 2)  # the cost of a very large heartbeat
 
         confirmations = [leader.when_confirmed(on_confirmed, patience_s=0.05) for _ in range(40)]
-        while len(turns_before) < len(confirmations):
+        while len(callback_turns) < len(confirmations):
             await asyncio.sleep(0)
             turns += 1
-        callbacks_per_turn = Counter(turns_before)
+        callbacks_per_turn = Counter(callback_turns)
+        # Two callbacks use up a turn's budget; 4 leaves a margin.
         assert max(callbacks_per_turn.values()) <= 4
         assert leader._raft.probe._id <= 3
 
 
 async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
-    turns, applied_in, confirmed_in = 0, [], []
-    quick = Register.apply
+    """A confirmation callback never runs in the turn in which the leader applied a slow entry."""
+    turns, apply_turns, confirmation_turns = 0, [], []
+    original_apply = Register.apply
 
     def apply(register, index, payload):
         time.sleep(2 * NOTIFY_BUDGET_S)  # the cost of releasing hundreds of shards
-        applied_in.append((register, turns))
-        return quick(register, index, payload)
+        apply_turns.append((register, turns))
+        return original_apply(register, index, payload)
 
     def on_confirmed(_found):
-        confirmed_in.append(turns)
+        confirmation_turns.append(turns)
 
     monkeypatch.setattr(Register, "apply", apply)
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         for _ in range(5):
             writing = asyncio.create_task(leader.propose(b"x"))
             tasks = [leader.when_confirmed(on_confirmed) for _ in range(3)]
-            while not writing.done() or len(confirmed_in) < len(tasks):
+            while not writing.done() or len(confirmation_turns) < len(tasks):
                 await asyncio.sleep(0)
                 turns += 1
-            machine = c.machines[leader.config.name]
-            assert not {*confirmed_in} & {
-                turn for register, turn in applied_in if register is machine
+            machine = nodes.machines[leader.config.name]
+            assert not {*confirmation_turns} & {
+                turn for register, turn in apply_turns if register is machine
             }
-            confirmed_in.clear()
+            confirmation_turns.clear()
             await writing
 
 
 async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
-    async with cluster() as c:
-        leader = await c.elected()
+    """The 100 callbacks take 0.4 s in total, twice the timeout."""
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         results: list[int | ConsensusError] = []
 
         def on_confirmed(result: int | ConsensusError) -> None:
@@ -204,8 +213,8 @@ async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
 
 
 async def test_stopping_fails_undelivered_confirmations():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         results: list[int | ConsensusError] = []
 
         def on_confirmed(result: int | ConsensusError) -> None:
@@ -217,19 +226,19 @@ async def test_stopping_fails_undelivered_confirmations():
         while not results:  # noqa: ASYNC110 - one turn after the other
             await asyncio.sleep(0)
         assert len(results) < 40
-        await c.kill(leader.config.name)
+        await nodes.kill(leader.config.name)
         assert len(results) == 40
         assert isinstance(results[-1], OutcomeUnknown)
 
 
 async def test_stopping_fails_pending_callers_as_unknown():
-    async with cluster() as c:
-        leader = await c.elected()
-        await cut_off(c, leader)
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        await kill_followers(nodes, leader)
         waiting = asyncio.create_task(leader.propose(b"x"))
         probing = asyncio.create_task(leader.confirm_leadership())
         await asyncio.sleep(0.05)
-        await c.kill(leader.config.name)
+        await nodes.kill(leader.config.name)
         with pytest.raises(OutcomeUnknown):
             await waiting
         with pytest.raises(OutcomeUnknown):
@@ -239,8 +248,8 @@ async def test_stopping_fails_pending_callers_as_unknown():
 
 
 async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refused():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         await asyncio.gather(*[leader.propose(b"x") for _ in range(2000)])
         leader._raft.in_flight_max = 1
         pending = asyncio.create_task(leader.propose(b"x"))
@@ -248,23 +257,23 @@ async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refus
         with pytest.raises(Overloaded):
             await leader.propose(b"x")
         await pending
-        assert await leader.propose(b"x") == 2002
+        assert await leader.propose(b"x") == 2002  # 2,000, `pending` and this one
 
 
 async def test_a_cancelled_proposal_frees_its_slot():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         cancelled = asyncio.create_task(leader.propose(b"a"))
         await asyncio.sleep(0)
         cancelled.cancel()
         await asyncio.gather(cancelled, return_exceptions=True)
-        assert await leader.propose(b"b") == 2
+        assert await leader.propose(b"b") == 2  # the cancelled proposal was still applied
         assert not leader._deadlines
 
 
 async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         transfer = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0)
         late = [asyncio.create_task(leader.propose(b"x")) for _ in range(20)]
@@ -275,21 +284,21 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
 
 
 async def test_a_transfer_goes_only_to_the_requested_target():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         for invalid in ("n9", leader.config.name):
             with pytest.raises(TransferFailed):
                 await leader.transfer_leadership(invalid)
-        target = c.followers()[1].config.name
+        target = nodes.followers()[1].config.name
         assert await leader.transfer_leadership(target) == target
         with pytest.raises(NotLeader):
             await leader.transfer_leadership()
 
 
 async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
-    async with cluster() as c:
-        leader = await c.elected()
-        await asyncio.gather(*[c.kill(n.config.name) for n in c.followers()[:1]])
+    async with cluster() as nodes:
+        leader = await nodes.elected()
+        await asyncio.gather(*[nodes.kill(n.config.name) for n in nodes.followers()[:1]])
         leader._raft.offer_leadership = lambda _peer: False  # it never is caught up
         first = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0.02)
@@ -297,7 +306,7 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
             await leader.transfer_leadership()
         waiting = asyncio.create_task(leader.propose(b"x"))
         await asyncio.sleep(0.02)
-        await c.kill(leader.config.name)
+        await nodes.kill(leader.config.name)
         with pytest.raises(NotLeader):
             await waiting
         with pytest.raises(TransferFailed):
@@ -305,8 +314,8 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
 
 
 async def test_proposals_resume_after_a_failed_transfer():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         leader._raft.offer_leadership = lambda _peer: False
         transfer = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0.02)
@@ -322,7 +331,8 @@ async def test_proposals_resume_after_a_failed_transfer():
         (adapter.NOT_LEADER, NotLeader),
         (adapter.DISCARDED, NotLeader),
         (adapter.UNKNOWN_OUTCOME, OutcomeUnknown),
-        (5, OutcomeUnknown),  # "leader changed": two in five of these had been applied
+        # The library's "leader changed", after which the entry may still be applied.
+        (5, OutcomeUnknown),
     ],
 )
 async def test_library_result_codes_map_to_errors(reason, outcome):
@@ -333,33 +343,33 @@ async def test_library_result_codes_map_to_errors(reason, outcome):
 
 
 async def test_a_transfer_without_a_peer_fails_at_once():
-    async with cluster(1) as c:
-        leader = await c.elected()
+    async with cluster(1) as nodes:
+        leader = await nodes.elected()
         with pytest.raises(TransferFailed):
             await leader.transfer_leadership()
 
 
 async def test_listeners_are_notified_of_leadership_and_applied_steps():
     created = Cluster(1)
-    leads, applied = [], []
+    leadership_changes, applied = [], []
     node = ConsensusNode(created.config("n1"), Register(), rng=random.Random(3))
-    node.on_leadership = lambda is_leader, term: leads.append((is_leader, term))
+    node.on_leadership = lambda is_leader, term: leadership_changes.append((is_leader, term))
     node.on_applied = applied.append
     await node.start()
-    await until(lambda: leads)
-    assert leads == [(True, 1)]
+    await until(lambda: leadership_changes)
+    assert leadership_changes == [(True, 1)]
     assert node.status().applied_index >= 2  # the entry that begins its leadership
     before = len(applied)
     await asyncio.gather(*[node.propose(b"x") for _ in range(100)])
-    assert len(applied) - before <= 3
-    assert applied[-1] == 102
+    assert len(applied) - before <= 3  # one notification per step, not per entry
+    assert applied[-1] == 102  # a placeholder, the no-op and 100 proposals
     assert applied == sorted(set(applied))
     await node.stop()
 
 
 async def test_a_listener_that_raises_stops_nothing(caplog):
-    async with cluster(1) as c:
-        leader = await c.elected()
+    async with cluster(1) as nodes:
+        leader = await nodes.elected()
 
         def raising(_index):
             raise ValueError("listener")
@@ -371,8 +381,8 @@ async def test_a_listener_that_raises_stops_nothing(caplog):
 
 
 async def test_a_fatal_error_is_reported_once():
-    async with cluster(1) as c:
-        leader = await c.elected()
+    async with cluster(1) as nodes:
+        leader = await nodes.elected()
         fatal_errors = []
         leader.on_fatal = fatal_errors.append
         leader._raft.fail("first")
@@ -395,7 +405,7 @@ async def test_a_member_waiting_for_peers_reports_quarantine():
         await created.kill("n1")
 
 
-async def test_the_override_bootstraps_a_cluster_without_the_third_member():
+async def test_the_bootstrap_setting_starts_a_cluster_without_the_third_member():
     created = Cluster(3)
     try:
         await created.boot("n1", bootstrap=True)
@@ -410,26 +420,27 @@ async def test_the_override_bootstraps_a_cluster_without_the_third_member():
 
 
 async def test_a_large_state_reaches_an_empty_member_in_chunks():
-    async with cluster(compaction_min_entries=20) as c:
-        leader = await c.elected()
+    async with cluster(compaction_min_entries=20) as nodes:
+        leader = await nodes.elected()
         for _ in range(30):
             await leader.propose(os.urandom(100_000).hex().encode())
         # Hex compresses to half of its size.
         await until(lambda: leader.status().snapshot_bytes > 1_500_000)
-        follower = c.followers()[0].config.name
-        await c.kill(follower)
-        returned = await c.boot(follower)
+        follower = nodes.followers()[0].config.name
+        await nodes.kill(follower)
+        returned = await nodes.boot(follower)
         await until(lambda: returned.status().role == "follower")
-        await until(lambda: len(c.machines[follower].values) == 30)
-        assert c.machines[follower].values == c.machines[leader.config.name].values
+        await until(lambda: len(nodes.machines[follower].values) == 30)
+        assert nodes.machines[follower].values == nodes.machines[leader.config.name].values
         assert returned.status().snapshot_index > 1
         assert returned.status().snapshot_age_s is not None
 
 
 async def test_leader_status_includes_its_peers():
-    async with cluster() as c:
-        leader = await c.elected()
+    async with cluster() as nodes:
+        leader = await nodes.elected()
         await leader.propose(b"a")
+        # A placeholder, the leader's no-op and the proposal.
         await until(lambda: {p.match_index for p in leader.status().peers} == {3})
         leader.set_cluster_id("c1")
         status = leader.status()
@@ -439,10 +450,10 @@ async def test_leader_status_includes_its_peers():
         for peer in status.peers:
             assert peer.connected
             assert not peer.quarantined
-            assert peer.address == c.addresses[peer.name]
+            assert peer.address == nodes.addresses[peer.name]
             assert peer.api_url == f"http://{peer.name}.example"
             assert peer.last_heard_age_s < 1.0
-        follower = c.followers()[0].status()
+        follower = nodes.followers()[0].status()
         assert [peer.match_index for peer in follower.peers] == [None, None]
         assert follower.leader_contact_age_s < 1.0
 
@@ -471,4 +482,4 @@ def test_all_wrong_settings_are_reported_at_once():
     config = ConsensusConfig(
         name="n1", peers={}, api_url="", tick_interval_s=9.0, compaction_min_entries=1
     )
-    assert len(check_config(config)) == 3
+    assert len(check_config(config)) == 3  # peers, tick interval and compaction size

@@ -1,4 +1,8 @@
-"""Three real processes keep committing after SIGKILL, SIGSTOP and SIGCONT."""
+"""Three real processes keep committing after SIGKILL, SIGSTOP and SIGCONT.
+
+Each process runs `member.py`, which increments a replicated counter for as long as it leads.
+`written` is the last counter value that the process saw committed.
+"""
 
 import asyncio
 import contextlib
@@ -67,22 +71,22 @@ async def three_processes():
             await member.end()
 
 
-def writer(members, since_s):
+def member_that_wrote(members, since_s):
     """The member that wrote after this moment."""
     return next((m for m in members.values() if m.written_at_s > since_s), None)
 
 
 @pytest.mark.timeout(60)
-async def test_a_killed_leader_costs_less_than_one_and_a_half_seconds_and_no_write():
+async def test_writes_resume_soon_after_the_leader_is_killed_and_none_is_lost():
     async with three_processes() as (members, peers):
-        leader = await until(lambda: writer(members, 0.0))
+        leader = await until(lambda: member_that_wrote(members, 0.0))
         for _ in range(3):
             await until(lambda old=leader: old.role == "leader")
             await leader.end()
             killed_s, written = time.monotonic(), leader.written
             others = {n: m for n, m in members.items() if m is not leader}
-            successor = await until(lambda o=others, s=killed_s: writer(o, s))
-            assert successor.written_at_s - killed_s < 1.5
+            successor = await until(lambda o=others, s=killed_s: member_that_wrote(o, s))
+            assert successor.written_at_s - killed_s < 1.5  # the longest election timeout is 1 s
             assert successor.written > written  # counts on: nothing acknowledged is lost
             await leader.start(peers)
             await until(lambda old=leader: old.role == "follower")
@@ -92,14 +96,14 @@ async def test_a_killed_leader_costs_less_than_one_and_a_half_seconds_and_no_wri
 @pytest.mark.timeout(60)
 async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
     async with three_processes() as (members, _):
-        leader = await until(lambda: writer(members, 0.0))
+        leader = await until(lambda: member_that_wrote(members, 0.0))
         leader.process.send_signal(signal.SIGSTOP)
         stopped_s = time.monotonic()
         others = {n: m for n, m in members.items() if m is not leader}
-        successor = await until(lambda: writer(others, stopped_s + 0.3))
+        successor = await until(lambda: member_that_wrote(others, stopped_s + 0.3))
         assert successor.written_at_s - stopped_s < 2.5
         leader.process.send_signal(signal.SIGCONT)
         await until(lambda: leader.role == "follower")
         count = leader.written
         await until(lambda: successor.written > count + 50)
-        assert leader.written == count
+        assert leader.written == count  # the old leader commits nothing more

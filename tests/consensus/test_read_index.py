@@ -1,4 +1,9 @@
-"""Linearizable reads on followers, with messages held back between real nodes."""
+"""Linearizable reads on followers, with messages held back between real nodes.
+
+A follower asks the leader for its commit index (`read_index`). The leader confirms its leadership
+with a probe and replies (`read_index_ack`). Once the follower has applied that index,
+`when_current` calls back with True; on failure, with False. One request and its reply are a round.
+"""
 
 import asyncio
 
@@ -21,7 +26,7 @@ async def nodes(monkeypatch):
 
 
 class MessageDelay(list):
-    """Holds back the messages of one type that a node receives."""
+    """The list of held-back messages of one type that a node has received."""
 
     def __init__(self, node, kind):
         self._node, self._kind = node, kind
@@ -29,11 +34,13 @@ class MessageDelay(list):
         node._links.handlers[kind] = lambda *message: self.append(message)
 
     def deliver(self):
+        """Deliver the held messages, and keep holding later ones."""
         while self:
             self._handler(*self.pop(0))
         self._node._step()
 
     def release(self):
+        """Deliver the held messages, and stop holding."""
         self._node._links.handlers[self._kind] = self._handler
         self.deliver()
 
@@ -60,7 +67,7 @@ async def test_reads_share_the_next_round_and_never_the_one_in_flight(nodes):
     follower.when_current(early.append)
     await until(lambda: responses)
     reads = [follower.when_current(late.append) for _ in range(201)]
-    reads[0].forget()
+    reads[0].forget()  # a cancelled read gets no callback, which leaves 200
     responses.deliver()
     await until(lambda: early and responses)
     assert (early, late, len(responses)) == ([True], [], 1)
@@ -82,7 +89,7 @@ async def test_a_late_response_does_not_complete_a_later_round(nodes, monkeypatc
     assert await follower.confirm_current() is False
     follower.when_current(results.append)
     await until(lambda: len(responses) == 2)
-    responses.pop()
+    responses.pop()  # drop this round's reply, and deliver only the one that timed out
     responses.deliver()
     assert await until(lambda: results) == [False]
 

@@ -1,4 +1,8 @@
-"""Every private PySyncObj name that we use exists with the expected type or signature."""
+"""Contract tests for PySyncObj, the Raft library that the consensus package builds on.
+
+The adapter and the engine use and override private names of the library, and replace its clock,
+codec, log and snapshot store. These tests fail if a new version of the library changes any of that.
+"""
 
 import inspect
 import re
@@ -28,7 +32,7 @@ USED_PRIVATE_NAMES = sorted(
     {n for path in PACKAGE.rglob("*.py") for n in PRIVATE.findall(path.read_text())}
 )
 
-METHODS = {
+METHOD_ARGUMENT_COUNTS = {
     "applyLogEntries": 0,
     "connectedToAnyone": 0,
     "generateRaftTimeout": 0,
@@ -37,7 +41,7 @@ METHODS = {
     "setCurrentTerm": 2,
     "setState": 1,
 }
-SHAPES = {
+ATTRIBUTE_TYPES = {
     "connectedNodes": set,
     "lastResponseTime": dict,
     "noopIDx": (int, type(None)),
@@ -70,21 +74,22 @@ def test_only_the_adapter_and_the_engine_import_pysyncobj():
 
 
 def test_every_private_name_used_is_covered_here():
-    assert set(USED_PRIVATE_NAMES) <= set(METHODS) | set(SHAPES)
-    assert len(USED_PRIVATE_NAMES) >= 20
+    assert set(USED_PRIVATE_NAMES) <= set(METHOD_ARGUMENT_COUNTS) | set(ATTRIBUTE_TYPES)
+    assert len(USED_PRIVATE_NAMES) >= 20  # the source scan does find the names
 
 
-@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(METHODS)))
+@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(METHOD_ARGUMENT_COUNTS)))
 def test_the_private_method_exists_with_its_arguments(name):
     method = getattr(SyncObj, f"_SyncObj__{name}")
-    assert len(inspect.signature(method).parameters) == METHODS[name] + 1
+    # Plus `self`.
+    assert len(inspect.signature(method).parameters) == METHOD_ARGUMENT_COUNTS[name] + 1
 
 
-@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(SHAPES)))
-def test_the_private_attribute_exists_with_its_shape_and_the_library_uses_it(name):
+@pytest.mark.parametrize("name", sorted(set(USED_PRIVATE_NAMES) & set(ATTRIBUTE_TYPES)))
+def test_the_private_attribute_exists_with_its_type_and_the_library_uses_it(name):
     harness = Harness()
     harness.lead()
-    assert isinstance(getattr(harness.engine, f"_SyncObj__{name}"), SHAPES[name])
+    assert isinstance(getattr(harness.engine, f"_SyncObj__{name}"), ATTRIBUTE_TYPES[name])
     assert f"self.__{name}" in inspect.getsource(SyncObj)
 
 
@@ -121,16 +126,16 @@ def test_the_library_uses_randomness_only_where_it_is_overridden():
     assert "random.random()" in inspect.getsource(SyncObj._SyncObj__generateRaftTimeout)
 
 
-def public(cls):
+def method_names(cls):
     return {n for n, value in vars(cls).items() if callable(value) and n != "__init__"}
 
 
 def test_the_log_implements_the_journal_interface():
-    assert public(Journal) <= public(MemoryLog)
+    assert method_names(Journal) <= method_names(MemoryLog)
 
 
 def test_the_snapshot_store_implements_the_serializer_interface():
-    assert public(Serializer) <= public(SnapshotStore)
+    assert method_names(Serializer) <= method_names(SnapshotStore)
 
 
 def test_the_callback_transport_implements_the_transport_interface():
@@ -150,10 +155,10 @@ def test_the_message_types_of_the_library_are_all_known():
 def test_members_are_equal_by_name_and_hash_alike_in_every_process():
     assert Member("n1") == Member("n1") == Node("n1")
     assert Member("n1") != Member("n2")
-    assert hash(Member("n1")) == ord("n") + ord("1")
+    assert hash(Member("n1")) == ord("n") + ord("1")  # not the salted `str` hash
 
 
-def test_fail_reasons_have_the_expected_values():
+def test_the_library_result_codes_have_the_expected_values():
     reasons = (
         adapter.SUCCESS,
         adapter.DISCARDED,

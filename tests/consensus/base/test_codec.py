@@ -1,4 +1,9 @@
-"""The codec reads plain data of known messages, and nothing else."""
+"""The codec of Raft messages and snapshots accepts only well-formed data.
+
+Messages are msgpack maps of known types with typed fields. Anything else raises `Malformed`.
+`PickleReplacement` takes the place of `pickle` inside the Raft library. A log entry is (command,
+index, term).
+"""
 
 import pickle
 import struct
@@ -51,6 +56,8 @@ def test_a_truncated_message_is_malformed(data):
 
 
 class Exploit:
+    """Fails the test if it is ever unpickled."""
+
     def __reduce__(self):
         return (pytest.fail, ("unpickled",))
 
@@ -81,14 +88,14 @@ def test_objects_cannot_be_encoded():
 
 def test_excessive_nesting_is_malformed():
     with pytest.raises(Malformed):
-        unpack(b"\x91" * 100_000)
+        unpack(b"\x91" * 100_000)  # 0x91 opens an array of one item
 
 
-def test_a_false_length_allocates_no_memory():
+def test_a_length_beyond_the_data_is_malformed():
     with pytest.raises(Malformed):
-        unpack(b"\xdd" + struct.pack(">I", 0xFFFFFFFF))
+        unpack(b"\xdd" + struct.pack(">I", 0xFFFFFFFF))  # an array of 4 billion items
     with pytest.raises(Malformed):
-        unpack(b"\xc6" + struct.pack(">I", 0xFFFFFFFF) + b"x")
+        unpack(b"\xc6" + struct.pack(">I", 0xFFFFFFFF) + b"x")  # 4 GiB of binary data
 
 
 @pytest.mark.parametrize(
@@ -97,21 +104,21 @@ def test_a_false_length_allocates_no_memory():
         {},
         {"type": 5},
         {"type": ["ping"]},
-        {"type": "status"},
+        {"type": "status"},  # unknown types
         {"type": "add"},
-        {"type": "request_vote", "term": 1, "last_log_index": 1},
+        {"type": "request_vote", "term": 1, "last_log_index": 1},  # a missing field
         {"type": "request_vote", "term": True, "last_log_index": 1, "last_log_term": 1},
-        {"type": "ping", "extra": 1},
+        {"type": "ping", "extra": 1},  # an unknown field
         {**APPEND, "term": "3"},
         {**APPEND, "commit_index": 1.5},
         {**APPEND, "entries": 5},
-        {**APPEND, "entries": ((b"", 8, 3),)},
+        {**APPEND, "entries": ((b"", 8, 3),)},  # an empty command
         {**APPEND, "entries": ((b"x", 8),)},
         {**APPEND, "entries": (("x", 8, 3),)},
-        {**APPEND, "serialized": (b"x", 1, True)},
+        {**APPEND, "serialized": (b"x", 1, True)},  # must be (chunk, is_first, is_last)
         {**APPEND, "serialized": (b"x", True)},
         {**APPEND, "stamp": None},
-        {**APPEND, "term": -1},
+        {**APPEND, "term": -1},  # numbers must be 0 to 2**62
         {**APPEND, "commit_index": (1 << 62) + 1},
         {**APPEND, "stamp": 1 << 63},
         {**APPEND, "prevLogIdx": -1},
@@ -119,8 +126,8 @@ def test_a_false_length_allocates_no_memory():
         {**APPEND, "entries": ((b"x", 8, 1 << 63),)},
         {"type": "proceed", "nonces": {"n1": 1}},
         {"type": "proceed", "nonces": {b"n1": "x"}},
-        {"type": "proceed", "nonces": {"n1": "x" * 600}},
-        {"type": "rejoin", "nonce": "x", "views": {str(n): "x" for n in range(65)}},
+        {"type": "proceed", "nonces": {"n1": "x" * 600}},  # too long
+        {"type": "rejoin", "nonce": "x", "views": {str(n): "x" for n in range(65)}},  # too many
     ],
     ids=str,
 )

@@ -1,4 +1,10 @@
-"""The `durable` patch: changes are synced before messages are sent, and survive a restart."""
+"""The `durable` patch: state is synced before messages are sent, and survives a restart.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. A second
+`Harness` on the same `SimDisk` is a restart, and `Harness("durable")` omits the patch. Logs are
+shown as (index, term) and start with the placeholder (1, 0). `next_node_idx` is the response to an
+append.
+"""
 
 import pytest
 
@@ -12,10 +18,12 @@ from tests.sim.disk import Fault, PowerCut, SimDisk
 
 
 def request_vote(harness, peer="n2", term=5):
+    """Deliver a vote request from a candidate whose log is ahead of n1's."""
     harness.receive(peer, "request_vote", term=term, last_log_index=9, last_log_term=4, stamp=term)
 
 
-def votes(harness):
+def step_and_take_votes(harness):
+    """Run a step, and return the term of each vote that n1 sent."""
     harness.step()
     return [message["term"] for message in harness.sent(kind="response_vote")]
 
@@ -33,7 +41,7 @@ def test_a_vote_is_synced_before_it_is_sent():
     harness.step()
     request_vote(harness)
     assert disk.term_and_vote == (0, None)
-    assert votes(harness) == [5]
+    assert step_and_take_votes(harness) == [5]
     assert disk.term_and_vote == (5, "n2")
 
 
@@ -41,20 +49,20 @@ def test_a_restarted_node_gives_no_second_vote_in_a_term():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     request_vote(harness)
-    assert votes(harness) == [5]
+    assert step_and_take_votes(harness) == [5]
     restarted = Harness(disk=disk)
     request_vote(restarted, "n3")
-    assert votes(restarted) == []
+    assert step_and_take_votes(restarted) == []
 
 
 def test_without_durable_a_restarted_node_votes_twice():
     disk = SimDisk("n1")
     harness = Harness("durable", disk=disk)
     request_vote(harness)
-    assert votes(harness) == [5]
+    assert step_and_take_votes(harness) == [5]
     restarted = Harness("durable", disk=disk)
     request_vote(restarted, "n3")
-    assert votes(restarted) == [5]
+    assert step_and_take_votes(restarted) == [5]
 
 
 def test_acknowledged_entries_survive_a_restart():
@@ -94,25 +102,28 @@ def test_a_conflict_also_truncates_the_log_on_disk():
 
 
 def test_only_a_leaders_appends_are_sent_before_the_sync():
+    """The member passes messages that need not wait for the sync to `send_early`."""
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.lead()
     early = []
 
-    def leave(outbox):
+    def record_early_send(outbox):
+        """Record how many entries are on disk at this moment, and the recipients."""
         early.append((len(disk.entries), sorted(outbox)))
 
-    harness.raft.send_early = leave
-    held = len(disk.entries)
+    harness.raft.send_early = record_early_send
+    stored_before = len(disk.entries)
     harness.propose(b"x")
     harness.step()
-    assert early == [(held, ["n2", "n3"])]  # before the local sync
-    assert len(disk.entries) == held + 1  # now synced
+    assert early == [(stored_before, ["n2", "n3"])]  # before the local sync
+    assert len(disk.entries) == stored_before + 1  # now synced
     harness.acknowledge("n2")
     harness.propose(b"y")
     harness.raft.send("n2", {"type": "probe_ack", "id": 1, "term": harness.engine.term})
     harness.step()
-    assert early[1][1] == ["n3"]  # any other message delays the peer's whole outbox
+    _, early_recipients = early[1]
+    assert early_recipients == ["n3"]  # any other message delays the peer's whole outbox
     assert {message["type"] for message in harness.sent("n2")} == {"probe_ack", "append_entries"}
 
 
@@ -125,7 +136,7 @@ def test_a_leader_counts_itself_only_for_synced_entries():
     disk.is_full = True
     harness.propose(b"x")
     harness.step()
-    harness.acknowledge("n2")  # it arrived there, early
+    harness.acknowledge("n2")  # n2 has the entry, but the leader's own sync failed
     harness.advance(0.3)
     assert harness.engine.commit_index == committed
     assert harness.results == []
@@ -138,7 +149,7 @@ def test_votes_and_new_terms_are_never_sent_before_the_sync():
     harness.raft.send_early = early.append
     harness.step()
     request_vote(harness)
-    assert votes(harness) == [5]
+    assert step_and_take_votes(harness) == [5]
     harness.follow(term=6, entries=[entry(2, 6)])
     harness.step()
     assert harness.sent("n2", "next_node_idx")
@@ -146,6 +157,7 @@ def test_votes_and_new_terms_are_never_sent_before_the_sync():
 
 
 def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
+    """A learner is a new member that receives entries but does not vote yet."""
     disk = SimDisk("n1")
     harness = Harness("pre-vote", disk=disk)
     members = Membership(1, {"n1": "n1:1", "n2": "n2:1"}, learner="n2")
@@ -176,14 +188,14 @@ def run_leader(disk, count=30, **settings):
     return harness
 
 
-def test_state_comes_from_the_snapshot_and_the_rest_from_the_log():
+def test_a_restart_restores_the_snapshot_and_then_replays_the_rest_of_the_log():
     disk = SimDisk("n1")
     harness = run_leader(disk, compaction_min_entries=10)
-    covered = harness.raft.snapshots.index
-    assert covered > 10
-    assert harness.log()[0][0] < covered
+    snapshot_index = harness.raft.snapshots.index
+    assert snapshot_index > 10
+    assert harness.log()[0][0] < snapshot_index
     restarted = Harness(disk=disk)
-    assert restarted.engine.applied_index == restarted.engine.commit_index == covered
+    assert restarted.engine.applied_index == restarted.engine.commit_index == snapshot_index
     assert restarted.machine.values == harness.machine.values[: len(restarted.machine.values)]
     assert len(restarted.machine.values) > 5
     assert restarted.log()[-1] == harness.log()[-1]
@@ -196,7 +208,8 @@ def test_a_restarted_node_keeps_compacting():
     for number in range(4):
         harness = run_leader(disk, compaction_min_entries=10)
         assert len(harness.machine.values) == 30 * (number + 1)
-        assert len(disk.entries) < 40
+        assert len(disk.entries) < 40  # without compaction, each run would add 31
+        # The current snapshot, and one being written or deleted.
         assert len({snapshot_id for snapshot_id, _ in disk.chunks}) <= 2
 
 
@@ -230,10 +243,10 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     assert restarted.machine.values
     assert restarted.engine.applied_index == harness.engine.applied_index
     assert restarted.log() == harness.log()
-    assert len(restarted.log()) == 2
+    assert len(restarted.log()) == 2  # a snapshot carries its last two entries
 
 
-def test_a_large_snapshot_is_written_in_batches_before_the_log_is_truncated():
+def test_a_large_snapshot_is_written_in_batches_and_deleted_once_it_is_replaced():
     disk = SimDisk("n1")
     journal = Journal(disk, disk.load())
     for index in range(1, 20):
@@ -244,12 +257,12 @@ def test_a_large_snapshot_is_written_in_batches_before_the_log_is_truncated():
         assert disk.snapshot is None
         journal.sync()
         steps += 1
-    assert steps == 3
+    assert steps == 3  # 10 chunks at 4 per step
     assert disk.load().snapshot == b"x" * (CHUNK_BYTES * 10)
     journal.snapshot_storage.put(b"y", 18, at_once=False)
     while journal.is_behind:
         journal.sync()
-    assert disk.chunks == {(18, 0): b"y"}
+    assert disk.chunks == {(18, 0): b"y"}  # keyed by (snapshot index, chunk number)
 
 
 def test_a_long_truncation_is_written_in_batches():
@@ -261,14 +274,16 @@ def test_a_long_truncation_is_written_in_batches():
     journal.sync()
     journal.keep_tail = 2
     journal.deleteEntriesTo(count - 10)
-    seen = []
+    stored_counts = []
     while journal.is_behind:
         journal.sync()
-        seen.append(len(disk.entries))
-    assert seen == [count - DELETES_PER_STEP_MAX, count - 2 * DELETES_PER_STEP_MAX, 10]
+        stored_counts.append(len(disk.entries))
+    assert stored_counts == [count - DELETES_PER_STEP_MAX, count - 2 * DELETES_PER_STEP_MAX, 10]
 
 
-# Quarantine.
+# Quarantine: a node that starts empty may not vote until it is admitted. It sends `rejoin` with a
+# nonce that identifies its new state. In a new cluster, `proceed` lists the nonces of the founding
+# members and admits them. A journal is outdated if its node has since run with another nonce.
 
 
 def test_only_an_empty_journal_needs_quarantine():
@@ -315,8 +330,8 @@ def test_a_restarted_founder_resends_the_founder_list():
     restarted = Harness(disk=disk, admitted=False, seed=2)
     restarted.receive("n3", "rejoin", nonce="b" * 16, views={}, stamp=0)
     restarted.step()
-    (passed,) = restarted.sent("n3", "proceed")
-    assert passed["nonces"]["n1"] == request["nonce"]
+    (founder_list,) = restarted.sent("n3", "proceed")
+    assert founder_list["nonces"]["n1"] == request["nonce"]
 
 
 def test_a_quarantined_journal_stays_quarantined_after_a_restart():
@@ -341,10 +356,10 @@ def test_a_quarantined_journal_stays_quarantined_after_a_restart():
     assert restarted.raft.is_quarantined
     assert (restarted.engine.term, restarted.log()) == (7, [(1, 0), (2, 7)])
     request_vote(restarted, "n3", term=7)
-    assert votes(restarted) == []
+    assert step_and_take_votes(restarted) == []
 
 
-def admitted(disk, seed=1):
+def start_admitted_member(disk, seed=1):
     """A founding member that knows the other members' nonces."""
     harness = Harness(disk=disk, admitted=False, seed=seed)
     if harness.raft.is_quarantined:
@@ -356,16 +371,17 @@ def admitted(disk, seed=1):
     return harness
 
 
-def test_a_peer_with_an_outdated_journal_is_ignored_and_notified():
+def test_a_peer_with_an_outdated_journal_is_ignored_until_it_restarts_empty():
     disk = SimDisk("n1")
-    admitted(disk)
-    harness = admitted(disk)  # also known after a restart
+    start_admitted_member(disk)
+    harness = start_admitted_member(disk)  # also known after a restart
     harness.receive("n2", "admitted", nonce="a" * 16, stamp=0)
+    # n3 was a founder with the nonce "bbb...".
     harness.receive("n3", "admitted", nonce="f" * 16, stamp=0)
     request_vote(harness, "n3")
-    assert votes(harness) == []
+    assert step_and_take_votes(harness) == []
     request_vote(harness, "n2", term=6)
-    assert votes(harness) == [6]
+    assert step_and_take_votes(harness) == [6]
     harness.raft.link_closed("n3")
     harness.raft.link_opened("n3")
     harness.receive("n3", "rejoin", nonce="e" * 16, views={}, stamp=0)  # it restarted empty
@@ -373,15 +389,15 @@ def test_a_peer_with_an_outdated_journal_is_ignored_and_notified():
     assert harness.sent("n3", "rejoin_ack")
 
 
-def test_a_node_is_notified_of_its_outdated_journal():
-    harness = admitted(SimDisk("n1"))
+def test_a_peer_with_an_outdated_journal_is_notified():
+    harness = start_admitted_member(SimDisk("n1"))
     harness.receive("n3", "admitted", nonce="f" * 16, stamp=0)
     harness.step()
     assert harness.sent("n3", "outdated")
 
 
-def test_a_node_that_a_majority_calls_outdated_ends_with_advice():
-    harness = admitted(SimDisk("n1"))
+def test_a_node_that_a_majority_calls_outdated_exits_with_advice():
+    harness = start_admitted_member(SimDisk("n1"))
     harness.receive("n2", "outdated", stamp=0)
     harness.step()
     assert harness.raft.fatal is None  # n2 may be the outdated one
@@ -392,7 +408,7 @@ def test_a_node_that_a_majority_calls_outdated_ends_with_advice():
 
 def test_the_first_message_on_a_link_carries_the_nonce():
     disk = SimDisk("n1")
-    harness = admitted(disk)
+    harness = start_admitted_member(disk)
     harness.raft.link_closed("n2")
     harness.raft.link_opened("n2")
     harness.step()
@@ -423,12 +439,13 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     assert harness.results == []  # the outcome is still unknown
     disk.is_full = False
     harness.advance(0.6)
-    assert confirmed == [None]
+    assert confirmed == [None]  # None: leadership was not confirmed
     assert harness.raft.disk_fault is None
     assert harness.raft.fatal is None
     assert harness.engine.term >= term
     assert stored_entries(disk)[: len(before)] == before
     harness.lead()
+    # The proposal with the unknown outcome was committed after all.
     assert harness.machine.values == ["late"]
 
 
@@ -447,7 +464,7 @@ def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
     assert harness.sent() == []
     assert harness.engine.term == 3
     disk.is_full = False
-    harness.now += 0.6
+    harness.now += 0.6  # the write is retried every 0.5 s
     harness.follow(term=3, entries=[entry(3, 3)], prev=(2, 3))  # messages are still ignored
     harness.step()
     harness.follow(term=3, entries=[entry(3, 3)], prev=(2, 3))
@@ -459,20 +476,21 @@ def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
 
 @pytest.mark.parametrize("keeps", [True, False])
 def test_an_io_error_is_fatal_before_anything_is_sent(keeps):
+    """`keeps` is whether the failed write reached the disk."""
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.step()
     harness.sent()
     disk.arm(Fault.BROKEN, keeps=keeps)
     request_vote(harness)
-    assert votes(harness) == []
+    assert step_and_take_votes(harness) == []
     assert "a journal write failed" in harness.raft.fatal
     harness.advance(2.0)
     assert harness.sent() == []
 
 
 class SlowDisk(SimDisk):
-    """Each commit takes this long."""
+    """A disk whose commits advance the clock of `harness` by `took_s`."""
 
     harness = None
     took_s = 0.0
@@ -484,7 +502,7 @@ class SlowDisk(SimDisk):
 
 
 @pytest.mark.parametrize(("took_s", "is_leader"), [(0.4, True), (5.0, False)])
-def test_a_slow_sync_does_not_cost_the_leadership(took_s, is_leader):
+def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(took_s, is_leader):
     disk = SlowDisk("n1")
     harness = Harness(disk=disk)
     harness.lead()
@@ -500,7 +518,7 @@ def test_a_slow_sync_does_not_cost_the_leadership(took_s, is_leader):
 # Journals refused at startup.
 
 
-def test_an_unreadable_snapshot_is_rejected_by_name():
+def test_an_unreadable_snapshot_is_rejected_with_the_journal_path_and_advice():
     disk = SimDisk("n1")
     run_leader(disk, compaction_min_entries=10)
     name = next(iter(disk.chunks))
@@ -544,7 +562,7 @@ async def test_a_single_node_recovers_its_state(tmp_path):
         await nodes.kill("n1")
         await nodes.boot("n1")
         restarted = await nodes.elected()
-        assert await restarted.propose(b"v3") == 4
+        assert await restarted.propose(b"v3") == 4  # the fourth value
         assert nodes.machines["n1"].values == ["v0", "v1", "v2", "v3"]
         assert (restarted.status().storage, restarted.status().cluster_id) == ("journal", "c1")
 
@@ -553,7 +571,7 @@ async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_pat
     async with cluster(1, storage_dir=str(tmp_path)) as nodes:
         node = await nodes.elected()
         database = node._raft.engine.log._disk._db
-        database.execute("pragma query_only = on")
+        database.execute("pragma query_only = on")  # writes now fail, as on a full disk
         with pytest.raises(OutcomeUnknown):
             await node.propose(b"x")
         assert "readonly" in node.status().disk_fault

@@ -1,4 +1,11 @@
-"""What `step-down`, `pre-vote` and the leadership probe do, one message at a time."""
+"""Elections and leadership: the `step-down` and `pre-vote` patches, and the leadership probe.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Patch names
+passed to `Harness` are left out, to show the defect that each patch corrects. A leader steps down
+after 0.45 s without a majority, and the election timeout is 0.5 to 1 s. In a pre-vote, a node asks
+whether it would win before it raises its term. A probe round confirms that a majority still follows
+the leader.
+"""
 
 import pytest
 
@@ -34,7 +41,7 @@ def test_a_leader_steps_down_on_a_higher_term_only_with_the_patch(without, is_le
     assert harness.engine.is_leader is is_leader
 
 
-def test_a_notice_of_a_lower_term_changes_nothing():
+def test_a_higher_term_message_with_the_current_term_changes_nothing():
     harness = Harness()
     term = harness.lead()
     harness.receive("n2", "higher_term", term=term)
@@ -44,13 +51,13 @@ def test_a_notice_of_a_lower_term_changes_nothing():
 # pre-vote
 
 
-@pytest.mark.parametrize(("without", "climbs"), [((), False), (("pre-vote",), True)])
-def test_an_unelectable_node_keeps_its_term_only_with_the_patch(without, climbs):
+@pytest.mark.parametrize(("without", "term_rises"), [((), False), (("pre-vote",), True)])
+def test_an_unelectable_node_keeps_its_term_only_with_the_patch(without, term_rises):
     harness = Harness(*without)
     harness.follow(term=1)
     harness.advance(10)
-    assert (harness.engine.term > 5) is climbs
-    assert (harness.engine.term == 1) is not climbs
+    assert (harness.engine.term > 5) is term_rises  # a new election at least once a second
+    assert (harness.engine.term == 1) is not term_rises
 
 
 def test_only_pre_votes_of_the_current_round_make_a_candidate():
@@ -61,7 +68,7 @@ def test_only_pre_votes_of_the_current_round_make_a_candidate():
     harness.receive("n2", "pre_vote_ok", term=request["term"], round=request["round"] - 1)
     harness.advance(0.03)
     assert harness.engine.term == 1
-    request = harness.sent("n2", "pre_vote")[-1:] or [request]
+    request = harness.sent("n2", "pre_vote")[-1:] or [request]  # a newer round may have started
     harness.receive("n2", "pre_vote_ok", term=2, round=request[0]["round"])
     harness.advance(0.03)
     assert harness.engine.term == 2
@@ -69,13 +76,15 @@ def test_only_pre_votes_of_the_current_round_make_a_candidate():
 
 
 def request_vote(harness, *, term=2, index=9, last_term=1, kind="pre_vote", **more):
+    """Deliver a request from n3: a pre-vote, unless `kind` says otherwise."""
     fields = {"term": term, "last_log_index": index, "last_log_term": last_term, **more}
     if kind == "pre_vote":
         fields["round"] = 4
     harness.receive("n3", kind, **fields)
 
 
-def granted_votes(harness):
+def replies_to_n3(harness):
+    """Return (type, term) of the messages to n3, except n1's own pre-vote requests."""
     return [(m["type"], m["term"]) for m in harness.sent("n3") if m["type"] != "pre_vote"]
 
 
@@ -84,17 +93,17 @@ def test_a_pre_vote_is_granted_only_without_a_live_leader():
     harness.follow(term=1)
     harness.sent()
     request_vote(harness)
-    assert granted_votes(harness) == []
-    harness.now += 0.6
+    assert replies_to_n3(harness) == []
+    harness.now += 0.6  # the leader has been silent for more than the shortest election timeout
     request_vote(harness)
-    assert granted_votes(harness) == [("pre_vote_ok", 2)]
+    assert replies_to_n3(harness) == [("pre_vote_ok", 2)]
 
 
 def test_a_leader_grants_no_pre_vote():
     harness = Harness()
     term = harness.lead()
     request_vote(harness, term=term + 1, last_term=term)
-    assert granted_votes(harness) == []
+    assert replies_to_n3(harness) == []
 
 
 def test_a_pre_vote_is_not_granted_to_a_shorter_log():
@@ -103,7 +112,7 @@ def test_a_pre_vote_is_not_granted_to_a_shorter_log():
     harness.sent()
     harness.now += 0.6
     request_vote(harness, index=2)
-    assert granted_votes(harness) == []
+    assert replies_to_n3(harness) == []
 
 
 def test_a_stale_pre_vote_is_answered_with_the_current_term():
@@ -112,11 +121,13 @@ def test_a_stale_pre_vote_is_answered_with_the_current_term():
     harness.sent()
     harness.now += 0.6
     request_vote(harness, term=4)
-    assert granted_votes(harness) == [("higher_term", 5)]
+    assert replies_to_n3(harness) == [("higher_term", 5)]
 
 
 @pytest.mark.parametrize(("without", "term"), [((), 1), (("pre-vote",), 2)])
-def test_a_vote_request_does_not_disturb_a_live_leadership_only_with_the_patch(without, term):
+def test_only_the_patch_keeps_a_vote_request_from_raising_the_term_under_a_live_leader(
+    without, term
+):
     harness = Harness(*without)
     harness.follow(term=1)
     request_vote(harness, kind="request_vote")
@@ -128,7 +139,7 @@ def test_a_transfer_target_gets_votes_despite_a_live_leader():
     harness.follow(term=1)
     harness.sent()
     request_vote(harness, kind="request_vote", transfer=True)
-    assert granted_votes(harness) == [("response_vote", 2)]
+    assert replies_to_n3(harness) == [("response_vote", 2)]
 
 
 def test_a_transfer_target_skips_the_pre_vote():
@@ -167,6 +178,7 @@ def test_a_broken_link_to_another_follower_starts_nothing():
 
 
 def request_confirmation(harness):
+    """Return a list that will receive the confirmed term, or None if n1 does not lead."""
     results = []
     harness.raft.confirm(results.append)
     return results
@@ -216,6 +228,7 @@ def test_requests_during_a_round_share_the_next():
 
 
 def test_rounds_are_paced_only_under_load():
+    """After a round with BUSY_CALLERS callers, the next waits PACE_S. `due_s` is the wait left."""
     harness = Harness()
     term = harness.lead()
     for callers in (1, BUSY_CALLERS - 1, BUSY_CALLERS):  # each round starts without pacing
@@ -237,35 +250,38 @@ def test_rounds_are_paced_only_under_load():
     harness.receive("n2", "probe_ack", id=probe["id"], term=term)
     assert first_results == [term]
     request_confirmation(harness)
-    assert harness.raft.probe.due_s(harness.now) == 0.0, "the stream has ended"
+    assert harness.raft.probe.due_s(harness.now) == 0.0, (
+        "the last round had one caller, so no pacing"
+    )
 
 
 def test_an_urgent_request_or_a_full_round_ends_the_batching_delay():
+    """The second argument of `confirm` is the time until which a caller can wait for others."""
     harness = Harness()
     term = harness.lead()
     probe = harness.raft.probe
-    patient = []
-    harness.raft.confirm(patient.append, harness.now + 0.01)
+    patient_results = []
+    harness.raft.confirm(patient_results.append, harness.now + 0.01)
     harness.step()
     assert harness.sent("n2", "probe") == []
     assert probe.due_s(harness.now) == pytest.approx(0.01, rel=0.1)
-    at_once = request_confirmation(harness)
+    urgent_results = request_confirmation(harness)
     harness.step()
     (request,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=request["id"], term=term)
-    assert at_once == patient == [term]
-    for others in range(FULL_ROUND_CALLERS):
-        assert (probe.due_s(harness.now) or 0.0) > 0.0 or not others
-        harness.raft.confirm(patient.append, harness.now + 0.01)
+    assert urgent_results == patient_results == [term]
+    for already_waiting in range(FULL_ROUND_CALLERS):
+        assert (probe.due_s(harness.now) or 0.0) > 0.0 or not already_waiting
+        harness.raft.confirm(patient_results.append, harness.now + 0.01)
     assert probe.due_s(harness.now) == 0.0
     harness.step()
     (request,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=request["id"], term=term)
-    assert patient == [term] * (FULL_ROUND_CALLERS + 1)
-    harness.raft.confirm(patient.append, harness.now + 0.01)
+    assert patient_results == [term] * (FULL_ROUND_CALLERS + 1)
+    harness.raft.confirm(patient_results.append, harness.now + 0.01)
     harness.now += 0.01
     harness.step()
-    assert len(harness.sent("n2", "probe")) == 1, "patience has an end"
+    assert len(harness.sent("n2", "probe")) == 1, "the round starts at the caller's deadline"
 
 
 def test_a_single_member_never_delays_a_round():
@@ -285,7 +301,7 @@ def test_a_lost_probe_is_repeated():
     request_confirmation(harness)
     harness.step()
     harness.sent()
-    harness.advance(0.12)
+    harness.advance(0.12)  # probes are resent after 0.1 s
     assert len(harness.sent("n2", "probe")) == 1
 
 
@@ -313,7 +329,7 @@ def test_a_leader_without_an_applied_entry_of_its_term_is_not_confirmed():
     results = request_confirmation(harness)
     harness.step()
     assert harness.sent("n2", "probe") == []
-    harness.acknowledge("n2")
+    harness.acknowledge("n2")  # commits the leader's no-op
     harness.step()
     (probe,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=probe["id"], term=2)

@@ -1,12 +1,16 @@
-"""Proposals that arrive while a group is being committed share the next append."""
+"""Proposals that arrive while a group is being committed share the next append.
+
+`Harness` runs the leader n1 on a manual clock, and the test plays n2 and n3. Entries 1 and 2 (a
+placeholder and the leader's no-op) are committed before the first proposal.
+"""
 
 from coordinator.consensus.base.adapter import NOT_LEADER
 from coordinator.consensus.patches.engine import GROUP_ENTRIES, GROUP_WAIT_S
 from tests.consensus.harness import Harness
 
 
-def appends(harness):
-    """Step, and return the entry count and commit index of each append to n3."""
+def step_and_take_appends(harness):
+    """Run a step, and return (entry count, commit index) of each append to n3."""
     harness.step()
     return [(len(m["entries"]), m["commit_index"]) for m in harness.sent("n3", "append_entries")]
 
@@ -16,30 +20,30 @@ def with_waiting_proposals(count=2):
     harness = Harness()
     harness.lead()
     harness.propose()
-    assert appends(harness) == [(1, 2)]  # an idle leader does not wait
+    assert step_and_take_appends(harness) == [(1, 2)]  # an idle leader does not wait
     for _ in range(count):
         harness.propose()
-        assert appends(harness) == []
+        assert step_and_take_appends(harness) == []
     return harness
 
 
-def test_the_next_group_leaves_with_the_commit_of_the_previous_one():
+def test_the_next_group_is_sent_when_the_previous_one_commits():
     harness = with_waiting_proposals()
     harness.acknowledge("n2")
-    assert appends(harness) == [(2, 3)]
+    assert step_and_take_appends(harness) == [(2, 3)]
 
 
 def test_a_slow_commit_does_not_hold_the_next_group():
     harness = with_waiting_proposals()
     harness.now += GROUP_WAIT_S
-    assert appends(harness) == [(2, 2)]
+    assert step_and_take_appends(harness) == [(2, 2)]
 
 
 def test_a_full_group_does_not_wait():
     harness = with_waiting_proposals(1)
     for _ in range(GROUP_ENTRIES - 1):
         harness.propose()
-    assert appends(harness) == [(GROUP_ENTRIES, 2)]
+    assert step_and_take_appends(harness) == [(GROUP_ENTRIES, 2)]
 
 
 def test_waiting_proposals_fail_when_the_leader_steps_down():
@@ -47,7 +51,7 @@ def test_waiting_proposals_fail_when_the_leader_steps_down():
     harness.engine.step_down()
     harness.step()
     assert harness.results == [(None, NOT_LEADER)] * 2
-    assert harness.engine.last_index == 3
+    assert harness.engine.last_index == 3  # the two were never appended
 
 
 def test_leadership_is_offered_only_after_waiting_proposals_are_replicated():

@@ -1,4 +1,11 @@
-"""What `journal-floor`, `total-apply`, `bounded`, `once` and `membership-gate` prevent."""
+"""The patches that keep PySyncObj, the Raft library, out of its unbounded or faulty code paths.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Patch names
+passed to `Harness` are left out, to show the defect that each patch corrects. A log starts with a
+placeholder and a leader appends a no-op, so the first proposal has index 3. `harness.results` holds
+(position of the value, result code) for each finished proposal, and `raft.fatal` is the reason why
+the node must exit.
+"""
 
 import pytest
 
@@ -17,16 +24,16 @@ from tests.consensus.harness import Harness, entry
 from tests.consensus.patches.test_replication import send_snapshot, snapshot
 from tests.consensus.snapshots import encode_snapshot
 
-# journal-floor
+# journal-floor: the log never becomes empty.
 
 
-@pytest.mark.parametrize(("without", "ends"), [((), False), (("journal-floor",), True)])
+@pytest.mark.parametrize(("without", "is_fatal"), [((), False), (("journal-floor",), True)])
 @pytest.mark.parametrize("cut", ["deleteEntriesTo", "deleteEntriesFrom"])
-def test_truncating_past_the_end_is_harmless_only_with_the_patch(without, ends, cut):
+def test_truncating_past_the_end_is_harmless_only_with_the_patch(without, is_fatal, cut):
     harness = Harness(*without)
     harness.follow(entries=[entry(2, 1), entry(3, 1)])
     getattr(harness.engine.log, cut)(0 if cut == "deleteEntriesFrom" else 99)
-    if ends:
+    if is_fatal:
         assert len(harness.engine.log) == 0
         harness.advance(2.0)
         assert "tick fails" in harness.raft.fatal
@@ -41,16 +48,16 @@ def test_the_log_size_is_correct_after_any_truncation():
     log = harness.engine.log
     before = log.size_bytes
     harness.follow(entries=[entry(index, 1, b"12345") for index in range(2, 12)])
-    assert log.size_bytes == before + 60
+    assert log.size_bytes == before + 60  # 10 entries of 6 bytes: a type byte and the payload
     log.deleteEntriesFrom(6)
-    assert log.size_bytes == before + 30
+    assert log.size_bytes == before + 30  # the placeholder and 5 entries remain
     log.deleteEntriesTo(3)
-    assert log.size_bytes == 18
+    assert log.size_bytes == 18  # 3 entries remain
     log.clear()
     assert log.size_bytes == 0
 
 
-# total-apply
+# total-apply: an exception in `apply` becomes the result of its entry.
 
 
 class FailingMachine(Register):
@@ -60,7 +67,7 @@ class FailingMachine(Register):
         return super().apply(index, payload)
 
 
-def with_poison(*without):
+def commit_around_a_failing_entry(*without):
     harness = Harness(*without, machine=FailingMachine())
     harness.lead()
     for payload in (b"before", b"poison", b"after"):
@@ -73,20 +80,20 @@ def with_poison(*without):
 
 
 def test_an_entry_that_raises_gets_a_result_and_the_next_is_applied():
-    harness = with_poison()
+    harness = commit_around_a_failing_entry()
     assert harness.machine.values == ["before", "after"]
-    failed = ApplyFailed(4, "ZeroDivisionError: poison")
+    failed = ApplyFailed(4, "ZeroDivisionError: poison")  # at log index 4
     assert harness.results == [(1, SUCCESS), (failed, SUCCESS), (2, SUCCESS)]
     assert harness.raft.fatal is None
 
 
 def test_without_total_apply_one_entry_stops_the_node_and_it_says_so():
-    harness = with_poison("total-apply")
+    harness = commit_around_a_failing_entry("total-apply")
     assert harness.machine.values == ["before"]
     assert "tick fails" in harness.raft.fatal
 
 
-# bounded
+# bounded: entries, proposals, batches and the log have size limits.
 
 
 @pytest.mark.parametrize(("without", "refused"), [((), True), (("bounded",), False)])
@@ -105,6 +112,7 @@ def test_a_payload_above_the_limit_is_refused_only_with_the_patch(without, refus
 def test_one_proposal_too_many_is_refused_only_with_the_patch(without, refused):
     harness = Harness(*without)
     harness.lead()
+    # The last argument counts pending proposals; the limit is 20,000.
     harness.raft.propose(b"x", print, 19_999)
     if refused:
         with pytest.raises(Overloaded):
@@ -117,7 +125,7 @@ def test_one_proposal_too_many_is_refused_only_with_the_patch(without, refused):
 def test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch(without, refused):
     harness = Harness(*without)
     harness.lead()
-    harness.engine.log.size_bytes = (256 << 20) + 1
+    harness.engine.log.size_bytes = (256 << 20) + 1  # just over the limit of 256 MiB
     if refused:
         with pytest.raises(Overloaded):
             harness.propose()
@@ -132,8 +140,9 @@ def test_the_largest_entries_are_never_split():
         harness.propose(b"x" * ENTRY_BYTES_MAX)
     harness.step()
     appends = harness.sent("n3", "append_entries")
+    # A batch holds two of the largest entries.
     assert [len(m["entries"]) for m in appends] == [2, 2]
-    assert not any("transmission" in m for m in appends)
+    assert not any("transmission" in m for m in appends)  # PySyncObj's field for a split entry
 
 
 @pytest.mark.parametrize(("without", "sent"), [((), False), (("bounded",), True)])
@@ -175,22 +184,23 @@ def leader_with_lagging_follower(*without, entries):
 def test_a_backlog_is_sent_in_batches_only_with_the_patch(without):
     total = 2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX + 1
     harness = leader_with_lagging_follower(*without, entries=total)
-    shares = []
-    while not shares or harness.raft.has_unsent_entries:
+    sizes_by_step = []
+    while not sizes_by_step or harness.raft.has_unsent_entries:
         harness.step()
-        shares.append([len(m["entries"]) for m in harness.sent("n3", "append_entries")])
+        sizes_by_step.append([len(m["entries"]) for m in harness.sent("n3", "append_entries")])
         assert Member("n3") in harness.engine.connected
-    sizes = [size for share in shares for size in share]
+    sizes = [size for step_sizes in sizes_by_step for size in step_sizes]
     if without:
-        assert len(shares) == 1
+        assert len(sizes_by_step) == 1
         assert max(sizes) > APPEND_ENTRIES_MAX
     else:
         full = [APPEND_ENTRIES_MAX] * APPENDS_PER_STEP_MAX
-        assert shares == [full, full, [1]]
+        assert sizes_by_step == [full, full, [1]]
     assert sum(sizes) == total
 
 
 def test_a_paused_peer_that_disconnects_stays_disconnected():
+    """The patch pauses a peer by marking it as disconnected until the step ends."""
     harness = leader_with_lagging_follower(entries=2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX)
     harness.step()
     assert harness.raft.has_unsent_entries
@@ -200,7 +210,7 @@ def test_a_paused_peer_that_disconnects_stays_disconnected():
     assert Member("n3") not in harness.engine.connected
 
 
-# once
+# once: proposals are never forwarded, and each gets exactly one result.
 
 
 def test_a_proposal_queued_at_a_leader_change_is_refused_not_forwarded():
@@ -225,7 +235,7 @@ def test_proposals_of_two_terms_at_one_index_each_get_their_own_result():
     harness.step()
     harness.acknowledge("n2")
     harness.step()
-    assert harness.machine.values == ["x", "d"]
+    assert harness.machine.values == ["x", "d"]  # "x" is the entry of n3
     assert harness.results == [*[(None, DISCARDED)] * 3, (2, SUCCESS)]
 
 
@@ -236,10 +246,10 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     harness.step()
     harness.engine.enter_term(term + 1, None)
     harness.win_election()
-    harness.acknowledge("n2", 3)
+    harness.acknowledge("n2", 3)  # the proposal of the earlier term
     harness.step()
     assert (harness.engine.commit_index, harness.results) == (2, [])
-    harness.acknowledge("n2", 4)
+    harness.acknowledge("n2", 4)  # this term's no-op
     harness.step()
     assert (harness.engine.commit_index, harness.results) == (4, [(1, SUCCESS)])
 
@@ -267,7 +277,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
     assert harness.results == expected
 
 
-# membership-gate
+# membership-gate: PySyncObj's own membership commands have no effect.
 
 
 @pytest.mark.parametrize(
@@ -275,6 +285,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
     [((), {""}), (("membership-gate",), {"", "n4"})],
 )
 def test_no_entry_changes_the_members_only_with_the_patch(without, members):
+    """The entry is PySyncObj's "add n4". The library's node list holds only a placeholder, ""."""
     harness = Harness(*without)
     harness.follow(
         term=9, leader="n2", prev=(1, 0), entries=[(b"\2\x93\xa3add\xa2n4\xa2n4", 2, 9)], commit=2
@@ -293,8 +304,11 @@ def test_member_change_requests_from_peers_are_ignored():
     assert harness.engine.last_index == harness.engine.no_op_index
 
 
+# Data from a newer version.
+
+
 class OlderMachine:
-    """A state machine that does not read every entry."""
+    """A state machine of an older version, which cannot read the entry `new`."""
 
     def __init__(self):
         self.values = []
@@ -312,7 +326,7 @@ class OlderMachine:
 
 
 class OlderSlicedMachine:
-    """The same for snapshots."""
+    """A state machine of an older version, which cannot read any snapshot."""
 
     def apply(self, _index, _payload):
         raise AssertionError
@@ -339,7 +353,7 @@ def test_a_node_exits_at_an_unreadable_snapshot():
     harness = Harness(machine=OlderSlicedMachine())
     store = harness.raft.snapshots
     encoded = encode_snapshot((entry(4, 1), entry(5, 1)), b"x")
-    store.setTransmissionData((encoded, True, False))
+    store.setTransmissionData((encoded, True, False))  # (chunk, is_first, is_last)
     store.setTransmissionData((b"", False, True))
     store.read_slice()
     assert harness.raft.fatal == "a snapshot cannot be read: format 2"

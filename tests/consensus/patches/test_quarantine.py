@@ -1,4 +1,13 @@
-"""A node that starts empty must not contradict its earlier votes or acknowledgements."""
+"""The `quarantine` patch: a node that starts empty must not contradict its forgotten votes.
+
+Until it is admitted, such a node does not vote. It sends `rejoin` with a nonce that identifies its
+new state. Each `rejoin_ack` gives the peer's term, its nonce (`own`), the nonces that it knows
+(`views`) and whether it is `fresh` (still at term 0). The node is admitted when it has caught up
+with a leader, or when all members are fresh and found a cluster (`proceed` lists the founders).
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `next_node_idx`
+is the acknowledgement of an append.
+"""
 
 import logging
 
@@ -31,12 +40,14 @@ def receive_rejoin_ack(
 
 
 def empty_node(*without, **settings):
+    """Return a quarantined n1 and its nonce."""
     harness = Harness(*without, admitted=False, **settings)
     harness.advance(0.2)
     return harness, nonce_of(harness)
 
 
 def request_vote(harness, term=6):
+    """Ask for a vote as n2, and return the votes that n1 sent."""
     harness.receive("n2", "request_vote", term=term, last_log_index=9, last_log_term=5)
     return harness.sent("n2", "response_vote")
 
@@ -47,7 +58,7 @@ def test_an_empty_node_gives_no_vote():
     assert harness.engine.term == 0
 
 
-def test_without_quarantine_an_empty_node_can_vote_twice():
+def test_without_quarantine_an_empty_node_votes_at_once():
     harness = Harness("quarantine")
     assert len(request_vote(harness)) == 1
 
@@ -64,7 +75,7 @@ def test_nothing_is_acknowledged_until_every_member_has_replied():
     receive_rejoin_ack(harness, "n2", nonce)
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
-    receive_rejoin_ack(harness, "n3", "another start")
+    receive_rejoin_ack(harness, "n3", "another start")  # a reply to another nonce does not count
     harness.follow(term=5, entries=[entry(2, 5)])
     assert harness.sent("n2", "next_node_idx") == []
     receive_rejoin_ack(harness, "n3", nonce)
@@ -84,11 +95,11 @@ def test_a_replaced_members_reply_is_requested_again():
     assert harness.engine.term == 6
 
 
-def test_a_move_does_not_affect_an_admitted_node():
+def test_another_members_change_of_address_is_stored_and_does_not_restart_quarantine():
     harness = caught_up_node()
     harness.follow(term=5, prev=(3, 5), commit=3)
     harness.step()
-    harness.raft.members_moved("kept", ["n3"])
+    harness.raft.members_moved("kept", ["n3"])  # "kept" stands for the serialised moves
     assert not harness.raft.is_quarantined
     assert harness.engine.log.notes["moved"] == "kept"
 
@@ -104,9 +115,8 @@ def test_the_answer_of_a_member_in_quarantine_does_not_count():
 def test_the_highest_replied_term_is_adopted_and_lower_leaders_are_refused():
     harness, nonce = empty_node()
     receive_rejoin_ack(harness, "n2", nonce, term=5)
-    receive_rejoin_ack(
-        harness, "n3", nonce, term=6
-    )  # n3 was a candidate in term 6, and may have this node's vote
+    # n3 was a candidate in term 6, and may have this node's vote.
+    receive_rejoin_ack(harness, "n3", nonce, term=6)
     assert harness.engine.term == 6
     harness.follow(term=5, leader="n2", entries=[entry(2, 5)])
     assert harness.engine.last_index == 1
@@ -114,6 +124,7 @@ def test_the_highest_replied_term_is_adopted_and_lower_leaders_are_refused():
 
 
 def caught_up_node():
+    """A quarantined n1 that follows n2 in term 5. Entry 3, of that term, is not committed yet."""
     harness, nonce = empty_node()
     for peer in ("n2", "n3"):
         receive_rejoin_ack(harness, peer, nonce)
@@ -156,7 +167,7 @@ def test_a_new_nonce_resets_the_peers_match_index():
     harness = Harness(admitted=False)
     harness.raft.is_quarantined = False
     harness.lead()
-    assert harness.match("n2") == 2
+    assert harness.match("n2") == 2  # the leader's no-op
     harness.receive("n2", "rejoin", nonce="new life", views={})
     assert harness.match("n2") == 0
     (reply,) = harness.sent("n2", "rejoin_ack")
@@ -168,6 +179,7 @@ def test_a_new_nonce_resets_the_peers_match_index():
 
 
 def receive_fresh_acks(harness, nonce, peers=("n2", "n3"), known=("n2", "n3")):
+    """Deliver replies from fresh `peers`, which know the nonces of n1 and of `known`."""
     views = {"n1": nonce, **{peer: f"{peer}-start" for peer in known}}
     for peer in peers:
         receive_rejoin_ack(harness, peer, nonce, term=0, fresh=True, admitted=False, views=views)
@@ -221,6 +233,7 @@ def test_a_founder_resends_the_founder_list():
 
 
 def test_the_operators_override_bootstraps_with_a_majority():
+    """The override is `--bootstrap`. It waits until the missing member is clearly unreachable."""
     harness, nonce = empty_node(bootstrap=True)
     harness.advance(UNREACHABLE_AFTER_S)
     receive_fresh_acks(harness, nonce, peers=("n2",))
@@ -235,7 +248,7 @@ def test_the_operators_override_bootstraps_with_a_majority():
     assert proceed["nonces"] == {"n1": nonce, "n2": "n2-start"}
 
 
-def test_the_override_bootstraps_nothing_against_a_member_with_state():
+def test_the_override_does_not_bootstrap_if_a_member_has_state():
     harness, nonce = empty_node(bootstrap=True)
     receive_rejoin_ack(harness, "n3", nonce, term=4)
     receive_fresh_acks(harness, nonce, peers=("n2",))
@@ -248,11 +261,11 @@ def test_a_waiting_node_logs_its_reason_every_five_seconds(caplog):
     with caplog.at_level(logging.WARNING, "coordinator.consensus"):
         harness.advance(16)
     messages = [record.getMessage() for record in caplog.records]
-    assert len(messages) == 3
+    assert len(messages) == 3  # after 5, 10 and 15 s
     assert all(text.startswith("bootstrap_waiting node=n1 unreachable=n3") for text in messages)
 
 
-def test_a_peer_counts_as_quarantined_until_it_says_otherwise():
+def test_a_peer_counts_as_quarantined_from_its_rejoin_until_it_reports_admission():
     harness = Harness(admitted=False)
     (quarantine,) = [patch for patch in harness.raft.patches if isinstance(patch, Quarantine)]
     assert not quarantine.peer_is_quarantined("n2")
@@ -284,6 +297,7 @@ def test_replies_count_only_if_they_know_the_other_empty_member():
     five = Membership(0, {f"n{number}": "h:1" for number in range(1, 6)})
     harness.raft.set_members(five, five)
     receive_rejoin_ack(harness, "n5", nonce, term=0, admitted=False)
+    # n1 adopts term 5 only once the replies count.
     for known, term in (("n5-lost", 0), ("n5-start", 5)):
         for peer in ("n2", "n3", "n4"):
             receive_rejoin_ack(harness, peer, nonce, views={"n5": known})
@@ -291,6 +305,7 @@ def test_replies_count_only_if_they_know_the_other_empty_member():
 
 
 def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
+    """In a recovery election, quarantined members vote too. The request lists their nonces."""
     harness, nonce = empty_node()
     harness.receive("n3", "rejoin", nonce="new", views={})
     request = {"term": 6, "last_log_index": 9, "last_log_term": 5}

@@ -1,4 +1,9 @@
-"""Which votes and acknowledgements form a majority, and when the members may change."""
+"""Which votes and acknowledgements form a majority, and when the members may change.
+
+`Harness` runs member n1 on a manual clock, and the test plays its peers. `Harness("pre-vote")`
+omits the pre-vote, so n1 campaigns as soon as its election timer expires. A candidate votes for
+itself. A learner is a new member that receives entries but does not count toward a majority.
+"""
 
 import pytest
 
@@ -9,6 +14,7 @@ from tests.sim.disk import SimDisk
 
 
 def with_members(harness, count, learner=None):
+    """Make n1 to n`count` the members, and connect them all."""
     members = Membership(1, {f"n{n}": f"n{n}:1" for n in range(1, count + 1)}, learner)
     harness.raft.set_members(members, members)
     for peer in sorted({*harness.raft.peers} - harness.raft.links):
@@ -54,6 +60,7 @@ def test_votes_of_two_elections_do_not_add_up():
 
 
 def test_a_recovery_election_needs_every_vote():
+    """A recovery election is held when too few members have kept their state."""
     quorum = Harness().raft.quorum
     assert quorum.elects(["n2"], is_recovery=False)
     assert not quorum.elects(["n2"], is_recovery=True)
@@ -65,10 +72,10 @@ def test_a_learners_acknowledgement_commits_nothing():
     harness.win_election()
     harness.acknowledge("n4")
     harness.step()
-    assert harness.engine.commit_index == 1
+    assert harness.engine.commit_index == 1  # only the placeholder that starts every log
     harness.acknowledge("n2")
     harness.step()
-    assert harness.engine.commit_index == 2
+    assert harness.engine.commit_index == 2  # the leader's no-op
 
 
 def test_a_new_leader_changes_no_member_before_it_has_committed_an_entry():

@@ -1,4 +1,11 @@
-"""What `prefix-match`, `ack-term`, `reset-order` and `snapshot-cap` prevent, message by message."""
+"""The patches that correct how PySyncObj, the Raft library, replicates entries and snapshots.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Patch names
+passed to `Harness` are left out, to show the defect that each patch corrects. Logs are shown as
+(index, term). They start with the placeholder (1, 0), and a leader appends a no-op, so the first
+proposal has index 3. `next_node_idx` is the response to an append, and names the next index that
+the follower needs. A snapshot travels in the field `serialized`, as (chunk, is_first, is_last).
+"""
 
 import itertools
 import random
@@ -25,7 +32,7 @@ def acknowledged_follower(*without):
     return harness
 
 
-# prefix-match
+# prefix-match: only a real conflict truncates the log.
 
 
 def test_a_late_resend_drops_no_acknowledged_entry():
@@ -33,10 +40,8 @@ def test_a_late_resend_drops_no_acknowledged_entry():
     harness.follow(entries=FOUR_ENTRIES[:2])
     assert harness.engine.last_index == 5
     (ack,) = harness.sent("n2", "next_node_idx")
-    assert (ack["next_node_idx"], ack["success"]) == (
-        4,
-        True,
-    )  # the highest index that this message confirms
+    # The resend ends at entry 3, so the response confirms no more than that.
+    assert (ack["next_node_idx"], ack["success"]) == (4, True)
 
 
 def test_without_prefix_match_a_late_resend_drops_acknowledged_entries():
@@ -58,7 +63,7 @@ def test_a_real_conflict_still_truncates_the_log():
     assert harness.log() == [(1, 0), (2, 1), (3, 2)]
 
 
-def test_a_conflict_below_the_commit_index_ends_the_node_instead_of_forking_it():
+def test_a_conflict_below_the_commit_index_is_fatal():
     harness = acknowledged_follower()
     harness.follow(prev=(5, 1), commit=5)
     harness.follow(term=2, leader="n3", entries=[entry(2, 2)])
@@ -67,19 +72,21 @@ def test_a_conflict_below_the_commit_index_ends_the_node_instead_of_forking_it()
 
 
 @pytest.mark.parametrize(("without", "expected"), [((), 9), (("prefix-match",), 5)])
-def test_an_acknowledgement_rewinds_nothing_only_with_the_patch(without, expected):
+def test_only_the_patch_keeps_a_partial_acknowledgement_from_lowering_the_next_index(
+    without, expected
+):
     harness = Harness(*without)
     harness.lead()
     for _ in range(6):
         harness.propose()
     harness.step()
-    assert harness.engine.next_index[Member("n2")] == 9
+    assert harness.engine.next_index[Member("n2")] == 9  # entries 3 to 8 were sent
     harness.acknowledge("n2", 4)
     assert harness.match("n2") == 4
     assert harness.engine.next_index[Member("n2")] == expected
 
 
-# ack-term
+# ack-term: acknowledgements count only in their term, and votes only once.
 
 
 @pytest.mark.parametrize(("without", "commit"), [((), 2), (("ack-term",), 3)])
@@ -125,10 +132,10 @@ def test_every_message_carries_the_term_of_its_sender():
     assert {message["stamp"] for message in messages} == {harness.engine.term}
 
 
-# reset-order
+# reset-order: every mismatch is answered with the commit index plus one.
 
 
-def mismatches(*without):
+def indexes_requested_after_mismatches(*without):
     """The responses to two pipelined appends that are both beyond the local log."""
     harness = acknowledged_follower(*without)
     harness.follow(prev=(5, 1), commit=3)  # 3 is committed here, 4 and 5 may still be cut
@@ -138,15 +145,15 @@ def mismatches(*without):
     return [message["next_node_idx"] for message in harness.sent("n3", "next_node_idx")]
 
 
-def test_pipelined_mismatches_agree_on_the_entry_behind_the_commit_index():
-    assert mismatches() == [4, 4]
+def test_pipelined_mismatches_both_ask_for_the_entry_after_the_commit_index():
+    assert indexes_requested_after_mismatches() == [4, 4]
 
 
 def test_without_reset_order_pipelined_mismatches_contradict_each_other():
-    assert mismatches("reset-order") == [5, 6]
+    assert indexes_requested_after_mismatches("reset-order") == [5, 6]
 
 
-# snapshot-cap
+# snapshot-cap: snapshots are sent in bounded steps and count only once installed.
 
 
 def uncommitted_tail(*without):
@@ -158,6 +165,7 @@ def uncommitted_tail(*without):
 
 
 def send_snapshot(harness, encoded, parts=3, term=2, commit=9):
+    """Deliver a snapshot from n3 in `parts` chunks, followed by the empty last chunk."""
     size = len(encoded) // parts + 1
     chunks = [encoded[at : at + size] for at in range(0, len(encoded), size)]
     for number, chunk in enumerate([*chunks, b""]):
@@ -178,6 +186,7 @@ def acknowledgements(harness):
 
 
 def snapshot(index, term, values='["snapshot"]'):
+    """Encode a snapshot up to `index`. It carries its last two entries."""
     return encode_snapshot((entry(index - 1, term), entry(index, term)), values.encode())
 
 
@@ -203,7 +212,7 @@ def test_an_installed_snapshot_replaces_state_and_log_and_is_acknowledged():
 
 
 @pytest.mark.parametrize(("without", "acks"), [((), 0), (("snapshot-cap",), 1)])
-def test_a_corrupt_snapshot_is_never_acknowledged_only_with_the_patch(without, acks):
+def test_only_the_patch_keeps_a_corrupt_snapshot_from_being_acknowledged(without, acks):
     harness = uncommitted_tail(*without)
     harness.sent()
     encoded = bytearray(snapshot(8, 2))
@@ -259,7 +268,7 @@ def compact(harness):
     harness.sent()
 
 
-def test_a_leader_sends_a_bounded_share_of_a_snapshot_in_one_step():
+def test_a_leader_sends_a_bounded_number_of_snapshot_chunks_in_one_step():
     harness = Harness(compaction_min_entries=4)
     harness.lead()
     harness.raft.snapshots.chunk_bytes = 4
@@ -271,19 +280,21 @@ def test_a_leader_sends_a_bounded_share_of_a_snapshot_in_one_step():
     assert [error for _, error in harness.results] == [SUCCESS] * 12
     compact(harness)
     harness.acknowledge("n3", 1, reset=True, success=False)  # n3 has nothing
-    shares = []
+    chunks_by_step = []
     for _ in range(30):
         harness.now += 0.03
         harness.step()
-        shares.append([m for m in harness.sent("n3", "append_entries") if "serialized" in m])
-    content = b"".join(m["serialized"][0] for share in shares for m in share)
-    assert max(map(len, shares)) <= 9
-    assert sum(map(len, shares)) > 20
+        chunks_by_step.append(
+            [m for m in harness.sent("n3", "append_entries") if "serialized" in m]
+        )
+    content = b"".join(m["serialized"][0] for step_chunks in chunks_by_step for m in step_chunks)
+    assert max(map(len, chunks_by_step)) <= 9  # eight chunks, and possibly the empty last one
+    assert sum(map(len, chunks_by_step)) > 20  # so the snapshot needed several steps
     assert content[: len(harness.raft.snapshots._encoded)] == harness.raft.snapshots._encoded
 
 
 @pytest.mark.parametrize(("without", "limit"), [((), 1), (("snapshot-cap",), 100)])
-def test_a_pending_snapshot_causes_no_busy_loop_only_with_the_patch(without, limit):
+def test_only_the_patch_prevents_a_busy_loop_while_a_snapshot_is_pending(without, limit):
     harness = Harness(*without, compaction_min_entries=4)
     harness.lead()
     for _ in range(12):
@@ -296,10 +307,11 @@ def test_a_pending_snapshot_causes_no_busy_loop_only_with_the_patch(without, lim
     harness.engine.replicate()
     empty = [m for m in harness.sent("n3", "append_entries") if "serialized" in m]
     assert len(empty) >= 1
+    # One empty message with the patch, and more than 100 without.
     assert (len(empty) <= limit) is (limit == 1)
 
 
-def grow(harness, count, *, rounds=4):
+def commit_and_compact(harness, count, *, rounds=4):
     """Commits entries with n2 alone, and lets the log be compacted."""
     for _ in range(count):
         harness.propose(b"0123456789")
@@ -308,41 +320,44 @@ def grow(harness, count, *, rounds=4):
         harness.acknowledge("n2")
 
 
-@pytest.mark.parametrize(("without", "follows"), [((), True), (("snapshot-cap",), False)])
-def test_a_slow_receiver_can_continue_from_its_snapshot(without, follows):
+@pytest.mark.parametrize(("without", "keeps_entries"), [((), True), (("snapshot-cap",), False)])
+def test_a_slow_receiver_can_continue_from_its_snapshot(without, keeps_entries):
     harness = Harness(*without, compaction_min_entries=10)
     harness.lead()
-    grow(harness, 15)
+    commit_and_compact(harness, 15)
     snapshots, member = harness.raft.snapshots, Member("n3")
-    covered = snapshots.index
+    first_snapshot_index = snapshots.index
     snapshots.chunk_bytes = 8
-    assert snapshots.getTransmissionData(member)[1]  # the first chunk is on its way
-    grow(harness, 15)
-    assert snapshots.index > covered  # a newer snapshot was made meanwhile
-    assert (harness.engine.first_index == covered - 1) is follows
+    _, is_first, _ = snapshots.getTransmissionData(member)  # starts the transfer
+    assert is_first
+    commit_and_compact(harness, 15)
+    assert snapshots.index > first_snapshot_index  # a newer snapshot was made meanwhile
+    # The log must still continue the snapshot that is being sent.
+    assert (harness.engine.first_index == first_snapshot_index - 1) is keeps_entries
 
 
 def test_a_slow_receiver_does_not_make_the_log_grow_unbounded():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
-    grow(harness, 15)
+    commit_and_compact(harness, 15)
     harness.raft.snapshots.chunk_bytes = 8
     harness.raft.snapshots.getTransmissionData(Member("n3"))
     for _ in range(20):
-        grow(harness, 15)
+        commit_and_compact(harness, 15)
+        # Four times the compaction size, plus two batches.
         assert len(harness.engine.log) <= 4 * 10 + 2 * 15
 
 
 def test_all_chunks_sent_to_a_receiver_belong_to_one_snapshot():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
-    grow(harness, 15)
+    commit_and_compact(harness, 15)
     snapshots, member = harness.raft.snapshots, Member("n3")
     snapshots.chunk_bytes = 8
     encoded = snapshots._encoded
     parts = [snapshots.getTransmissionData(member)]
-    grow(harness, 15)
-    while not parts[-1][2]:
+    commit_and_compact(harness, 15)
+    while not parts[-1][2]:  # until is_last
         parts.append(snapshots.getTransmissionData(member))
     assert b"".join(data for data, _, _ in parts) == encoded
     assert snapshots._encoded != encoded

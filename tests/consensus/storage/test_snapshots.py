@@ -1,4 +1,10 @@
-"""Large snapshots and backlogs are processed in bounded slices."""
+"""Raft snapshots are created and read in slices, and a backlog of entries is applied in slices.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. A snapshot
+consists of parts and carries the last two log entries that it covers. It is sent in chunks of
+(data, is_first, is_last). `next_node_idx` is the response to an append; with neither `success` nor
+`reset`, it is only a keepalive.
+"""
 
 import pytest
 
@@ -13,11 +19,11 @@ from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from tests.consensus.harness import Harness, entry
 from tests.consensus.patches.test_replication import acknowledgements, send_snapshot
 
-COVERED = (entry(7, 2), entry(8, 2))
+LAST_TWO_ENTRIES = (entry(7, 2), entry(8, 2))
 
 
 class SlicedMachine:
-    """A machine that writes and reads one value a slice."""
+    """A state machine with one snapshot part per value. It counts the parts written and read."""
 
     def __init__(self):
         self.values = []
@@ -48,7 +54,7 @@ class SlicedMachine:
 
 def encoded(*values):
     """Encode a snapshot with one part per value."""
-    writer = SnapshotWriter(COVERED)
+    writer = SnapshotWriter(LAST_TWO_ENTRIES)
     for value in values:
         writer.add(value.encode())
     writer.close()
@@ -60,8 +66,9 @@ def run_one_slice(harness):
     harness.step()
 
 
-def leader(count):
+def leader_creating_snapshot(count):
     """A leader that has applied enough entries for a snapshot to be due."""
+    # The log also holds a placeholder and a no-op.
     harness = Harness(machine=SlicedMachine(), compaction_min_entries=count + 2)
     harness.lead()
     commit(harness, *[f"value {number}" for number in range(count)])
@@ -84,7 +91,7 @@ def commit(harness, *values):
 
 
 def test_the_log_is_truncated_only_after_the_last_slice():
-    harness = leader(12)
+    harness = leader_creating_snapshot(12)
     store = harness.raft.snapshots
     assert store.is_creating
     while store.is_creating:
@@ -97,8 +104,8 @@ def test_the_log_is_truncated_only_after_the_last_slice():
     assert store.size_bytes > 0
 
 
-def test_slices_wait_for_their_turn():
-    harness = leader(12)
+def test_no_further_slice_runs_before_the_interval_has_passed():
+    harness = leader_creating_snapshot(12)
     parts_before = harness.machine.written
     for _ in range(20):
         harness.step()  # no time goes by
@@ -106,7 +113,7 @@ def test_slices_wait_for_their_turn():
 
 
 def test_a_snapshot_holds_the_state_at_its_start():
-    harness = leader(12)
+    harness = leader_creating_snapshot(12)
     store = harness.raft.snapshots
     begun_at = harness.engine.applied_index
     values = [value.encode() for value in harness.machine.values]
@@ -116,7 +123,8 @@ def test_a_snapshot_holds_the_state_at_its_start():
     reader = SnapshotReader()
     reader.feed(bytes(store._encoded))
     assert [*reader.parts()] == values
-    assert reader.covered()[1][1] == store.index == begun_at
+    _, (_, last_covered_index, _) = reader.covered()
+    assert last_covered_index == store.index == begun_at
     assert harness.machine.values[-1] == "later"
 
 
@@ -129,29 +137,29 @@ def test_an_oversized_log_is_compacted_only_once():
     parts_before = harness.machine.written
     for _ in range(10):
         run_one_slice(harness)
-    assert harness.machine.written == parts_before == 4
+    assert harness.machine.written == parts_before == 4  # one snapshot of the four values
 
 
-def test_the_log_stays_until_a_receiver_has_read_what_it_was_sent():
-    harness = leader(12)
+def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_it():
+    harness = leader_creating_snapshot(12)
     store, peer = harness.raft.snapshots, Member("n3")
     while store.is_creating:
         run_one_slice(harness)
-    covered = store.index
-    while not store.getTransmissionData(peer)[2]:
+    sent_index = store.index
+    while not store.getTransmissionData(peer)[2]:  # until is_last
         pass
     assert not store.is_sending
     commit(harness, *["more"] * 14)
     while store.is_creating:
         run_one_slice(harness)
-    assert store.index > covered
-    assert harness.engine.first_index == covered - 1
-    harness.acknowledge("n3", covered)
+    assert store.index > sent_index
+    assert harness.engine.first_index == sent_index - 1
+    harness.acknowledge("n3", sent_index)
     assert store.oldest_needed_index() is None
 
 
 def test_a_deposed_leader_keeps_no_log_for_receivers():
-    harness = leader(12)
+    harness = leader_creating_snapshot(12)
     store = harness.raft.snapshots
     while store.is_creating:
         run_one_slice(harness)
@@ -165,7 +173,7 @@ def test_a_deposed_leader_keeps_no_log_for_receivers():
 # Reading
 
 
-def receiver(*values):
+def follower_with_received_snapshot(*values):
     """A follower of n3 that has just received the last chunk of a snapshot up to index 8."""
     harness = Harness(machine=SlicedMachine())
     harness.follow(term=2, leader="n3")
@@ -175,6 +183,7 @@ def receiver(*values):
 
 
 def heartbeat(harness, leader="n3", term=2, last=8):
+    """Deliver an empty append from a leader whose log is committed up to `last`."""
     harness.follow(term=term, leader=leader, prev=(last, 2), commit=last)
 
 
@@ -182,7 +191,7 @@ VALUES = [f"value {number}" for number in range(6)]
 
 
 def test_a_snapshot_is_read_one_slice_at_a_time_and_installed_by_the_next_append():
-    harness = receiver(*VALUES)
+    harness = follower_with_received_snapshot(*VALUES)
     while not harness.raft.snapshots.is_read:
         before = harness.machine.read
         run_one_slice(harness)
@@ -197,7 +206,7 @@ def test_a_snapshot_is_read_one_slice_at_a_time_and_installed_by_the_next_append
 
 
 def test_a_node_sends_only_keepalives_while_reading_a_snapshot():
-    harness = receiver(*VALUES)
+    harness = follower_with_received_snapshot(*VALUES)
     harness.sent()
     for _ in range(3):
         harness.now += 0.4
@@ -215,11 +224,12 @@ def test_every_chunk_is_answered_with_a_keepalive():
     harness.sent()
     send_snapshot(harness, encoded(*VALUES), parts=4)
     messages = harness.sent("n3", "next_node_idx")
+    # Four chunks and the empty last one.
     assert [(m["success"], m["reset"]) for m in messages] == [(False, False)] * 5
 
 
 def test_a_new_leaders_append_installs_the_previous_leaders_snapshot():
-    harness = receiver(*VALUES)
+    harness = follower_with_received_snapshot(*VALUES)
     heartbeat(harness, leader="n2", term=5)
     while not harness.raft.snapshots.is_read:
         run_one_slice(harness)
@@ -230,7 +240,7 @@ def test_a_new_leaders_append_installs_the_previous_leaders_snapshot():
 
 
 def test_a_stale_leaders_append_installs_nothing():
-    harness = receiver(*VALUES)
+    harness = follower_with_received_snapshot(*VALUES)
     heartbeat(harness, leader="n2", term=5)
     while not harness.raft.snapshots.is_read:
         run_one_slice(harness)
@@ -239,7 +249,7 @@ def test_a_stale_leaders_append_installs_nothing():
 
 
 def test_an_unreadable_snapshot_is_discarded_and_requested_again(caplog):
-    harness = receiver(*VALUES[:3], "poison", *VALUES)
+    harness = follower_with_received_snapshot(*VALUES[:3], "poison", *VALUES)
     while harness.raft.snapshots.is_reading:
         run_one_slice(harness)
     assert not harness.raft.snapshots.is_received
@@ -247,6 +257,7 @@ def test_an_unreadable_snapshot_is_discarded_and_requested_again(caplog):
     harness.sent()
     heartbeat(harness)
     (response,) = harness.sent("n3", "next_node_idx")
+    # `reset` asks the leader to resend.
     assert (response["success"], response["reset"]) == (False, True)
     assert harness.machine.values == []
 
@@ -258,7 +269,7 @@ def test_a_large_redundant_snapshot_is_not_read():
     send_snapshot(harness, encoded(*VALUES))  # covers 8, which is here by now
     assert harness.engine.commit_index == 8
     harness.step()
-    assert harness.machine.values == ["x"] * 7
+    assert harness.machine.values == ["x"] * 7  # entries 2 to 8, applied from the log
     assert harness.machine.read == 0
 
 
@@ -285,13 +296,13 @@ def test_a_snapshot_decodes_with_any_chunking(size):
     reader = SnapshotReader()
     for at in range(0, len(data), size):
         reader.feed(data[at : at + size])
-    assert reader.covered() == COVERED
+    assert reader.covered() == LAST_TWO_ENTRIES
     assert [*reader.parts()] == [value.encode() for value in VALUES]
 
 
 def test_a_part_beyond_the_limit_is_neither_written_nor_read():
     with pytest.raises(ValueError, match="at most"):
-        SnapshotWriter(COVERED).add(b"x" * (PART_BYTES_MAX + 1))
+        SnapshotWriter(LAST_TWO_ENTRIES).add(b"x" * (PART_BYTES_MAX + 1))
     with pytest.raises(Malformed):
         SnapshotReader().feed((PART_BYTES_MAX + 1).to_bytes(4, "little"))
 
@@ -334,6 +345,7 @@ def test_a_backlog_is_applied_over_many_steps_and_in_order():
         before = len(machine.values)
         harness.step()
         steps += 1
+        # The 10 ms budget is checked after each batch of 64 entries.
         assert 0 < len(machine.values) - before <= 100
     assert steps > 9
     assert machine.values == [str(index) for index in range(2, 1002)]
@@ -347,14 +359,14 @@ def test_the_clock_is_checked_after_each_large_entry():
     harness.follow(term=2, leader="n3", entries=entries)
     harness.follow(term=2, leader="n3", prev=(21, 2), commit=21)
     harness.step()
-    assert 10 <= len(machine.values) < 20
+    assert 10 <= len(machine.values) < 20  # the budget is 10 ms; a batch of 64 would apply all 20
 
 
 def test_steps_in_one_loop_iteration_share_the_apply_budget():
     machine = SlowMachine()
     harness = machine.harness = Harness(machine=machine)
-    turns = []
-    harness.engine.call_soon = turns.append
+    scheduled_callbacks = []
+    harness.engine.call_soon = scheduled_callbacks.append
     harness.follow(term=2, leader="n3", entries=[entry(i, 2, b"%d" % i) for i in range(2, 502)])
     harness.follow(term=2, leader="n3", prev=(501, 2), commit=501)
     while harness.engine.is_behind:
@@ -362,23 +374,23 @@ def test_steps_in_one_loop_iteration_share_the_apply_budget():
         applied = len(machine.values)
         harness.step()
         assert len(machine.values) == applied or not harness.engine.is_behind
-        for go_on in turns:
-            go_on()
-        turns.clear()
+        for callback in scheduled_callbacks:  # the next iteration of the event loop
+            callback()
+        scheduled_callbacks.clear()
     assert machine.values == [str(index) for index in range(2, 502)]
 
 
 def test_steps_in_one_loop_iteration_share_one_slice():
-    harness = receiver(*VALUES)
-    turns = []
-    harness.raft.snapshots.call_soon = turns.append
+    harness = follower_with_received_snapshot(*VALUES)
+    scheduled_callbacks = []
+    harness.raft.snapshots.call_soon = scheduled_callbacks.append
     while not harness.raft.snapshots.is_read:
         before = harness.machine.read
         for _ in range(3):
             run_one_slice(harness)
         assert harness.machine.read <= before + 1
-        for go_on in turns:
-            go_on()
-        turns.clear()
+        for callback in scheduled_callbacks:  # the next iteration of the event loop
+            callback()
+        scheduled_callbacks.clear()
     heartbeat(harness)
     assert harness.machine.values == VALUES

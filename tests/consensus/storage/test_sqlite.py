@@ -1,4 +1,10 @@
-"""The SQLite journal recovers all committed data and refuses damaged files."""
+"""The SQLite journal recovers all committed data and refuses damaged files.
+
+The journal is a node's Raft state on disk: log entries as (command, index, term), the term and vote
+(table `promise`), notes (node metadata), and snapshot chunks keyed by (snapshot index, chunk
+number). Each Raft step commits one `Batch`. `snapshot=(index, chunk count)` makes a snapshot the
+current one. WAL is SQLite's write-ahead file.
+"""
 
 import contextlib
 import functools
@@ -33,7 +39,7 @@ def fast_dir(tmp_path):
         yield Path(folder)
 
 
-def opened(folder, node="n1"):
+def open_and_load(folder, node="n1"):
     """Return the open file and its recovered state."""
     file = open_journal(str(folder), node)
     try:
@@ -45,7 +51,7 @@ def opened(folder, node="n1"):
 
 @contextlib.contextmanager
 def journal(folder, node="n1"):
-    file, recovered = opened(folder, node)
+    file, recovered = open_and_load(folder, node)
     try:
         yield file, recovered
     finally:
@@ -66,7 +72,7 @@ def copy_as_if_killed(folder, to):
 
 
 def journal_after_crash(folder, commits=6):
-    """A file whose process was killed after this many steps, of three entries each."""
+    """Return a journal folder as a kill leaves it. Step n stores term n and three entries."""
     with journal(folder) as (file, _):
         for number in range(commits):
             batch = Batch(
@@ -77,8 +83,9 @@ def journal_after_crash(folder, commits=6):
 
 
 def open_error(folder, node="n1"):
+    """Check that opening is refused in one line that names the folder, and return that line."""
     with pytest.raises(JournalRefused) as raised:
-        opened(folder, node)
+        open_and_load(folder, node)
     message = str(raised.value)
     assert str(folder) in message
     assert "\n" not in message
@@ -107,8 +114,8 @@ def test_a_new_journal_is_empty_and_then_returns_its_commits(tmp_path):
 
 
 def test_commits_survive_a_kill(tmp_path):
-    left = journal_after_crash(tmp_path / "a")
-    with journal(left) as (_, recovered):
+    crashed = journal_after_crash(tmp_path / "a")
+    with journal(crashed) as (_, recovered):
         assert (recovered.term, recovered.vote) == (6, "v5")
         assert list(recovered.entries) == entries(1, 18)
 
@@ -121,7 +128,7 @@ def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
     with journal(tmp_path) as (file, recovered):
         assert recovered.snapshot == b"onetwothree"
         assert recovered.snapshot_id == (9, 3)
-        assert recovered.stale == ((20, 0),)
+        assert recovered.stale == ((20, 0),)  # the chunk of an unfinished snapshot
         file.commit(Batch(drops=list(recovered.stale)))
     with journal(tmp_path) as (_, recovered):
         assert recovered.stale == ()
@@ -133,8 +140,8 @@ operations = st.lists(
         st.tuples(st.just("cut_end"), st.integers(0, 6)),
         st.tuples(st.just("cut_front"), st.integers(0, 6)),
         st.tuples(st.just("install"), st.integers(5, 9)),
-        st.tuples(st.just("promise"), st.integers(0, 3)),
-        st.tuples(st.just("keep"), st.integers(0, 3 * CHUNK_BYTES)),
+        st.tuples(st.just("vote"), st.integers(0, 3)),
+        st.tuples(st.just("snapshot"), st.integers(0, 3 * CHUNK_BYTES)),
         st.tuples(st.just("sync"), st.just(0)),
     ),
     max_size=40,
@@ -162,10 +169,10 @@ def apply_script(journal_file, script):
             journal_file.add(b"\0l", last + number + 1, term)
             journal_file.snapshot_storage.put(b"i" * number, last + number + 1, at_once=True)
             journal_file.sync()
-        elif action == "promise":
+        elif action == "vote":
             term += number
             journal_file.setCurrentTerm(term, f"n{number}" if number else None)
-        elif action == "keep" and not journal_file.snapshot_storage.is_busy:
+        elif action == "snapshot" and not journal_file.snapshot_storage.is_busy:
             journal_file.snapshot_storage.put(b"s" * (number + 1), last, at_once=False)
         elif action == "sync":
             journal_file.sync()
@@ -182,22 +189,22 @@ def test_the_file_matches_the_simulated_disk_for_any_changes(fast_dir, script):
     folder = fast_dir / "journal"
     shutil.rmtree(folder, ignore_errors=True)
     sim = SimDisk("n1")
-    of_sim = Journal(sim, sim.load())
-    apply_script(of_sim, script)
+    simulated_journal = Journal(sim, sim.load())
+    apply_script(simulated_journal, script)
     with journal(folder) as (file, recovered):
-        of_file = Journal(file, recovered)
-        apply_script(of_file, script)
-        left = copy_as_if_killed(folder, folder.with_name(folder.name + "-left"))
-    with journal(left) as (_, recovered):
+        file_journal = Journal(file, recovered)
+        apply_script(file_journal, script)
+        crashed = copy_as_if_killed(folder, folder.with_name(folder.name + "-left"))
+    with journal(crashed) as (_, recovered):
         assert recovered == sim.load()
-        assert recovered.entries == tuple(of_file[:])
+        assert recovered.entries == tuple(file_journal[:])
         assert (recovered.term, recovered.vote) == (
-            of_file.getCurrentTerm(),
-            of_file.getVotedForNodeId(),
+            file_journal.getCurrentTerm(),
+            file_journal.getVotedForNodeId(),
         )
 
 
-def test_every_commit_is_synced_and_the_file_is_private(tmp_path):
+def test_every_commit_is_synced_and_the_file_is_locked_exclusively(tmp_path):
     with journal(tmp_path) as (file, _):
         pragmas = [
             file._db.execute(f"pragma {name}").fetchone()[0]
@@ -212,7 +219,7 @@ def test_a_large_snapshot_leaves_no_large_write_ahead_file(tmp_path):
         chunks = {(9, number): bytes(CHUNK_BYTES) for number in range(80)}
         file.commit(Batch(chunks=chunks, snapshot=(9, 80)))
         wal = tmp_path / f"{FILE_NAME}-wal"
-        assert wal.stat().st_size > 20_000_000
+        assert wal.stat().st_size > 20_000_000  # 80 chunks of 256 KiB
         file.commit(Batch(term_and_vote=(1, None)))
         assert wal.stat().st_size <= 8 << 20
 
@@ -221,39 +228,40 @@ def test_a_large_snapshot_leaves_no_large_write_ahead_file(tmp_path):
 
 
 def test_a_torn_wal_recovers_only_complete_steps(fast_dir):
-    left = journal_after_crash(fast_dir / "a")
-    wal = left / f"{FILE_NAME}-wal"
+    crashed = journal_after_crash(fast_dir / "a")
+    wal = crashed / f"{FILE_NAME}-wal"
     content = wal.read_bytes()
-    seen = set()
+    recovered_step_counts = set()
+    # A prime, so the cuts fall at varied offsets in a frame.
     for length in range(len(content), 0, -997):
-        torn = copy_as_if_killed(left, fast_dir / "torn")
+        torn = copy_as_if_killed(crashed, fast_dir / "torn")
         (torn / wal.name).write_bytes(content[:length])
         with journal(torn) as (_, recovered):
             steps, rest = divmod(len(recovered.entries), 3)
             assert rest == 0
             assert recovered.term == steps
             assert list(recovered.entries) == entries(1, 3 * steps)
-            seen.add(steps)
-    assert seen == set(range(7))
+            recovered_step_counts.add(steps)
+    assert recovered_step_counts == set(range(7))  # every prefix of the six steps occurred
 
 
 def test_a_damaged_last_step_is_dropped_and_a_damaged_middle_is_rejected(tmp_path):
-    left = journal_after_crash(tmp_path / "a")
-    wal = left / f"{FILE_NAME}-wal"
+    crashed = journal_after_crash(tmp_path / "a")
+    wal = crashed / f"{FILE_NAME}-wal"
     content = bytearray(wal.read_bytes())
-    frame = 24 + 4096
-    last = copy_as_if_killed(left, tmp_path / "last")
+    frame_bytes = 24 + 4096  # a frame header and a page
+    last = copy_as_if_killed(crashed, tmp_path / "last")
     end = bytearray(content)
     end[-100] ^= 1
     (last / wal.name).write_bytes(end)
     with journal(last) as (_, recovered):
-        assert recovered.term == 5
-    content[32 + frame // 2] ^= 1
+        assert recovered.term == 5  # step 6 was dropped
+    content[32 + frame_bytes // 2] ^= 1  # inside the first frame, after the 32-byte file header
     wal.write_bytes(content)
-    assert "write-ahead file is damaged at frame 0" in open_error(left)
+    assert "write-ahead file is damaged at frame 0" in open_error(crashed)
 
 
-def test_a_crash_during_creation_leaves_no_file(tmp_path):
+def test_a_half_created_file_is_ignored(tmp_path):
     (tmp_path / "journal.new").write_bytes(b"half of it")
     with journal(tmp_path) as (_, recovered):
         assert recovered == RecoveredState()
@@ -279,24 +287,24 @@ def test_flipped_bytes_are_detected_or_harmless(fast_dir):
             Batch(entries=entries(1, 60, size=300), term_and_vote=(1, "n2"), notes={"nonce": "a"})
         )
     with journal(fast_dir / "a") as (_, recovered):
-        right = recovered
+        original = recovered
     content = (fast_dir / "a" / FILE_NAME).read_bytes()
     rejected = 0
     for at in range(0, len(content), 401):
-        turned = copy_as_if_killed(fast_dir / "a", fast_dir / "turned")
+        flipped = copy_as_if_killed(fast_dir / "a", fast_dir / "turned")
         data = bytearray(content)
         data[at] ^= 0x55
-        (turned / FILE_NAME).write_bytes(data)
+        (flipped / FILE_NAME).write_bytes(data)
         try:
-            with journal(turned) as (_, recovered):
+            with journal(flipped) as (_, recovered):
                 assert (recovered.term, recovered.vote, recovered.entries) == (
-                    right.term,
-                    right.vote,
-                    right.entries,
+                    original.term,
+                    original.vote,
+                    original.entries,
                 )
         except JournalRefused:
             rejected += 1
-    assert rejected > 50
+    assert rejected > 50  # the entries alone fill 18 kB, and every 401st byte was flipped
 
 
 def test_a_file_that_is_not_a_journal_is_refused(tmp_path):
@@ -355,18 +363,18 @@ def test_a_changed_row_is_refused(tmp_path, statement, expected):
 
 
 def test_a_missing_wal_is_an_error_only_after_a_crash(tmp_path):
-    left = journal_after_crash(tmp_path / "a")
-    (left / f"{FILE_NAME}-wal").unlink()
-    assert "write-ahead file is missing" in open_error(left)
+    crashed = journal_after_crash(tmp_path / "a")
+    (crashed / f"{FILE_NAME}-wal").unlink()
+    assert "write-ahead file is missing" in open_error(crashed)
     assert not (tmp_path / "a" / f"{FILE_NAME}-wal").exists()  # clean shutdown
     with journal(tmp_path / "a") as (_, recovered):
         assert recovered.term == 6
 
 
 def test_a_lost_main_file_is_noticed(tmp_path):
-    left = journal_after_crash(tmp_path / "a")
-    (left / FILE_NAME).unlink()
-    assert "is missing, but its write-ahead file exists" in open_error(left)
+    crashed = journal_after_crash(tmp_path / "a")
+    (crashed / FILE_NAME).unlink()
+    assert "is missing, but its write-ahead file exists" in open_error(crashed)
 
 
 def test_only_one_process_can_open_a_folder(tmp_path):
@@ -454,7 +462,7 @@ def small_filesystem(folder, kilobytes):
 
 def test_a_full_filesystem_loses_no_accepted_commit(tmp_path):
     with small_filesystem(tmp_path / "small", 600) as folder:
-        file, _ = opened(folder)
+        file, _ = open_and_load(folder)
         written = 0
         with pytest.raises(DiskUnwritable):  # noqa: PT012 - which commit is refused is not known
             for number in range(200):
@@ -470,7 +478,7 @@ def test_a_full_filesystem_loses_no_accepted_commit(tmp_path):
             while filler.write(bytes(4096)):
                 filler.flush()
         with pytest.raises(JournalRefused, match=r"cannot be written.*free disk space"):
-            opened(folder)
+            open_and_load(folder)
         subprocess.run(
             ["/bin/mount", "-o", "remount,size=4000k", str(folder)], check=True, timeout=10
         )

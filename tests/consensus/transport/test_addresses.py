@@ -1,4 +1,10 @@
-"""Member moves: how a new address spreads, and how the old process is excluded."""
+"""Member moves: how a new address spreads, and how the old process is excluded.
+
+A move gives a Raft member a new address, as {name: (revision, address)}. It overrides the peer
+table in the settings, and the highest revision wins; the 7 in most tests is arbitrary. Moves spread
+in the hello, the first message on a link between two nodes. `Addresses.learn` returns the members
+whose address changed.
+"""
 
 import asyncio
 import contextlib
@@ -61,7 +67,8 @@ def test_a_move_of_an_unknown_member_is_ignored():
     assert addresses.moved == {}
 
 
-def test_a_move_is_edited_only_by_the_process_that_it_names_and_with_the_same_settings():
+def test_only_the_moved_process_can_edit_its_address_and_peers_need_the_same_edit():
+    """n1 moved from a:1 to d:4. Then both its old and new process restart with e:5 configured."""
     replaced, successor = address_book(), Addresses("n1", TABLE | {"n1": "d:4"}, None)
     for addresses in (replaced, successor):
         addresses.learn({"n1": (7, "d:4")})
@@ -72,6 +79,7 @@ def test_a_move_is_edited_only_by_the_process_that_it_names_and_with_the_same_se
     replaced.claim_own_address()
     successor.claim_own_address()
     assert (replaced.moved, successor.moved) == ({}, {"n1": (7, "e:5")})
+    # A peer accepts e:5 only if its own settings say so and it knows no newer move.
     for table, revision, expected in ((edited, 7, "e:5"), (TABLE, 7, "d:4"), (edited, 8, "d:4")):
         peer = Addresses("n2", table, json.dumps({"n1": (revision, "d:4")}))
         peer.learn(successor.moved)
@@ -104,7 +112,7 @@ def test_only_the_latest_address_is_accepted():
         {"n1": (1 << 63, "a:1")},
         {"n1": (True, "a:1")},
         {"n1": (1, "")},
-        {"n1": (1, "a" * 262)},
+        {"n1": (1, "a" * 262)},  # the limit is 261 characters
         {"n1": (1, b"a:1")},
         {b"n1": (1, "a:1")},
         {str(number): (1, "a:1") for number in range(MOVED_MAX + 1)},
@@ -119,14 +127,14 @@ def test_a_hello_with_every_move_fits_the_handshake():
     moved = {f"{number:063}": (1 << 61, "h" * 261) for number in range(MOVED_MAX)}
     hello = Hello("n" * 63, "m" * 63, "c" * 36, "u" * 512, "a" * 261, moved, (1, 2))
     encoded = encode_hello(hello)
-    assert len(encoded) < 16 << 10
+    assert len(encoded) < 16 << 10  # the size limit of a hello
     assert decode_hello(encoded) == hello
 
 
 @pytest.mark.parametrize(
     "formats", [None, 1, (1,), (0, 1), (2, 1), (1, 1 << 17), (True, 1), (1, "2")]
 )
-def test_a_hello_without_formats_is_malformed(formats):
+def test_a_hello_with_an_invalid_format_range_is_malformed(formats):
     with pytest.raises(Malformed):
         decode_hello(
             pack(
@@ -146,6 +154,8 @@ def test_a_hello_without_formats_is_malformed(formats):
 
 
 def test_a_member_reads_the_format_in_force_or_is_refused_with_advice():
+    """`formats` is the (oldest, newest) log format that a peer reads. 0 in force means none yet."""
+
     def check(formats, in_force):
         return check_formats(Hello("n2", "n1", None, "", formats=formats), in_force)
 
@@ -200,7 +210,7 @@ async def make_leader(nodes, name):
 
 
 @contextlib.asynccontextmanager
-async def load(node):
+async def continuous_writes(node):
     """Write continuously and count acknowledgements. The first failure fails the test."""
     count = [0]
 
@@ -225,7 +235,7 @@ async def load(node):
 async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed_write(replaced):
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
-        async with load(nodes.nodes["n2"]) as written:
+        async with continuous_writes(nodes.nodes["n2"]) as written:
             await until(lambda: written[0] > 50)
             await nodes.kill(replaced)
             address = nodes.move(replaced)
@@ -317,7 +327,7 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
             await old_node.stop()
 
 
-async def test_without_membership_gate_the_former_process_stays_a_peer_beside_the_new_one():
+async def test_without_the_membership_patch_the_old_process_of_a_moved_member_stays_a_peer():
     class Ungated(ConsensusNode):
         patches = tuple(patch for patch in PATCHES if patch is not MembershipChanges)
 
@@ -348,6 +358,7 @@ async def test_a_hello_can_announce_its_own_move():
         reply = decode_hello(await read_frame(reader))
         assert isinstance(reply, Hello)
         assert reply.moved == moved
+        # An invalid move in a later message closes the link.
         writer.write(framed(pack({"type": "ping", "moved": {"n2": ("soon", 1)}})))
         await read_until_closed(reader)
         writer.close()
@@ -376,6 +387,7 @@ async def test_the_listen_address_may_differ_from_the_advertised_one():
         await created.elected()
     finally:
         await asyncio.gather(*(node.stop() for node in created.nodes.values()))
+    # The rule that plaintext needs loopback applies to the listen address.
     node = created.node_class(
         created.config("n1", raft_bind="0.0.0.0:1"),
         created.machines["n1"],

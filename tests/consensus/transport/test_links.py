@@ -1,4 +1,10 @@
-"""Links between real nodes: admission, unidentified clients, timeouts and limits."""
+"""Links between real nodes: admission, unidentified clients, timeouts and limits.
+
+A link is the TCP connection between two Raft members. It carries frames with a length prefix, and
+the first frame is a hello that names the sender, the recipient and the cluster. In most tests, only
+n1 runs and the test connects to it. "Stock" means the unmodified PySyncObj library, and a patch is
+one of our corrections to it.
+"""
 
 import asyncio
 import contextlib
@@ -110,6 +116,7 @@ async def test_a_stock_pysyncobj_node_cannot_connect():
                 await asyncio.sleep(0.01)
             assert stock._getLeader() is None
             status = nodes.nodes["n1"].status()
+            # unchanged: a new log has one placeholder.
             assert (status.term, status.log_entries, status.has_quorum) == (0, 1, False)
         finally:
             stock.destroy()
@@ -120,13 +127,14 @@ async def test_an_unknown_client_that_sends_nothing_is_closed_in_time():
         reader, writer = await connect(nodes)
         started = asyncio.get_running_loop().time()
         assert await read_until_closed(reader) == b""
+        # The handshake timeout is 3 s.
         assert 2.0 < asyncio.get_running_loop().time() - started < 4.5
         writer.close()
 
 
 async def test_the_oldest_unknown_client_is_evicted_so_members_can_connect():
     async with lone_member() as nodes:
-        outsiders = [await connect(nodes) for _ in range(9)]
+        outsiders = [await connect(nodes) for _ in range(9)]  # one more than the limit
         assert await read_until_closed(outsiders[0][0], 1.0) == b""
         reader, writer = await as_member(nodes)
         assert decode_hello(await read_frame(reader)).name == "n1"
@@ -174,7 +182,7 @@ async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read():
     async with lone_member() as nodes:
         reader, writer = await as_member(nodes)
         await read_frame(reader)
-        writer.write(struct.pack("<I", (8 << 20) + 1))
+        writer.write(struct.pack("<I", (8 << 20) + 1))  # announces one byte too many
         await read_until_closed(reader)
         writer.close()
 
@@ -211,21 +219,21 @@ async def test_a_member_that_does_not_read_is_congested_and_then_loses_its_link(
                 break
         assert links.is_congested("n2")
         assert "n2" in links.up
-        for _ in range(40):
+        for _ in range(40):  # 40 MiB more exceeds the write buffer limit
             links.send({"n2": [frame]})
         assert "n2" not in links.up
         assert not links.is_congested("n2")
         writer.close()
 
 
-def composed_without(*left_out):
+def node_class_without_patches(*left_out):
     class Composed(ConsensusNode):
         patches = tuple(patch for patch in PATCHES if patch not in left_out)
 
     return Composed
 
 
-async def silent_member_stays(node_class, wait_s):
+async def is_connected_after_silence(node_class, wait_s):
     async with lone_member(node_class=node_class) as nodes:
         reader, writer = await as_member(nodes)
         await read_frame(reader)
@@ -236,8 +244,9 @@ async def silent_member_stays(node_class, wait_s):
 
 
 async def test_a_silent_link_is_dead_after_a_second_only_with_own_links():
-    assert not await silent_member_stays(ConsensusNode, 1.4)
-    assert await silent_member_stays(composed_without(LinkKeepalive), 1.4)
+    """`own-links` is the name of the `LinkKeepalive` patch."""
+    assert not await is_connected_after_silence(ConsensusNode, 1.4)
+    assert await is_connected_after_silence(node_class_without_patches(LinkKeepalive), 1.4)
 
 
 async def test_an_idle_link_carries_pings():
@@ -257,6 +266,7 @@ async def reply_to_hello(nodes, **hello):
 
 
 async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
+    """`closed-port` is the name of the `PeerAuthentication` patch."""
     async with lone_member() as nodes:
         nodes.nodes["n1"].set_cluster_id("mine")
         reply = await reply_to_hello(nodes, cluster_id="other")
@@ -264,7 +274,7 @@ async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
         assert "restart the node" in reply.reason
         assert isinstance(await reply_to_hello(nodes, cluster_id=None), Hello)
         assert isinstance(await reply_to_hello(nodes, cluster_id="mine"), Hello)
-    async with lone_member(node_class=composed_without(PeerAuthentication)) as nodes:
+    async with lone_member(node_class=node_class_without_patches(PeerAuthentication)) as nodes:
         nodes.nodes["n1"].set_cluster_id("mine")
         assert isinstance(await reply_to_hello(nodes, cluster_id="other"), Hello)
 
@@ -360,7 +370,7 @@ async def test_links_reconnect_after_the_listener_restarts():
 
 
 class FakeTransport:
-    """A fake transport and event loop for one link."""
+    """A transport that records whether reading is paused."""
 
     def __init__(self):
         self.is_reading = True
@@ -384,20 +394,22 @@ def idle_link(links):
 
 
 PING = framed(pack({"type": "ping"}))
-SMALL_PER_TURN = READ_BUDGET_BYTES // (FRAME_COST_BYTES + len(PING) - 4) + 1
+# A link reads until its budget for one turn (event loop iteration) is used up. A frame costs a
+# fixed amount plus its size without the 4-byte prefix.
+PINGS_PER_TURN = READ_BUDGET_BYTES // (FRAME_COST_BYTES + len(PING) - 4) + 1
 
 
 async def test_a_busy_link_yields_to_others_and_loses_no_messages():
     async with lone_member() as nodes:
         link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
-        link.data_received(PING * (2 * SMALL_PER_TURN + 1))
-        assert (len(delivered), socket.is_reading) == (SMALL_PER_TURN, False)
+        link.data_received(PING * (2 * PINGS_PER_TURN + 1))
+        assert (len(delivered), socket.is_reading) == (PINGS_PER_TURN, False)
         link.data_received(PING)  # it was on its way when the reading was paused
-        assert len(delivered) == SMALL_PER_TURN
+        assert len(delivered) == PINGS_PER_TURN
         await asyncio.sleep(0)
-        assert (len(delivered), socket.is_reading) == (2 * SMALL_PER_TURN, False)
+        assert (len(delivered), socket.is_reading) == (2 * PINGS_PER_TURN, False)
         await asyncio.sleep(0)
-        assert (len(delivered), socket.is_reading) == (2 * SMALL_PER_TURN + 2, True)
+        assert (len(delivered), socket.is_reading) == (2 * PINGS_PER_TURN + 2, True)
 
 
 async def test_a_large_message_ends_the_turn_of_its_link():
@@ -414,11 +426,11 @@ async def test_a_large_message_ends_the_turn_of_its_link():
 async def test_a_link_closed_while_paused_stays_closed():
     async with lone_member() as nodes:
         link, socket, delivered = idle_link(nodes.nodes["n1"]._links)
-        link.data_received(PING * (SMALL_PER_TURN + 1))
+        link.data_received(PING * (PINGS_PER_TURN + 1))
         link.transport = None
         await asyncio.sleep(0)
         assert not socket.is_reading
-        assert len(delivered) == SMALL_PER_TURN
+        assert len(delivered) == PINGS_PER_TURN
 
 
 async def test_a_link_is_closed_if_its_dial_times_out_after_it_has_connected(monkeypatch):

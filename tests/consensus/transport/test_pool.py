@@ -1,4 +1,10 @@
-"""Link pools on loopback: changing members, dialling in both directions, and DNS faults."""
+"""Link pools on loopback: changing members, dialling in both directions, and DNS faults.
+
+A `LinkPool` keeps one connection (link) to each other Raft member, and `pool.up` holds the open
+ones. `pools.start("a", "ab")` starts member a with the member list a and b. The number passed to
+`set_members` is the list's revision. The hello, the first message on a link, states the newest
+message set that a node reads: 1 for released versions, and 2 for this one.
+"""
 
 import asyncio
 import random
@@ -60,7 +66,7 @@ async def pools(monkeypatch):
 async def test_a_node_is_accepted_only_while_it_is_a_member(pools, caplog):
     a, b = await pools.start("a", "a"), await pools.start("b", "ab")
     await until(lambda: "b is not a configured peer of a" in caplog.text)
-    assert not a.supports("b", 1)
+    assert not a.supports("b", 1)  # `supports` is false without a link
     a.set_members(pools.members("ab"), 5)
     await until(lambda: a.supports("b", 2) and b.supports("a", 2))
     b.set_members(pools.members("ab"), 5)
@@ -84,7 +90,7 @@ async def test_a_lagging_member_learns_of_a_new_one_from_its_peer(pools, was_con
 
 async def test_a_member_that_is_added_again_does_not_inherit_a_move(pools):
     a = await pools.start("a", "ab")
-    a.learn_moves({"b": (3, "old.test:1")})
+    a.learn_moves({"b": (3, "old.test:1")})  # b got a new address at revision 3
     a.set_members(pools.members("a"), 5)
     a.set_members(pools.members("ab"), 6)
     assert a.addresses.lookup("b") == pools.members("b")["b"]
@@ -99,18 +105,19 @@ async def test_one_correct_dns_record_is_enough_for_a_link(pools, stale):
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_both_ends_keep_the_same_link_when_they_dial_at_once(pools, order):
-    pools.dns.records.clear()
+    pools.dns.records.clear()  # so that only the test dials
     a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
     dials = [(a, "b"), (b, "a")][::order]
     links = await asyncio.gather(
         *(pool._connect(peer, ["127.0.0.1"], pools.ports[peer]) for pool, peer in dials)
     )
     from_a, from_b = links[::order]
+    # The link dialled by the higher name stays.
     await until(lambda: from_a.closed.done() and from_b.is_up and a.up)
 
 
 async def test_dns_may_be_slower_than_the_connect_timeout(pools):
-    pools.dns.delay_s = 1.2
+    pools.dns.delay_s = 1.2  # the connect timeout is 1 s
     a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
     await until(lambda: a.up and b.up)
 
@@ -123,7 +130,7 @@ async def test_a_link_returns_while_dns_does_not_respond(pools):
     await until(lambda: a.up)
 
 
-def test_a_released_hello_announces_the_first_message_set():
+def test_a_hello_of_a_released_version_implies_message_set_1():
     fields = unpack(encode_hello(Hello("a", "b", None, "")))
     del fields["messages"], fields["members"]
     assert decode_hello(pack(fields)).messages == 1

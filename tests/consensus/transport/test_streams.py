@@ -1,4 +1,9 @@
-"""Streams between two multiplexers, with the delivery of messages controlled by the test."""
+"""Streams between two multiplexers, with the delivery of messages controlled by the test.
+
+A `Multiplexer` carries many byte streams over the one connection (link) between two nodes, next to
+the Raft messages. Each stream, and the link as a whole, has a window: a limit on unacknowledged
+bytes. A frame is (stream number, kind, value).
+"""
 
 import asyncio
 import random
@@ -19,6 +24,8 @@ LARGE = random.Random(1).randbytes(2 << 20)
 
 
 class FakeLink(list):
+    """A list of the messages that were written and not yet delivered."""
+
     transport = None
     is_up = True
     is_outbound = False
@@ -29,7 +36,7 @@ class StreamEnd(asyncio.Protocol):
     """A protocol that records what happens to its stream."""
 
     received = b""
-    lost = "open"
+    lost = "open"  # then None after a clean close, or the exception
     is_paused = False
 
     def connection_made(self, transport):
@@ -64,6 +71,7 @@ class Pair:
         return self.accepted[-1]
 
     def open(self, data=b"", service="test"):
+        """Open a stream from the client, write `data`, and return the client's end."""
         end = StreamEnd()
         self.client.open(service, end).write(data)
         return end
@@ -132,7 +140,7 @@ async def test_refused_streams_do_not_use_up_the_window(pair, monkeypatch):
 
 
 async def test_a_failing_service_resets_one_stream_and_a_closed_link_all(pair):
-    failing, other = pair.open(b"raise"), pair.open(b"x")
+    failing, other = pair.open(b"raise"), pair.open(b"x")  # makes the server's protocol raise
     await pair.deliver()
     assert (type(failing.lost), other.lost) == (ConnectionResetError, "open")
     pair.client.close()

@@ -1,4 +1,10 @@
-"""TLS on the Raft port: authentication, rejection and certificate rotation."""
+"""TLS on the Raft port: authentication, rejection and certificate rotation.
+
+Nodes authenticate each other with certificates that name the member. The hello, the first message
+on a connection (link), must come from that member. In most tests only n1 runs, and the test
+connects to it. `certs` is a private copy of the cluster's certificates, and `foreign` holds those
+of another CA.
+"""
 
 import asyncio
 import contextlib
@@ -90,15 +96,15 @@ def decoded(monkeypatch):
     """Record every frame that is passed to a decoder."""
     frames = []
 
-    def noted(decode):
-        def noting(frame):
+    def recording(decode):
+        def record_and_decode(frame):
             frames.append(bytes(frame))
             return decode(frame)
 
-        return noting
+        return record_and_decode
 
     for name in ("decode_hello", "decode_message"):
-        monkeypatch.setattr(link_module, name, noted(getattr(link_module, name)))
+        monkeypatch.setattr(link_module, name, recording(getattr(link_module, name)))
     return frames
 
 
@@ -110,13 +116,14 @@ def test_a_cluster_under_tls_commits_large_and_small_entries(run, certs):
             for name in nodes.addresses:
                 await nodes.boot(name)
             leader = await nodes.elected()
+            # Around the TLS record size of 16 KiB, and the largest entry.
             sizes = (1, 16_383, 16_384, 16_385, 1 << 20)
             for position, size in enumerate(sizes, 1):
                 assert await leader.propose(b"x" * size) == position
             await asyncio.gather(*(leader.propose(b"y") for _ in range(200)))
             await until(lambda: all(len(m.values) == 205 for m in nodes.machines.values()))
             links = [link for node in nodes.nodes.values() for link in node._links.up.values()]
-            assert len(links) == 6
+            assert len(links) == 6  # both ends of three links
             assert {link._session._tls.version() for link in links} == {"TLSv1.3"}
             await nodes.kill("n1")
             await nodes.boot("n1")
@@ -272,9 +279,9 @@ async def test_an_unknown_client_that_never_ends_its_handshake_is_closed_in_time
         writer.close()
 
 
-async def test_unknown_clients_in_a_handshake_count_and_members_still_get_in(certs):
+async def test_the_oldest_unfinished_handshake_is_evicted_so_members_can_connect(certs):
     async with lone_member(certs) as nodes:
-        outsiders = [await connect(nodes) for _ in range(9)]
+        outsiders = [await connect(nodes) for _ in range(9)]  # one more than the limit
         assert await read_until_closed(outsiders[0][0], 1.0) == b""
         reader, writer = await connect_with(nodes, client_context(certs, "n2"))
         writer.write(framed(encode_hello(Hello("n2", "n1", None, ""))))
@@ -283,7 +290,7 @@ async def test_unknown_clients_in_a_handshake_count_and_members_still_get_in(cer
             outsider.close()
 
 
-async def test_a_port_off_loopback_needs_no_flag_under_tls(certs):
+async def test_a_port_off_loopback_needs_no_insecure_setting_under_tls(certs):
     nodes = TlsCluster(certs, 1)
     nodes.addresses["n1"] = nodes.addresses["n1"].replace("127.0.0.1", "0.0.0.0")
     await nodes.boot("n1")
@@ -324,7 +331,7 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(ce
 
         async def keep_link_alive():
             while not writer.is_closing():
-                writer.write(framed(b"\x81\xa4type\xa4ping"))
+                writer.write(framed(b"\x81\xa4type\xa4ping"))  # a ping, in msgpack
                 await asyncio.sleep(0.1)
 
         pings = asyncio.create_task(keep_link_alive())
@@ -348,6 +355,7 @@ async def test_a_half_renewed_certificate_is_not_used_until_complete(certs, capl
     async with lone_member(certs) as nodes:
         old_serial = serial_of(certs, "n1")
         shutil.copy(new / "n1.key", certs / "n1.key")
+        # The key does not match the certificate yet.
         await until(lambda: "certificates_kept" in caplog.text)
         assert await presented_serial(nodes) == old_serial
         shutil.copy(new / "n1.pem", certs / "n1.pem")
@@ -360,7 +368,7 @@ async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
     own = (certs / "ca.pem").read_bytes()
     nodes = TlsCluster(certs, 2)
 
-    async def commits():
+    async def try_to_commit():
         # The leader steps down if the link takes longer to return than its fallback timeout.
         with contextlib.suppress(NotLeader, OutcomeUnknown):
             return await (await nodes.elected()).propose(b"x")
@@ -377,7 +385,7 @@ async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
                 shutil.copy(foreign / f"{name}.{end}", certs / f"{name}.{end}")
             nodes.nodes[name].refresh_certificates()
             nodes.nodes[name]._links.abort_all()
-            await until(commits)
+            await until(try_to_commit)
     finally:
         await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
 
@@ -400,7 +408,7 @@ def unusable_certificates(certs, problem):
             shutil.copy(certs.parent / "foreign.pem", own.ca)
         case "another name":
             return files_of(certs, "n2")
-        case "ended":
+        case "expired":
             make_certs(certs, "n1", days=-1)
         case "password":
             subprocess.run(
@@ -421,7 +429,7 @@ def unusable_certificates(certs, problem):
         ("no ca", r"ca\.pem: .*it must contain the CA"),
         ("another ca", r"failed verification against .*ca\.pem: certificate refused"),
         ("another name", r"n2\.pem is for n2: its subjectAltName needs DNS:n1"),
-        ("ended", r"certificate has expired"),
+        ("expired", r"certificate has expired"),
         ("password", r"private key has a password"),
     ],
 )
@@ -439,6 +447,7 @@ async def test_unusable_certificates_prevent_startup(certs, foreign, problem, ex
 
 
 def test_a_member_may_have_another_name_in_its_certificate(certs):
+    # n1 uses n9's certificate; case is ignored.
     certificates = Certificates(files_of(certs, "n9", n1="N9"), "n1")
     assert certificates.name_of("n1") == "n9"
     assert certificates.name_of("n2") == "n2"
@@ -461,7 +470,7 @@ def test_an_expiring_certificate_is_logged_daily(certs, caplog):
     assert caplog.text.count("certificate_ends") == 2
 
 
-def test_a_session_without_a_peer_certificate_ends_with_an_alert_after_its_first_bytes(certs):
+def test_garbage_gets_no_response_and_a_client_without_a_certificate_gets_an_alert(certs):
     certificates = Certificates(files_of(certs, "n1"), "n1")
     with pytest.raises(Untrusted) as raised:
         certificates.session(is_server=True).receive(b"x" * 100)
@@ -473,28 +482,28 @@ def test_a_session_without_a_peer_certificate_ends_with_an_alert_after_its_first
     acceptor = certificates.session(is_server=True)
     _, response = acceptor.receive(outsider.begin())
     _, flight = outsider.receive(response)
-    with pytest.raises(Untrusted, match="peer did not return a certificate") as honest:
+    with pytest.raises(Untrusted, match="peer did not return a certificate") as missing_certificate:
         acceptor.receive(flight)
-    assert honest.value.response != b""
+    assert missing_certificate.value.response != b""
     assert acceptor.names is None
 
 
 @pytest.fixture(scope="session")
-def acceptor_of(shared_certs):
+def n1_certificates(shared_certs):
     return Certificates(files_of(shared_certs / "own", "n1"), "n1")
 
 
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
 @given(data=st.data())
-def test_arbitrary_bytes_give_an_incomplete_or_untrusted_handshake(acceptor_of, data):
+def test_arbitrary_bytes_give_an_incomplete_or_untrusted_handshake(n1_certificates, data):
     """Random bytes and corrupted ClientHello messages."""
-    flight = acceptor_of.session(is_server=False).begin()
+    flight = n1_certificates.session(is_server=False).begin()
     rng = random.Random(data.draw(st.integers(0, 2**32)))
     message = data.draw(st.sampled_from((data.draw(st.binary(max_size=200)), mutated(flight, rng))))
-    acceptor = acceptor_of.session(is_server=True)
-    sent = opened = b""
+    acceptor = n1_certificates.session(is_server=True)
+    sent = plaintext = b""
     try:
-        opened, _ = acceptor.receive(message)
+        plaintext, _ = acceptor.receive(message)
     except Untrusted as error:
         sent = error.response
-    assert (sent, opened, acceptor.names) == (b"", b"", None)
+    assert (sent, plaintext, acceptor.names) == (b"", b"", None)
