@@ -1,4 +1,4 @@
-"""A shared node and a client of it."""
+"""Fixtures of the API tests: one real node that they share, and `api`, a client of that node."""
 
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -12,6 +12,7 @@ from tests.api.raw_http import count_fast_path
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests that need the fast path, which `--public-aiohttp` turns off."""
     if item.path.name in {"test_fast_path.py", "test_fast_long_polls.py"}:
         item.add_marker("fast_path")
 
@@ -32,5 +33,5 @@ async def api(node: Node) -> AsyncIterator[ApiClient]:
 
 @pytest.fixture
 def fast_path_counts(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
-    """Counts requests by whether the fast path took them."""
+    """Counts of the requests that the fast path accepted (True) and declined (False)."""
     return count_fast_path(node, monkeypatch)

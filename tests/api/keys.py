@@ -1,4 +1,7 @@
-"""Builds tokens files for tests."""
+"""Writes tokens files, which list the credentials that a node's API accepts.
+
+An entry has a label, the hash of a secret token, a role and optional limits.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,7 +11,10 @@ from coordinator.api.auth.tokens import generate_token, hash_token
 
 
 class Keys:
-    """An editable tokens file. `keys["label"]` returns the token."""
+    """A tokens file that is rewritten after each change. `keys[label]` is the secret token.
+
+    For example, `Keys(folder, boss={"role": "operator"})` creates one token labelled `boss`.
+    """
 
     def __init__(self, folder: Path, **lines: Mapping[str, Any]) -> None:
         self.path = folder / "tokens.toml"
@@ -40,6 +46,7 @@ class Keys:
 
     @property
     def settings(self) -> str:
+        """The TOML that makes a node use this file."""
         return f'[security]\ntokens_file = "{self.path}"\n'
 
     def bearer(self, label: str) -> dict[str, str]:

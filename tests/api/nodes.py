@@ -1,4 +1,8 @@
-"""Real nodes on loopback in the test's event loop, and a client that validates responses."""
+"""Helpers for API tests: real nodes in the test's event loop, and an HTTP client of them.
+
+The client checks every response against the OpenAPI document, and can act as an executor or an
+operator. Its `ns` arguments are the URL paths that `ApiClient.namespace` returns.
+"""
 
 import asyncio
 import contextlib
@@ -36,11 +40,14 @@ _VALIDATORS: dict[str, OAS31Validator] = {}
 QUICK = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """A policy that assigns shards at once, with a lease that outlasts a test."""
 NAMESPACES_KEPT = 50
-"""Per client: more than any test creates, and half of what the metrics report."""
+"""The most namespaces that a client keeps. No test needs more, and the metrics list twice that."""
 
 
 def settings_of(count: int = 1, extra: str = "", api_port: int | None = None) -> list[Settings]:
-    """The settings of a cluster of `count` nodes on free ports, or the first on a given one."""
+    """Return the settings of a cluster of `count` nodes on free loopback ports.
+
+    `extra` is TOML that follows the keys of `[api]`. `api_port` fixes the first node's API port.
+    """
     ports = free_ports(2 * count)
     if api_port is not None:
         ports[count] = api_port
@@ -79,6 +86,7 @@ class ApiResponse:
 
     @property
     def reason(self) -> str | None:
+        """The error reason of a problem document, or None for any other response."""
         is_problem = self.headers.get("Content-Type") == PROBLEM_TYPE
         return json.loads(self.raw)["reason"] if is_problem else None
 
@@ -153,6 +161,7 @@ class ApiClient:
     async def heartbeat(
         self, ns: str, executor: str, sequence: int = 1, **fields: Any
     ) -> ApiResponse:
+        """Send a heartbeat as the incarnation `<executor>-a`. Sequence 1 joins by default."""
         body = {
             "incarnation": f"{executor}-a",
             "sequence": sequence,
@@ -169,6 +178,7 @@ class ApiClient:
             assert response.status == 200, response.raw
 
     async def owner(self, ns: str, key: str) -> dict[str, Any]:
+        """Look up a shard's owner. In an open namespace, this creates the shard if needed."""
         response = await self.get(f"{ns}/shards/{key}/owner")
         assert response.status == 200, response.raw
         owner: dict[str, Any] = response.body
@@ -245,7 +255,7 @@ def validate(pointer: str, instance: Any) -> None:
 
 @contextlib.asynccontextmanager
 async def running(*settings: Settings) -> AsyncIterator[list[Node]]:
-    """Nodes that have been started, stopped at the end."""
+    """Start one node for each of the settings, and stop them all on exit."""
     clock = StallFreeClock() if len(settings) > 1 else None
     nodes = [Node(node_settings, clock=clock) for node_settings in settings]
     try:
@@ -281,9 +291,9 @@ async def ready(caller: ApiClient) -> None:
         return (await caller.get("/readyz")).status == 200
 
     await until(is_ready)
-    await until(lambda: _knows_leader(caller))
+    await until(lambda: _can_read_linearizably(caller))
 
 
-async def _knows_leader(caller: ApiClient) -> bool:
+async def _can_read_linearizably(caller: ApiClient) -> bool:
     response = await caller.get("/v1/namespaces?consistency=linearizable")
     return response.status == 200

@@ -17,6 +17,7 @@ VARYING_HEADERS = {"date", "x-request-id", "x-leader-contact-seconds"}
 
 
 def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
+    """Return live counts of the requests that the fast path accepts (True) and declines (False)."""
     counts: Counter[bool] = Counter()
     fast_path = node.app[FAST_PATH]
     take = fast_path.take
@@ -38,6 +39,7 @@ def escaped(path: str) -> str:
 
 
 def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
+    """Return the status, the body and the headers that do not vary between requests."""
     headers = {
         name: text for name, text in response.headers.items() if name.lower() not in VARYING_HEADERS
     }
@@ -45,6 +47,7 @@ def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
 
 
 def raw_get(path: str, name: str) -> bytes:
+    """Return the bytes of a GET request whose request ID is `name`."""
     return f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nX-Request-Id: {name}\r\n\r\n".encode()
 
 

@@ -1,4 +1,9 @@
-"""The kit's requests and records must match the node's, which are defined separately."""
+"""The kit's requests and records must match the node's, which are defined separately.
+
+Each function in the kit's `calls` module builds a `Call`: a request and the type of its response
+(`answer`). `SAMPLES` has examples for every function. The tests compare them with the node's route
+table and schemas, without running a node.
+"""
 
 import inspect
 import json
@@ -199,7 +204,9 @@ def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
 @pytest.mark.parametrize(("name", "call"), ALL_CALLS)
 def test_client_call_options_match_the_route(name: str, call: Call[Any]):
     route = route_for(call)
+    # `<=` is implication: every mutation of the kit is an operator action on the node.
     assert call.is_mutation <= route.is_action, name
+    # The kit must know which writes only the leader can serve.
     assert call.needs_leader or route.leader.value != "must" or route.method == "GET", name
 
 
@@ -210,20 +217,20 @@ def structs(kind: Any) -> list[type[msgspec.Struct]]:
     return [struct for part in get_args(kind) for struct in structs(part)]
 
 
-def missing_fields(ours: Any, theirs: Any, at: str) -> list[str]:
+def missing_fields(kit_type: Any, node_type: Any, at: str) -> list[str]:
     """Fields that the client reads and the node does not send."""
-    if ours in (views.Policy, views.BalancerPolicy, views.HandoffPolicy):
+    if kit_type in (views.Policy, views.BalancerPolicy, views.HandoffPolicy):
         return []  # fields with defaults may come from newer nodes
-    theirs_by_name = {field.name: field for field in msgspec.structs.fields(theirs)}
+    node_fields = {field.name: field for field in msgspec.structs.fields(node_type)}
     missing_paths = []
-    for field in msgspec.structs.fields(ours):
+    for field in msgspec.structs.fields(kit_type):
         path = f"{at}.{field.name}"
-        match = theirs_by_name.get(field.name)
+        match = node_fields.get(field.name)
         if match is None:
             missing_paths.append(path)
             continue
-        for inner, outer in zip(structs(field.type), structs(match.type), strict=False):
-            missing_paths += missing_fields(inner, outer, path)
+        for kit_part, node_part in zip(structs(field.type), structs(match.type), strict=False):
+            missing_paths += missing_fields(kit_part, node_part, path)
     return missing_paths
 
 
@@ -233,30 +240,32 @@ def test_the_node_sends_every_field_the_client_reads(name: str, call: Call[Any])
     if call.answer is type(None):
         assert 204 in route.statuses, name
         return
-    theirs = DryRunResponse if name == "dry_run" else route.response
-    assert missing_fields(call.answer, theirs, call.answer.__name__) == []
+    node_type = DryRunResponse if name == "dry_run" else route.response
+    assert missing_fields(call.answer, node_type, call.answer.__name__) == []
 
 
-def test_the_client_reads_every_field_of_a_problem():
+def test_the_node_sends_every_problem_field_that_the_client_reads():
     assert missing_fields(protocol.Problem, Problem, "Problem") == []
 
 
 def test_the_client_sends_no_field_of_a_heartbeat_that_the_node_refuses():
-    ours = {field.name for field in msgspec.structs.fields(protocol.Heartbeat)}
-    assert ours <= {field.name for field in msgspec.structs.fields(HeartbeatRequest)}
+    kit_fields = {field.name for field in msgspec.structs.fields(protocol.Heartbeat)}
+    assert kit_fields <= {field.name for field in msgspec.structs.fields(HeartbeatRequest)}
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"),
+    ("kit_type", "node_type"),
     [
         (views.Policy, Policy),
         (views.BalancerPolicy, BalancerPolicy),
         (views.HandoffPolicy, HandoffPolicy),
     ],
 )
-def test_the_client_knows_the_nodes_defaults(ours: type, theirs: type):
-    node_defaults = json.loads(msgspec.json.encode(theirs()))
-    read = json.loads(msgspec.json.encode(ours()))
-    plain = {name for name in node_defaults if not isinstance(node_defaults[name], dict)}
-    assert set(node_defaults) <= set(read)
-    assert {name: read[name] for name in plain} == {name: node_defaults[name] for name in plain}
+def test_the_client_knows_the_nodes_defaults(kit_type: type, node_type: type):
+    node_defaults = json.loads(msgspec.json.encode(node_type()))
+    kit_defaults = json.loads(msgspec.json.encode(kit_type()))
+    scalars = {name for name in node_defaults if not isinstance(node_defaults[name], dict)}
+    assert set(node_defaults) <= set(kit_defaults)
+    assert {name: kit_defaults[name] for name in scalars} == {
+        name: node_defaults[name] for name in scalars
+    }

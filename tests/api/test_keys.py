@@ -1,4 +1,8 @@
-"""Shard keys that do not fit in a path, and the order of numbered shards."""
+"""Shard keys in the query string, and the order in which numbered shards are listed.
+
+Many HTTP clients remove `.` and `..` from paths. So a route also accepts `-` in place of the key,
+with the real key in `?shard=`. `api` is a client of a real node that the tests share.
+"""
 
 from urllib.parse import quote
 
@@ -11,9 +15,10 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 async def test_a_key_may_be_in_the_query(api, key):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    await api.owner(ns, "-")
+    await api.owner(ns, "-")  # a real shard named "-" must not be returned instead
     for route in ("-/owner", "-/owner", "-"):  # the second lookup can take the fast path
         assert (await api.get(f"{ns}/shards/{route}?shard={quote(key)}")).body["key"] == key
+    # A key in both the path and the query is rejected.
     assert (await api.get(f"{ns}/shards/a/owner?shard={quote(key)}")).body["reason"] == "invalid"
 
 

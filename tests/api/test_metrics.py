@@ -1,4 +1,9 @@
-"""Metric values scraped from a real node."""
+"""The values of the Prometheus metrics, scraped from real nodes.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+`value_of` returns None if a series is absent. `api.owner` looks up a shard and waits until it is
+assigned.
+"""
 
 import asyncio
 import math
@@ -6,7 +11,7 @@ import subprocess
 from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families as parsed
+from prometheus_client.parser import text_string_to_metric_families as parse_metrics
 
 from coordinator.api.app import APP_CONTEXT
 from coordinator.core.state.namespace import NamespaceState
@@ -27,7 +32,7 @@ async def scrape(api: ApiClient) -> Samples:
     text = (await api.get("/metrics")).raw.decode()
     return {
         (sample.name.removeprefix(PREFIX), frozenset(sample.labels.items())): sample.value
-        for family in parsed(text)
+        for family in parse_metrics(text)
         for sample in family.samples
     }
 
@@ -37,7 +42,7 @@ def value_of(samples: Samples, name: str, **labels: str) -> float | None:
 
 
 class AdvancedClock(SystemClock):
-    """Runs ahead by just over half of a 60 s lease."""
+    """Runs ahead by just over half of a 60 s lease, so that every executor counts as silent."""
 
     def monotonic(self) -> float:
         return super().monotonic() + 31.0
@@ -68,7 +73,7 @@ async def test_executor_load_is_absent_when_unknown(
     assert age_s is not None
     assert 0.0 <= age_s < 30.0
     assert 0 < len(held) < 4
-    # None of its shards is measured, so its load is unknown.
+    # e2 has reported no loads, so its load is unknown. e3 has no shards, so its load is 0.
     other = {"namespace": name, "executor": "e2"}
     assert value_of(samples, "executor_load", **other) is None
     assert value_of(samples, "executor_shards", **other) == 4 - len(held)
@@ -79,6 +84,7 @@ async def test_executor_load_is_absent_when_unknown(
     left = value_of(samples, "lease_left_min_ratio", namespace=name)
     assert left is not None
     assert 0.4 < left <= 1.0
+    # The last load of a silent executor is stale, so it is not exported.
     monkeypatch.setattr(node.app[APP_CONTEXT].metrics, "_clock", AdvancedClock())
     samples = await scrape(api)
     assert value_of(samples, "executor_load", **labels) is None
@@ -96,16 +102,17 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
         owner = await api.owner(ns, key)
         reported = held.setdefault(owner["executor"], {})
         reported[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(reported))}
-    (empty,) = {"e1", "e2", "e3"} - held.keys() or {"e3"}
+    # Drain the executor that got no shard, or e3 if each got some.
+    (drained,) = {"e1", "e2", "e3"} - held.keys() or {"e3"}
     for executor, shards in held.items():
-        if executor != empty:
+        if executor != drained:
             await asyncio.sleep(0.02)
             assert (await api.heartbeat(ns, executor, 2, shards=shards)).status == 200
-    await api.post(f"{ns}/executors/{empty}/drain", {"reason": "kernel", "force": True})
+    await api.post(f"{ns}/executors/{drained}/drain", {"reason": "kernel", "force": True})
 
     async def is_drained() -> bool:
-        await api.release(ns, empty)
-        return (await api.get(f"{ns}/executors/{empty}")).body["status"] == "drained"
+        await api.release(ns, drained)
+        return (await api.get(f"{ns}/executors/{drained}")).body["status"] == "drained"
 
     await until(is_drained)
     balance, samples = (await api.get(f"{ns}/balance")).body, await scrape(api)
@@ -120,6 +127,7 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
 
 
 async def test_executors_needed_requires_a_high_mark(api: ApiClient):
+    """`high_mark` is the highest utilisation that the fleet should be sized for."""
     marked = await api.namespace("fixed", 2, balancer={"high_mark": 0.5})
     plain = await api.namespace("fixed", 2)
     for ns in (marked, plain):
@@ -138,15 +146,15 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
     ns = await api.namespace()
     route = "/v1/namespaces/{namespace}/routing"
 
-    async def timed() -> float:
+    async def count_timed_requests() -> float:
         samples = await scrape(api)
         return value_of(samples, "http_request_seconds_count", route=route) or 0.0
 
-    before = await timed()
+    before = await count_timed_requests()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    assert await timed() == before + 1
+    assert await count_timed_requests() == before + 1
     assert (await api.get(f"{ns}/routing?after={cursor}&wait=0.1s")).status == 304
-    assert await timed() == before + 1
+    assert await count_timed_requests() == before + 1
     samples = await scrape(api)
     buckets = {
         labels: count
@@ -156,7 +164,7 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
     assert buckets[frozenset({("route", route), ("le", "+Inf")})] == before + 1
 
 
-async def test_commits_are_timed(api: ApiClient):
+async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: ApiClient):
     before = await scrape(api)
     await api.namespace()
     after = await scrape(api)
@@ -179,18 +187,18 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
     ns = await api.namespace("fixed", 3)
     name = ns.rpartition("/")[2]
 
-    async def waited() -> Samples | None:
+    async def scrape_if_unassigned_for_a_while() -> Samples | None:
         samples = await scrape(api)
         since = value_of(samples, "shards_unassigned_for_seconds", namespace=name)
         return samples if since is not None and since > 0.1 else None
 
-    samples = await until(waited)
+    samples = await until(scrape_if_unassigned_for_a_while)
     assert value_of(samples, "shards_unassigned", namespace=name) == 3
     await api.join(ns, "e1")
     for key in "012":
         await api.owner(ns, key)
 
-    async def over() -> Samples | None:
+    async def scrape_if_all_assigned() -> Samples | None:
         samples = await scrape(api)
         return (
             samples
@@ -198,7 +206,8 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
             else None
         )
 
-    samples = await until(over)
+    samples = await until(scrape_if_all_assigned)
+    # Three shards, each without an owner for over 0.1 s.
     assert value_of(samples, "shards_unowned_seconds_total", namespace=name) >= 0.3
 
 
@@ -243,6 +252,7 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
         await api.get(f"{ns}/shards/{'k' * 200}{number}/owner?create=false")
         await api.get(f"/nowhere/{number}")
     text = (await api.get("/metrics")).raw.decode()
+    # One namespace and at most five executors add series. The keys and paths add none.
     assert len(text.splitlines()) - before < 200
     assert "kkkk" not in text
     assert "nowhere" not in text
@@ -285,17 +295,18 @@ async def test_executor_removed_during_a_scrape_has_no_series(
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 1)
     names = iter(["e1", "e2"])
 
-    def leaving(namespace: NamespaceState, limit: int) -> list[str]:
+    def list_and_remove_one(namespace: NamespaceState, limit: int) -> list[str]:
         listed = listed_executors(namespace, limit)
         if namespace.info.name == name:
             namespace.executors.pop(next(names))
         return listed
 
-    monkeypatch.setattr("coordinator.metrics.collector.listed_executors", leaving)
+    monkeypatch.setattr("coordinator.metrics.collector.listed_executors", list_and_remove_one)
     records = node.store.state.namespaces[name].executors
     saved = dict(records)
     samples = await scrape(api)
     records.update(saved)
+    # e1 was removed after the scrape had listed it, and before its values were read.
     assert value_of(samples, "executor_shards", namespace=name, executor="e1") is None
     assert value_of(samples, "executor_shards", namespace=name, executor="e2") is not None
 
@@ -311,10 +322,10 @@ async def test_followers_omit_leader_only_metrics():
         response = await first.request("PUT", "/v1/namespaces/shared", {"kind": "open"})
         assert response.status == 201
 
-        async def known() -> bool:
+        async def is_replicated() -> bool:
             return all("shared" in node.store.state.namespaces for node in nodes)
 
-        await until(known)
+        await until(is_replicated)
         (leader,) = [node for node in nodes if node.leader.is_leading]
         for node in nodes:
             async with api_client(node) as caller:

@@ -1,4 +1,7 @@
-"""The OpenAPI document is fully described and suits client generators."""
+"""The OpenAPI document describes every item and suits client generators.
+
+A real node's validation errors also list the allowed values of an enum.
+"""
 
 import json
 import re
@@ -16,6 +19,7 @@ OPERATIONS = {
 
 
 def properties_of(names):
+    """Return the properties of the named schemas, keyed by `Schema.field`."""
     return {
         f"{name}.{field}": schema
         for name in names
@@ -24,6 +28,7 @@ def properties_of(names):
 
 
 def referenced_schemas(value):
+    """Yield the names of the schemas that a part of the document refers to, recursively."""
     for name in set(re.findall(r"#/components/schemas/(\w+)", json.dumps(value))):
         yield name
         yield from referenced_schemas(SCHEMAS[name])

@@ -1,4 +1,8 @@
-"""Detecting an executor that keeps running a shard after releasing it."""
+"""The leader reports stray shards: those that an executor lists in heartbeats but does not own.
+
+Every stray counts in the metric `shards_held_astray`. If its real owner reports it too, it is also
+*double-owned*. The executors are simulated by requests to a real node.
+"""
 
 import asyncio
 from typing import Any
@@ -14,15 +18,15 @@ INTERVAL_S = 0.1
 
 
 async def create_handed_off_shard(api: ApiClient) -> tuple[str, int, int]:
-    """A shard that e1 released and e2 got: the namespace and both epochs."""
+    """Hand the shard "a" from e1 to e2. Return the namespace's path and the old and new epochs."""
     ns = await api.namespace(lease_ttl_s=5, heartbeat_interval_s=INTERVAL_S)
     await api.join(ns, "e1")
-    before = (await api.owner(ns, "a"))["epoch"]
+    old_epoch = (await api.owner(ns, "a"))["epoch"]
     await api.join(ns, "e2")
     await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     assert await api.release(ns, "e1") == 1
-    after = (await api.owner(ns, "a"))["epoch"]
-    return ns, before, after
+    new_epoch = (await api.owner(ns, "a"))["epoch"]
+    return ns, old_epoch, new_epoch
 
 
 async def keep_heartbeating(api: ApiClient, ns: str, held: dict[str, dict[str, Any]]) -> None:
@@ -42,23 +46,23 @@ async def gauge(api: ApiClient, ns: str, name: str) -> float:
 
 
 async def test_running_a_released_shard_raises_a_metric_and_an_event(api: ApiClient):
-    ns, before, after = await create_handed_off_shard(api)
-    held = {"e1": {"a": {"epoch": before}}, "e2": {"a": {"epoch": after}}}
+    ns, old_epoch, new_epoch = await create_handed_off_shard(api)
+    held = {"e1": {"a": {"epoch": old_epoch}}, "e2": {"a": {"epoch": new_epoch}}}
     heartbeat_task = asyncio.ensure_future(keep_heartbeating(api, ns, held))
     try:
 
-        async def event() -> Any:
+        async def get_double_owner_events() -> Any:
             page = await api.get(f"{ns}/events?kind=shard_double_owned")
             return page.body["events"]
 
-        (entry,) = await until(event)
+        (entry,) = await until(get_double_owner_events)
         assert (entry["shard"], entry["executor"], entry["target"]) == ("a", "e1", "e2")
-        assert entry["detail"] == f"held under epoch {before}"
+        assert entry["detail"] == f"held under epoch {old_epoch}"
         assert await gauge(api, ns, "shards_double_owned") == 1.0
         assert await gauge(api, ns, "shards_held_astray") == 1.0
         # Assignments do not change.
         assert (await api.owner(ns, "a"))["executor"] == "e2"
-        held["e1"] = {}
+        held["e1"] = {}  # e1 finally stops the shard
 
         async def is_over() -> bool:
             return await gauge(api, ns, "shards_double_owned") == 0.0
@@ -86,9 +90,9 @@ async def test_stray_shard_without_a_second_holder_is_reported(api: ApiClient):
 
 
 async def test_a_handoff_in_time_raises_no_alarm(api: ApiClient):
-    ns, _, after = await create_handed_off_shard(api)
+    ns, _, new_epoch = await create_handed_off_shard(api)
     heartbeat_task = asyncio.ensure_future(
-        keep_heartbeating(api, ns, {"e1": {}, "e2": {"a": {"epoch": after}}})
+        keep_heartbeating(api, ns, {"e1": {}, "e2": {"a": {"epoch": new_epoch}}})
     )
     try:
         await asyncio.sleep(8 * INTERVAL_S)

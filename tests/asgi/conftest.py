@@ -1,4 +1,9 @@
-"""Workers under real uvicorn servers in the test's process, with a real node."""
+"""Fixtures of the ASGI middleware tests.
+
+A *worker* is one instance of an application with `ShardMiddleware`, and joins as one executor.
+`fleet` and `pair` run workers under real uvicorn servers in the test's process, with a real node.
+`servers` runs web servers as separate processes.
+"""
 
 import asyncio
 import contextlib
@@ -19,11 +24,17 @@ from tests.waiting import until
 
 
 class Server(uvicorn.Server):
+    """A uvicorn server that leaves the test process's signal handlers alone."""
+
     capture_signals = staticmethod(contextlib.nullcontext)
 
 
 class Fleet:
-    """Workers by name. Worker "a" is the executor "a-0"."""
+    """Workers by name. Worker "a" is the executor "a-0".
+
+    `events` records what all their applications and shards do, in order. Requests to the `slow`
+    route wait until `gate` is set.
+    """
 
     def __init__(self, cluster, operator, http):
         self.cluster, self.operator, self.http = cluster, operator, http
@@ -32,11 +43,13 @@ class Fleet:
         self.gate = asyncio.Event()
 
     async def state(self, shard):
+        """The default `state` generator: records when a shard starts and stops."""
         self.events.append("start")
         yield f"state of {shard.key}"
         self.events.append("stop")
 
     async def start(self, worker, lifespan="on", **options):
+        """Start a worker with the standard test application. `options` go to the middleware."""
         app = build_app(worker, self.events, self.gate)
         defaults = {"key": "/k/{key}", "state": self.state, "ready_path": "/readyz", "name": worker}
         defaults |= {"namespace": NAMESPACE, "endpoints": self.endpoints, "finish_timeout_s": 20}
@@ -44,12 +57,14 @@ class Fleet:
         await self.serve(worker, app, lifespan=lifespan)
 
     async def serve(self, worker, app, **options):
+        """Serve any ASGI application under the name `worker`. `options` go to uvicorn."""
         options = {"ws": "websockets-sansio", "lifespan": "on"} | options
         server = Server(uvicorn.Config(app, port=free_port(), log_config=None, **options))
         self.servers[worker] = server, asyncio.create_task(server.serve())
         await until(lambda: server.started, 30)
 
     def create_worker(self, settings, *arguments):
+        """Stands in for the middleware's `Worker` class, so that tests can reach the instances."""
         self.workers[settings.name] = Worker(settings, *arguments)
         return self.workers[settings.name]
 
@@ -77,11 +92,13 @@ class Fleet:
         return await response.json()
 
     async def move(self, to):
+        """Start a handoff of the shard "x" to the worker `to`."""
         await self.operator.move_shard(NAMESPACE, "x", to=f"{to}-0", reason="test")
 
 
 @pytest.fixture(autouse=True)
 def own_worker_numbers(tmp_path_factory, monkeypatch):
+    """Give each test its own temporary folder, where workers claim the numbers in their names."""
     folder = str(tmp_path_factory.mktemp("t"))
     monkeypatch.setattr(tempfile, "tempdir", folder)
     monkeypatch.setenv("TMPDIR", folder)

@@ -1,4 +1,8 @@
-"""The application of the server matrix. It counts per key, and records each load and save."""
+"""An application with one counter per shard key, for tests that run real web servers.
+
+It appends every load and save of a counter to the file `journal` in the working directory, which is
+also its storage. Its routes keep different kinds of work open while a shard stops.
+"""
 
 import asyncio
 import os
@@ -12,7 +16,7 @@ from starlette.routing import Route, WebSocketRoute
 
 from shard_coordinator.asgi import ShardMiddleware, exchange
 
-ballast = []
+ballast = []  # memory that a worker allocates on request, to trigger recycling by size
 
 
 def read_journal(folder):
@@ -32,7 +36,8 @@ def counting(shard):
     counter = {"count": saved.get(shard.key, 0)}
     record("load", shard.key, counter["count"])
     yield counter
-    time.sleep(1.5 if shard.key == "slow" else 0.1)  # one worker finishes well before the other
+    # Only one worker owns "slow", so the other finishes its shutdown well before it.
+    time.sleep(1.5 if shard.key == "slow" else 0.1)
     record("save", shard.key, counter["count"])
 
 
@@ -46,6 +51,8 @@ async def count(request):
 
 
 async def stream(request):
+    """Increment once, then keep the response open forever."""
+
     async def lines():
         yield f"data: {increment(request)}\n\n"
         await asyncio.Event().wait()
@@ -54,11 +61,14 @@ async def stream(request):
 
 
 async def poll(request):
+    """A long poll that records its arrival and never responds."""
     record("poll", request.state.shard.key, 0)
     await asyncio.Event().wait()
 
 
 async def background(request):
+    """Respond at once, and increment only after the shard's stop has begun."""
+
     async def increment_during_the_stop():
         while request.state.shard.may_act():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -75,6 +85,7 @@ async def websocket(socket):
 
 
 async def pid(request):
+    """Return the process ID. A process that is listed in `grow` first allocates 200 MiB."""
     if str(os.getpid()) in request.query_params.getlist("grow") and not ballast:
         ballast.append(bytearray(b"x") * 200 * 2**20)
     return JSONResponse(os.getpid())

@@ -1,4 +1,7 @@
-"""A FastAPI application with one route for each kind of request."""
+"""The FastAPI application of the middleware tests, with one route for each kind of request.
+
+The tests add `ShardMiddleware`, which takes the shard key from paths under `/k/{key}`.
+"""
 
 # ruff: noqa: FAST003 - the middleware reads the key
 
@@ -14,12 +17,19 @@ from shard_coordinator import Misdirected
 
 
 def burn(cpu_s):
+    """Keep the calling thread busy for this much CPU time."""
     ends_at = time.thread_time() + cpu_s
     while time.thread_time() < ends_at:
         pass
 
 
 def build_app(name, events, gate):
+    """Build the application of the worker `name`.
+
+    Handlers append what they do to the list `events`. The `slow` route responds once the
+    `asyncio.Event` `gate` is set.
+    """
+
     @contextlib.asynccontextmanager
     async def lifespan(_app):
         yield {"pool": name}
@@ -70,6 +80,7 @@ def build_app(name, events, gate):
     @app.get("/k/{key}/loop")
     async def on_the_loop(cpu_s: float):
         events.append("burn")
+        # Shows in `events` whether the loop ran an iteration between two such requests.
         asyncio.get_running_loop().call_soon(events.append, "next iteration")
         burn(cpu_s)
 

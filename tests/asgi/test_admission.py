@@ -1,4 +1,9 @@
-"""A queued request begins only if its shard still runs."""
+"""The ASGI middleware admits a waiting request only if its shard is still running.
+
+`LocalShards.admit` makes a request wait for the next iteration of the event loop, so that a backlog
+cannot delay heartbeats. The shard may begin to stop during that wait, which clears its `is_granted`
+flag.
+"""
 
 import asyncio
 
@@ -12,10 +17,11 @@ from tests.client.test_shard import granted
 
 @pytest.mark.parametrize("is_granted", [True, False])
 async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_granted):
-    shard, state, _ = granted()
+    shard, handle, _ = granted()  # a running shard and its internal state
     shards = LocalShards(None, TimeLimits(None, 30.0), 1, LoadRecorder())
     admission = asyncio.create_task(shards.admit(shard))
     await asyncio.sleep(0)
     assert not admission.done()
-    state.is_granted = is_granted
-    assert await admission is is_granted
+    handle.is_granted = is_granted
+    is_admitted = await admission
+    assert is_admitted is is_granted

@@ -1,4 +1,9 @@
-"""Balancing of real workers, with the middleware's defaults."""
+"""Balancing of real uvicorn workers that use the ASGI middleware with its defaults.
+
+Worker a starts with 24 shards: 12 chat rooms with an open WebSocket each, and 12 shards that are no
+longer used. When worker b joins, shard counts must even out by moving only unused shards, because
+moving a room would close its WebSocket.
+"""
 
 import asyncio
 import contextlib
@@ -36,7 +41,9 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
                     assert (await room.receive()).type is aiohttp.WSMsgType.TEXT
                 workers = await operator.executors("rooms")
                 holds = {hold.reason for hold in await operator.holds()}
+                # The hold "quiet" means that the load is too low for any further balancing.
                 if [worker.shards for worker in workers] == [12, 12] and "quiet" in holds:
                     break
                 await asyncio.sleep(0.5)
+    # Both have the default capacity of 1, and are below the 25 % up to which a worker is quiet.
     assert [(worker.capacity, worker.utilisation < 0.25) for worker in workers] == [(1.0, True)] * 2

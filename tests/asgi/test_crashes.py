@@ -1,4 +1,9 @@
-"""Workers are killed under a lease that outlasts the test, so only the lock explains a failover."""
+"""Failover after a web worker that uses the ASGI middleware is killed.
+
+Each worker holds a file lock on its executor name, which the kernel releases when the process dies.
+A *sibling* (another worker on the machine) or a replacement takes that as proof of the exit. The
+lease outlasts the tests, so only the lock can explain a failover.
+"""
 
 import asyncio
 import contextlib
@@ -23,6 +28,9 @@ pytestmark = [
 
 http, operator = test_servers.http, test_servers.operator
 
+# Responds with its process ID, and creates the file `<key>-in-<pid>` when a shard starts. The shard
+# "job" runs without any request. A request for the key "fork" leaves a child process behind, which
+# must not keep the lock. With STICKY set, requests go to the worker that began their session.
 APP = """
 import os, pathlib, time
 from fastapi import FastAPI, Response
@@ -53,7 +61,10 @@ async def owner(key: str, response: Response):
 
 
 async def prepare(servers, operator):
-    """The lease starts short, because a new namespace assigns nothing for that long."""
+    """Write the application and create its namespace, with a lease of 300 s.
+
+    The lease starts short, because a new namespace assigns nothing for one lease.
+    """
     (servers.folder / "app.py").write_text(APP)
     policy = {"lease_ttl_s": 2, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
     await operator.create_namespace("crashes", kind="open", policy=policy)
@@ -66,7 +77,7 @@ async def prepare(servers, operator):
 
 
 async def get(http, url, **headers):
-    """Return the ID of the serving process, and the session. Repeats what the crash cut off."""
+    """Return the serving process's ID and the session ID. Retries the 502 that a crash causes."""
     while True:
         async with http.get(url, headers=headers) as response:
             if response.status != 502:
@@ -86,23 +97,25 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
         await nodes.start_all()
         await prepare(servers, operator)
         await servers.start_uvicorn("a", free_port(), "app:app")
-        owner, _ = await get(http, f"{servers.urls['a']}/k/fork")
-        await until((servers.folder / f"job-in-{owner}").exists)
+        owner_pid, _ = await get(http, f"{servers.urls['a']}/k/fork")
+        await until((servers.folder / f"job-in-{owner_pid}").exists)
         await servers.start_uvicorn("b", free_port(), "app:app")
-        sibling = servers.processes.running["b"].pid
+        sibling_pid = servers.processes.running["b"].pid
 
-        os.kill(owner, signal.SIGSTOP)
+        os.kill(owner_pid, signal.SIGSTOP)
         waiting = asyncio.create_task(get(http, f"{servers.urls['b']}/k/fork"))
-        assert not (await asyncio.wait({waiting}, timeout=2))[0]
+        done, _ = await asyncio.wait({waiting}, timeout=2)
+        assert not done  # a frozen process still holds its lock
 
-        os.kill(owner, signal.SIGKILL)
+        os.kill(owner_pid, signal.SIGKILL)
+        # The failover must also survive an election.
         await nodes.kill(await nodes.leader())
-        assert (await waiting)[0] == sibling
-        await until((servers.folder / f"job-in-{sibling}").exists)
+        assert (await waiting)[0] == sibling_pid
+        await until((servers.folder / f"job-in-{sibling_pid}").exists)
         assert len(await operator.executors("crashes")) == 1
 
 
-async def test_a_replacement_inherits_while_a_child_of_the_killed_worker_lives(
+async def test_a_replacement_takes_the_name_and_shards_while_a_child_of_the_killed_worker_lives(
     servers, operator, http
 ):
     await prepare(servers, operator)
@@ -111,20 +124,21 @@ async def test_a_replacement_inherits_while_a_child_of_the_killed_worker_lives(
     argv.append("--no-control-socket")
     await servers.start("web", port, *argv, f"--bind=127.0.0.1:{port}", "app:app")
     await wait_for_port(port)
-    owner, _ = await get(http, f"{servers.urls['web']}/k/fork")
+    owner_pid, _ = await get(http, f"{servers.urls['web']}/k/fork")
     before = await operator.shard("crashes", "fork")
-    os.kill(owner, signal.SIGKILL)
+    os.kill(owner_pid, signal.SIGKILL)
+    # The second such line comes from gunicorn's replacement worker.
     await servers.wait_for_log("web", "Application startup complete", 2)
-    assert (await get(http, f"{servers.urls['web']}/k/fork"))[0] != owner
+    assert (await get(http, f"{servers.urls['web']}/k/fork"))[0] != owner_pid
     assert (await operator.shard("crashes", "fork")).executor == before.executor
 
 
-async def test_the_sessions_of_a_killed_worker_end(servers, operator, http):
+async def test_a_session_of_a_killed_worker_is_no_longer_routed_to_it(servers, operator, http):
     await prepare(servers, operator)
     await servers.start_uvicorn("a", free_port(), "app:app", STICKY="1")
-    owner, session = await get(http, f"{servers.urls['a']}/k/x")
+    owner_pid, session = await get(http, f"{servers.urls['a']}/k/x")
     await servers.start_uvicorn("b", free_port(), "app:app", STICKY="1")
     url, headers = f"{servers.urls['b']}/k/x", {"x-session": session}
-    assert await get(http, url, **headers) == (owner, session)
-    os.kill(owner, signal.SIGKILL)
+    assert await get(http, url, **headers) == (owner_pid, session)
+    os.kill(owner_pid, signal.SIGKILL)
     assert (await get(http, url, **headers))[0] == servers.processes.running["b"].pid

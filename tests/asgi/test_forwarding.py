@@ -1,4 +1,9 @@
-"""A client and an application see the same, whether a request is served locally or forwarded."""
+"""The ASGI middleware's forwarding is invisible to both the client and the application.
+
+Two workers run the same FastAPI or Litestar application. Worker a owns the key "x", so it serves
+requests for it locally, and worker b forwards them to a. The main test compares the two, for each
+way of installing the middleware. Applications record what they do in `events`.
+"""
 
 # ruff: noqa: FAST003 - the middleware reads the key
 
@@ -22,8 +27,8 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 
-class Rendered(str):
-    """Like Django's SafeString."""
+class StrSubclass(str):
+    """A string that stays a subclass even after `str()`, like Django's SafeString."""
 
     __slots__ = ()
 
@@ -31,11 +36,13 @@ class Rendered(str):
         return self
 
 
-class Blob(bytes):
+class BytesSubclass(bytes):
     pass
 
 
 class QuotaError(Exception):
+    """An exception that cannot be rebuilt from its `args` in another process."""
+
     def __init__(self, tenant, *, limit):
         super().__init__(f"{tenant} is over its quota")
         self.limit = limit
@@ -65,7 +72,7 @@ def fastapi_app(events):
 
     @app.get("/k/{key}/subclasses")
     async def subclasses():
-        return PlainTextResponse(Blob(b"body"), http.HTTPStatus.ACCEPTED)
+        return PlainTextResponse(BytesSubclass(b"body"), http.HTTPStatus.ACCEPTED)
 
     @app.get("/k/{key}/background")
     async def background():
@@ -82,9 +89,9 @@ def fastapi_app(events):
     @app.websocket("/k/{key}/rendered")
     async def rendered(socket: WebSocket):
         await socket.accept()
-        await socket.send_text(Rendered("<p>é</p>"))
-        await socket.send_bytes(Blob(b"\xff"))
-        await socket.close(4002, Rendered("finished"))
+        await socket.send_text(StrSubclass("<p>é</p>"))
+        await socket.send_bytes(BytesSubclass(b"\xff"))
+        await socket.close(4002, StrSubclass("finished"))
 
     @app.websocket("/k/{key}/denied")
     async def denied(socket: WebSocket):
@@ -108,13 +115,13 @@ def fastapi_app(events):
     return app
 
 
-def added(events, options):
+def with_add_middleware(events, options):
     app = fastapi_app(events)
     app.add_middleware(ShardMiddleware, **options)
     return app
 
 
-def wrapped(events, options):
+def around_fastapi(events, options):
     return ShardMiddleware(fastapi_app(events), **options)
 
 
@@ -128,14 +135,14 @@ def inside_other_middleware(events, options):
 
         return traced
 
-    app = added(events, options)
+    app = with_add_middleware(events, options)
     app.add_middleware(trace)
     return app
 
 
-def mounted(events, options):
+def mounted_under_prefix(events, options):
     parent = FastAPI()
-    parent.mount("/{region}", added(events, options | {"state": None}))
+    parent.mount("/{region}", with_add_middleware(events, options | {"state": None}))
     return parent
 
 
@@ -195,6 +202,7 @@ async def listen(http, url):
 
 
 async def close_while_receiving(http, url):
+    """Send a last message and close with code 4001, while the application is still sending."""
     socket = await http.ws_connect(url)
     await socket.receive()
     await socket.send_str("last words")
@@ -213,6 +221,7 @@ FASTAPI_CASES = [
     ("/broken", get, 200, "broken off", "handled"),
     ("/rendered", listen, 101, r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]", None),
     ("/denied", listen, 402, "", None),
+    # Repeated, because the close races with the application's messages.
     *[("/ticker", close_while_receiving, 101, "", 4001)] * 5,
 ]
 LITESTAR_CASES = [
@@ -234,10 +243,10 @@ async def start_pair(fleet, install, prefix=""):
 @pytest.mark.parametrize(
     ("install", "prefix", "cases"),
     [
-        (added, "", FASTAPI_CASES),
-        (wrapped, "", FASTAPI_CASES),
+        (with_add_middleware, "", FASTAPI_CASES),
+        (around_fastapi, "", FASTAPI_CASES),
         (inside_other_middleware, "", FASTAPI_CASES),
-        (mounted, "/eu", FASTAPI_CASES),
+        (mounted_under_prefix, "/eu", FASTAPI_CASES),
         (in_litestar, "", LITESTAR_CASES),
         (around_litestar, "", LITESTAR_CASES),
     ],
@@ -255,8 +264,10 @@ async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix,
             results.append((response, events))
         local, forwarded = results
         assert forwarded == local, path
-        assert local[0][0] == status, path
-        assert text in local[0][1], path
+        (local_status, local_body, *_), _ = local
+        assert local_status == status, path
+        assert text in local_body, path
+    # Each application has joined exactly once, however the middleware was installed.
     assert [executor.executor for executor in await fleet.operator.executors(NAMESPACE)] == [
         "a-0",
         "b-0",
@@ -265,7 +276,7 @@ async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix,
 
 async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet):
     def install(events, options):
-        app = added(events, options)
+        app = with_add_middleware(events, options)
         app.exception_handlers[Exception] = lambda request, _: JSONResponse(
             request.state.shard_state
         )

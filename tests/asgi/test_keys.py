@@ -1,4 +1,10 @@
-"""Keys that run without a request, and keys that the state generator rejects."""
+"""Two features of the ASGI middleware: `always` keys and rejected keys.
+
+A key in `always` runs on one worker without any request. The application's `state` generator loads
+a shard before its `yield` and saves it afterwards; it rejects a key by raising `Reject` or its
+framework's HTTP error. `fleet` runs real workers, whose requests use the key "x" by default.
+`fleet.events` records each shard's "start" and "stop" and each application's "shutdown".
+"""
 
 import asyncio
 
@@ -26,15 +32,18 @@ async def test_an_always_key_runs_once_and_outlives_a_ttl_a_deletion_and_its_wor
     await until(lambda: fleet.events == ["start"])
     await fleet.start("b", always=["cron"])
     epoch = fleet.worker("a").executor.owned("cron").epoch
+    # An ordinary shard ends after the idle TTL, while "cron" keeps its assignment.
     await fleet.json("a", "/k/idle")
     await until(lambda: "stop" in fleet.events)
     assert (await fleet.operator.shard(NAMESPACE, "cron")).epoch == epoch
 
+    # It moves when its worker stops.
     fleet.events.clear()
     await fleet.stop("a")
     await until(lambda: fleet.worker("b").executor.owned("cron"))
     assert [event for event in fleet.events if event != "shutdown"] == ["stop", "start"]
 
+    # It is recreated after a deletion, but stays stopped once it is parked.
     fleet.events.clear()
     await fleet.operator.retire_shard(NAMESPACE, "cron")
     await until(lambda: fleet.events == ["stop", "start"])
@@ -70,6 +79,7 @@ async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via
 
     for name in "ab":
         await fleet.start(name, state=state)
+    # Worker a gets the shard, so requests via b are forwarded.
     await fleet.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
     for response in await asyncio.gather(*(fleet.get(via) for _ in range(20))):
         assert (response.status, response.headers["X-Reason"]) == (404, "unknown")
@@ -90,13 +100,15 @@ async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via
     states = await asyncio.gather(*(fleet.json(via) for _ in range(5)))
     assert {state["state"] for state in states} == {"X"}
     await asyncio.sleep(1.5)
-    assert saved == []  # it is an ordinary shard now
+    assert saved == []  # unlike a rejected shard, it did not end when its requests stopped
     await fleet.stop("a")
     assert saved == ["x"]
 
 
 @pytest.mark.long
 async def test_a_pinned_key_that_was_rejected_loads_its_state_once_and_saves_it(fleet):
+    # One outcome per attempt to load. The pin starts the shard, which uses up the first one; each
+    # of the next three requests tries again, and the fourth finds the state loaded.
     outcomes = [Reject(410), Reject(410), RuntimeError("the database is down"), None]
 
     async def state(_shard):
@@ -114,6 +126,8 @@ async def test_a_pinned_key_that_was_rejected_loads_its_state_once_and_saves_it(
 
 def test_only_the_http_errors_of_frameworks_are_rejections():
     class ApiClientError(Exception):
+        """Looks like an HTTP error, but comes from a call that the application itself made."""
+
         status_code, detail, headers = 401, "our secret key has expired", None
 
     assert as_rejection(ApiClientError()) is None

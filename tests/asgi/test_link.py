@@ -1,4 +1,9 @@
-"""Which link a request takes, and how a link batches its frames."""
+"""Links, over which one ASGI worker forwards requests to another.
+
+A link is one WebSocket that carries the frames of many requests in batches. It is *busy* if it sent
+a batch within `_BUSY_S`, and then waits one loop iteration to collect more frames. The `pair`
+fixture runs the workers a and b, of which a owns the key "x".
+"""
 
 import asyncio
 import hashlib
@@ -14,6 +19,8 @@ from tests.waiting import until
 
 
 class RecordingSocket:
+    """A WebSocket that records the payloads of each batch sent, and never receives anything."""
+
     def __init__(self):
         self.batches = []
         self.receive = asyncio.Event().wait
@@ -49,17 +56,19 @@ async def test_a_request_on_the_link_to_a_former_owner_is_retried_once(pair, bod
     sender, former = pair.worker("b"), pair.worker("c")
     await until(lambda: "c-0" in sender.router.executors() and "b-0" in former.router.executors())
     await until(lambda: former.router.owner("x"))
+    # Make b send its first attempt to c, as if its routing table were out of date.
     link = await sender.peers.link(sender.router.executors()["c-0"].address, sender.name)
     monkeypatch.setattr(sender, "link_to_owner", lambda _: link)
     async with pair.http.post(pair.url("b", "/k/x/digest"), data=body) as response:
         assert await response.json() == hashlib.sha256(body).hexdigest()
-    assert link._opened == 1
-    assert pair.events == ["start", "digest"]
+    assert link._opened == 1  # only one request was sent to c
+    assert pair.events == ["start", "digest"]  # the handler ran once
 
 
 @pytest.mark.long
 async def test_a_request_for_a_known_owner_skips_the_retry_loop(pair, monkeypatch):
     await pair.json("b")  # opens the link
     await until(lambda: pair.worker("b").router.owner("x"))
+    # `Switchboard.call` is the retry loop. Using it would now raise an error.
     monkeypatch.setattr(pair.worker("b").switchboard, "call", None)
     assert (await pair.json("b"))["worker"] == "a"

@@ -1,4 +1,10 @@
-"""Each server, through each way of ending a worker: saved counts equal acknowledged counts."""
+"""No shard state is lost when a web worker ends, under each supported ASGI server.
+
+Two worker processes run the application in `counters.py`, which keeps a counter per key in memory
+and saves it when the shard stops. At the end, the saved counts must equal the increments that
+clients were told of. A step names the `Service` method that ends the workers or their incarnations;
+with "busy", streams, WebSockets, polls and background tasks are still open.
+"""
 
 import asyncio
 import collections
@@ -28,11 +34,11 @@ class Server:
     """How to start, recycle and reload one ASGI server."""
 
     command: str
-    recycling: str | None  # the options that turn it on
-    reloading: str = ""
+    recycling: str | None  # options that make it replace workers after some use
+    reloading: str = ""  # options needed for a reload by SIGHUP
     recycles_by_memory: bool = False
-    instances: int = 1  # for two workers in all
-    can_break_off: bool = True  # an unfinished response
+    instances: int = 1  # server processes to start, to get two workers
+    can_break_off: bool = True  # whether a client can tell that a response was cut short
 
 
 SERVERS = {
@@ -86,10 +92,12 @@ class Service:
         self._turns = itertools.count()
 
     def url(self, path):
+        """Return the URL of a path, taking the server instances in turn."""
         urls = list(self.servers.urls.values())
         return urls[next(self._turns) % len(urls)] + path
 
     def journal(self, action):
+        """Return the key, count and process ID of each journal row with this action."""
         return [row[1:] for row in read_journal(self.servers.folder) if row[0] == action]
 
     async def start(self, server, options):
@@ -124,6 +132,7 @@ class Service:
         return pids
 
     async def count(self, key):
+        """Increment a key's counter, and assert that no earlier increment was lost."""
         async with self.http.get(self.url(f"/k/{key}/count")) as response:
             self.acknowledged[key] += 1
             assert await response.json() == self.acknowledged[key], key
@@ -144,6 +153,7 @@ class Service:
                 await asyncio.sleep(0.2)
 
     async def begin_work(self, key):
+        """Begin the kind of work that the key is named after, and leave it open."""
         kind = key.partition("-")[0]
         if kind == "poll":
             before = self._count_polls(key)
@@ -201,10 +211,11 @@ class Service:
         await self._wait_for_replacements()
 
     async def recycle(self):
-        earlier = len(self.journal("save"))
+        """Make the server replace both workers, by their request count or their memory use."""
+        saves_before = len(self.journal("save"))
         grow = self.pids if self.server.recycles_by_memory else ()
         async with asyncio.timeout(WAIT_S):
-            while not self.pids <= {pid for _, _, pid in self.journal("save")[earlier:]}:
+            while not self.pids <= {pid for _, _, pid in self.journal("save")[saves_before:]}:
                 if await self.get_pid(grow) not in self.pids or grow:
                     await asyncio.sleep(0.1)
         await self._wait_for_replacements()
@@ -254,6 +265,7 @@ async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
     rows = read_journal(service.servers.folder)
     for key in KEYS:
         actions = [action for action, row_key, _, _ in rows if row_key == key and action != "poll"]
+        # Loads and saves alternate: no two workers ever held the key at once.
         assert actions == ["load", "save"] * (len(actions) // 2), key
     assert await service.operator.executors(NAMESPACE) == []
     for log in map(service.servers.log, service.servers.urls):

@@ -1,4 +1,11 @@
-"""Operator routes for executors, hosts, shards and the balancer."""
+"""Operator routes for executors, hosts, shards and the balancer, with dry runs and retries.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+Executors are simulated by requests: `api.join` sends a first heartbeat, `api.owner` looks up and so
+creates a shard, and `api.release` acknowledges an executor's pending handoffs. Draining a shard
+parks it, and declaring one creates it without a lookup. Status 202 means that an action is accepted
+but not finished.
+"""
 
 import asyncio
 from typing import Any
@@ -15,7 +22,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def create_fleet(api: ApiClient, *keys: str, **policy: Any) -> str:
-    """Two executors on two hosts; every key is owned by e1."""
+    """Create a namespace with e1 on host h1, which owns all `keys`, and an empty e2 on h2."""
     ns = await api.namespace(**policy)
     await api.join(ns, "e1", host="h1")
     for key in keys:
@@ -86,9 +93,10 @@ async def test_blocked_drain_reports_the_reason(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     await api.owner(ns, "a")
-    executor = (await api.post(f"{ns}/executors/e1/drain", {"force": True})).body
-    assert executor["state"] == "blocked"
-    assert executor["blocked"] == [{"key": "a", "reason": "no_target"}]
+    drain = (await api.post(f"{ns}/executors/e1/drain", {"force": True})).body
+    # `force` skips the overload check, but there is still no other executor for the shard.
+    assert drain["state"] == "blocked"
+    assert drain["blocked"] == [{"key": "a", "reason": "no_target"}]
 
 
 async def test_a_pinned_shard_blocks_the_drain_of_its_executor(api: ApiClient):
@@ -247,6 +255,7 @@ async def test_shards_filter_by_owner_and_state(api: ApiClient):
     assert await keys("executor=e1&state=owned") == ["a"]
     for query in ("state=odd", "sort=odd", "limit=0", "limit=1001", "page=%21", "executor=-"):
         assert (await api.get(f"{ns}/shards?{query}")).reason == "invalid", query
+    # "YQ" encodes the key "a": a page token for the order by key, not by load.
     assert (await api.get(f"{ns}/shards?sort=load&page=YQ")).reason == "invalid"
 
 
@@ -266,7 +275,7 @@ async def test_a_parked_shard_is_stopped_and_placed_again_when_undrained(api: Ap
     assert (await api.get(f"{ns}/shards/a")).body["parked"] is None
 
 
-async def test_pin_moves_the_shard_to_its_executor(api: ApiClient):
+async def test_pin_moves_the_shard_and_rejects_other_moves(api: ApiClient):
     ns = await create_fleet(api, "a")
     pinned = await api.post(f"{ns}/shards/a/pin", {"executor": "e2", "reason": "ssd"})
     assert (pinned.status, pinned.body["pinned"]) == (202, "e2")
@@ -372,6 +381,7 @@ async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
         held[key] = {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
     await api.heartbeat(ns, "e1", 2, shards=held)
     result = (await api.get(f"{ns}/balance")).body
+    # e1 has all the load, 3 + 1 + 1, and the default capacity of 1. With e2, the capacity is 3.
     five = pytest.approx(5.0)  # weighted sums have rounding error
     assert (result["hottest_executor"], result["hottest"], result["coldest"]) == ("e1", five, 0.0)
     assert result["mean"] == pytest.approx(5 / 3)
@@ -387,7 +397,7 @@ async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
     assert result["mode"] == "on"
 
 
-async def test_last_pass_lists_its_moves(api: ApiClient):
+async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(api: ApiClient):
     ns = await api.namespace(
         lease_ttl_s=4,  # the first pass waits for one lease
         heartbeat_interval_s=0.5,
@@ -402,29 +412,32 @@ async def test_last_pass_lists_its_moves(api: ApiClient):
     await api.join(ns, "e2")
     sequence = iter(range(2, 1000))
 
-    async def balanced() -> dict[str, Any] | None:
+    async def heartbeat_and_get_pass_with_moves() -> dict[str, Any] | None:
         number = next(sequence)
         await api.heartbeat(ns, "e1", number, shards=held)
         await api.heartbeat(ns, "e2", number, shards={})
         last = (await api.get(f"{ns}/balance")).body["last_pass"]
         return last if last and last["moves"] else None
 
-    last = await until(balanced)
+    last = await until(heartbeat_and_get_pass_with_moves)
+    # Two of the four equal shards even out two executors.
     assert last["moves"] == len(last["moved"]) == 2
     assert {(m["source"], m["target"]) for m in last["moved"]} == {("e1", "e2")}
     assert last["moved_load"] == pytest.approx(2.0)
     assert last["spread_after"] < last["spread_before"]
 
-    async def begun() -> dict[str, Any] | None:  # a pass is reported before it commits
+    async def get_shard_if_moving() -> (
+        dict[str, Any] | None
+    ):  # a pass is reported before it commits
         shard: dict[str, Any] = (await api.get(f"{ns}/shards/{last['moved'][0]['key']}")).body
         return shard if shard["next"] else None
 
-    cooling = await until(begun)
-    assert (cooling["next_why"], cooling["next"]) == ("balance", "e2")
-    assert 0 < cooling["cooldown_left_s"] <= 60
-    figures = (await api.get("/metrics")).raw.decode()
+    moving_shard = await until(get_shard_if_moving)
+    assert (moving_shard["next_why"], moving_shard["next"]) == ("balance", "e2")
+    assert 0 < moving_shard["cooldown_left_s"] <= 60
+    metrics = (await api.get("/metrics")).raw.decode()
     name = ns.rpartition("/")[2]
-    assert f'shard_coordinator_moves_total{{namespace="{name}",reason="balance"}} 2.0' in figures
+    assert f'shard_coordinator_moves_total{{namespace="{name}",reason="balance"}} 2.0' in metrics
 
 
 async def test_actions_in_an_unknown_namespace_are_rejected(api: ApiClient):
@@ -441,6 +454,7 @@ async def test_actions_in_an_unknown_namespace_are_rejected(api: ApiClient):
 
 async def test_anonymous_actor_must_be_an_ip_address(api: ApiClient):
     ns = await api.namespace()
+    # Without tokens, the actor is the client's address, which a follower forwards in this header.
     result = await api.post(f"{ns}/hosts/a/drain", **{"X-Forwarded-Caller": "10.1.2.3"})
     assert result.body["by"] == "10.1.2.3"
     response = await api.post(f"{ns}/hosts/b/drain", **{"X-Forwarded-Caller": "root; rm -rf"})
@@ -461,7 +475,7 @@ async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient)
     assert (resumed["paused"], resumed["pause"]) == (False, None)
 
 
-async def test_pause_expires(api: ApiClient):
+async def test_pause_expires_and_an_invalid_duration_is_rejected(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/balance/pause", {"expires_in_s": 0.05})
     await asyncio.sleep(0.1)
@@ -499,6 +513,7 @@ async def test_pause_expires(api: ApiClient):
 async def test_dry_run_describes_the_action_and_changes_nothing(
     api: ApiClient, method: str, path: str, body: Any, unchanged: str
 ):
+    """`unchanged` is the path of a view that must be the same before and after the dry run."""
     ns = await create_fleet(api, "a")
     before = (await api.get(ns)).body["cursor"]
     current = (await api.get(ns + unchanged)).body
@@ -541,6 +556,7 @@ async def test_idempotency_key_applies_an_action_once(api: ApiClient):
     repeated = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
     assert (repeated.status, repeated.body["id"]) == (first.status, first.body["id"])
     await api.post(f"{ns}/executors/e1/undrain")
+    # A retry after the undrain refers to the first drain, which is gone. It starts no new one.
     late = await api.post(f"{ns}/executors/e1/drain", {"reason": "x"}, **key)
     assert late.reason == "drain_not_found"
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
@@ -624,11 +640,11 @@ async def test_uncommitted_eviction_leaves_the_executor_alive(
     ns = await api.namespace()
     await api.join(ns, "e1")
 
-    async def full(*_: object, **__: object) -> Outcome:
+    async def raise_overloaded(*_: object, **__: object) -> Outcome:
         raise Overloaded("full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(node.store, "execute", full)
+        patch.setattr(node.store, "execute", raise_overloaded)
         response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
     assert response.status == 429
     assert (await api.heartbeat(ns, "e1", 2)).status == 200

@@ -1,4 +1,10 @@
-"""Placement and utilisation chart routes, and their response cache."""
+"""The routes behind the dashboard's charts, and the `ResponseCache` for expensive responses.
+
+`balance/placement` returns one column per executor. A column lists its heaviest shards as cells of
+`[key, load, hold]`, and sums up the others in `rest` and `rest_load`. `balance/series` returns
+utilisation over time. `create_uneven_fleet` gives e1 six shards, k0 to k5, and e2 and e3 one each;
+every shard has a load of 1.
+"""
 
 import asyncio
 from typing import Any
@@ -76,6 +82,7 @@ async def test_placement_agrees_with_balance_status(api: ApiClient):
         name: balance[name] for name in SHARED_FIELDS
     }
     assert result["static_hash_hottest"] == balance["static_hash_hottest"]
+    # A total load of 8 on three executors.
     assert result["best_possible_hottest"] == pytest.approx(8 / 3)
     assert (result["high_mark"], result["start_gap"], result["quiet_mark"]) == (5.0, 0.2, None)
     assert (result["shards"], result["vacant"], result["parked"]) == (8, 0, 0)
@@ -103,6 +110,7 @@ async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
     columns = {item["executor"]: item for item in result["executors"]}
     marks = {key: mark for item in result["executors"] for key, _, mark in item["cells"]}
     assert (marks["k0"], marks["k3"], marks["k4"]) == ("pinned", "in_flight", "")
+    # A shard in a handoff is drawn at its target. The handoff of k1 has finished.
     assert "k3" in [key for key, _, _ in columns["e3"]["cells"]]
     assert "k1" in [key for key, _, _ in columns["e2"]["cells"]]
     assert (result["parked"], result["pinned"], result["in_flight"]) == (1, 1, 1)
@@ -117,7 +125,7 @@ async def get_if_moving(api: ApiClient, ns: str) -> dict[str, Any] | None:
 async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(charts, "CELLS_MAX", 6)
+    monkeypatch.setattr(charts, "CELLS_MAX", 6)  # two cells for each of the three executors
     ns = await create_uneven_fleet(api)
     columns = {item["executor"]: item for item in (await get_placement(api, ns))["executors"]}
     crowded = columns["e1"]
@@ -144,6 +152,7 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
 
 async def test_a_saturated_executor_is_marked(api: ApiClient):
     ns = await create_uneven_fleet(api)
+    # Lasting event loop lag marks an executor as saturated: it has more work than it can do.
     for sequence in (3, 4, 5):
         await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     result = {
@@ -164,6 +173,7 @@ async def test_placement_of_an_empty_namespace(api: ApiClient):
 async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: Node):
     ns = await create_uneven_fleet(api)
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
+    # One old point in the replicated checkpoint. The leader adds points for the present.
     state.saved_loads = SavedLoads(past=(BalancePoint(1_000, 3.0, 2.0, 1.0, 0.5, 4),))
     response = await until(lambda: get_if_two_points(api, ns))
     first, last = response["points"][0], response["points"][-1]
@@ -179,6 +189,7 @@ async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: N
     }
     balance = (await api.get(f"{ns}/balance")).body
     assert (last["hottest"], last["mean"]) == (balance["hottest"], balance["mean"])
+    # `since` excludes the point at that time and all earlier ones.
     later = (await api.get(f"{ns}/balance/series?since={last['at']}")).body["points"]
     assert all(item["at"] > last["at"] for item in later)
     since = (await api.get(f"{ns}/balance/series?since={first['at']}")).body["points"]
@@ -210,22 +221,23 @@ class ManualClock(Clock):
 
 
 async def test_cache_shares_a_fresh_response():
-    clock, created = ManualClock(), []
+    """An entry lives for `TTL_FACTOR` times its build time. The body is the number of builds."""
+    clock, builds = ManualClock(), []
     cache = ResponseCache(clock)
 
-    async def slow() -> bytes:
+    async def build() -> bytes:
         await asyncio.sleep(0)
         clock.now += 0.1
-        created.append(clock.now)
-        return b"%d" % len(created)
+        builds.append(clock.now)
+        return b"%d" % len(builds)
 
-    first = await asyncio.gather(*(cache.get("ns", slow) for _ in range(3)))
+    first = await asyncio.gather(*(cache.get("ns", build) for _ in range(3)))
     assert first == [b"1"] * 3
     clock.now += 0.1 * TTL_FACTOR - 0.001
-    assert await cache.get("ns", slow) == b"1"
+    assert await cache.get("ns", build) == b"1"
     clock.now += 0.002
-    assert await cache.get("ns", slow) == b"2"
-    assert await cache.get("other", slow) == b"3"
+    assert await cache.get("ns", build) == b"2"
+    assert await cache.get("other", build) == b"3"
 
 
 async def test_cache_survives_cancellation_and_does_not_store_failures():
@@ -241,22 +253,22 @@ async def test_cache_survives_cancellation_and_does_not_store_failures():
 
     with pytest.raises(RuntimeError):
         await cache.get("ns", failing)
-    item, two = (asyncio.ensure_future(cache.get("ns", waiting)) for _ in range(2))
+    cancelled, remaining = (asyncio.ensure_future(cache.get("ns", waiting)) for _ in range(2))
     await asyncio.sleep(0)
-    item.cancel()
+    cancelled.cancel()
     proceed.set()
-    assert await two == b"there"
+    assert await remaining == b"there"
 
 
 async def test_cache_size_is_bounded():
-    clock, created = ManualClock(), []
+    clock, builds = ManualClock(), []
     cache = ResponseCache(clock)
 
-    async def slow() -> bytes:
+    async def build() -> bytes:
         clock.now += 1.0
-        created.append(0)
+        builds.append(0)
         return b""
 
     for number in range(ENTRIES_MAX + 3):
-        await cache.get(number, slow)
+        await cache.get(number, build)
     assert len(cache._entries) == ENTRIES_MAX

@@ -1,4 +1,10 @@
-"""Dry-run predictions and the overload check on drains."""
+"""What a dry run of an operator action predicts, and the check that rejects overloading drains.
+
+A preview's `room` describes the executors that would remain: their mean and highest utilisation
+before and after the action. A drain needs `force` if the mean would exceed `room.mark`, which is
+the policy's `high_mark`, or 1.0 if only capacities are known. `api` is a client of a real node that
+the tests share, and `ns` is the URL path of a new namespace.
+"""
 
 from typing import Any
 
@@ -12,7 +18,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 async def create_with_loads(
     api: ApiClient, loads: dict[str, dict[str, float]], **policy: Any
 ) -> str:
-    """Create one executor per host, each reporting the given shard loads."""
+    """Create executors of capacity 1 on hosts h1, h2, ... that report the given shard loads."""
     ns = await api.namespace(balancer={"mode": "off", **policy}, lease_ttl_s=60)
     for number, (executor, shards) in enumerate(loads.items(), start=1):
         await api.join(ns, executor, host=f"h{number}")
@@ -32,11 +38,12 @@ async def create_with_loads(
     return ns
 
 
-LEVEL = {"e1": {"a": 0.3, "b": 0.1}, "e2": {"c": 0.2}, "e3": {"d": 0.3}}
+# The total is 0.9: a mean of 0.3 on three executors, and of 0.45 once e1 (on host h1) is drained.
+LOADS = {"e1": {"a": 0.3, "b": 0.1}, "e2": {"c": 0.2}, "e3": {"d": 0.3}}
 
 
 async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL)
+    ns = await create_with_loads(api, LOADS)
     preview = (await api.post(f"{ns}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
     assert (preview["shards"], room["executors"], room["capacity"]) == (2, 2, 2.0)
@@ -52,7 +59,7 @@ async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: 
 
 
 async def test_overloading_drain_requires_force(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL, high_mark=0.4)
+    ns = await create_with_loads(api, LOADS, high_mark=0.4)
     for path in ("executors/e1/drain", "hosts/h1/drain", "executors/e1/drain?dry_run=true"):
         response = await api.post(f"{ns}/{path}", {"reason": "kernel"})
         assert (response.status, response.reason) == (409, "would_overload")
@@ -69,7 +76,8 @@ async def test_overloading_drain_requires_force(api: ApiClient):
 
 
 async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL, high_mark=0.4)
+    ns = await create_with_loads(api, LOADS, high_mark=0.4)
+    # Host h9 is empty at first, so its drain passes the check.
     drain, key = f"{ns}/hosts/h9/drain", {"Idempotency-Key": f"{ns[-20:]}-once"}
     assert (await api.request("POST", drain, {}, headers=key)).status in {200, 202}
     assert (await api.post(f"{ns}/hosts/h9/undrain")).status == 200
@@ -80,7 +88,7 @@ async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
 
 
 async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL)
+    ns = await create_with_loads(api, LOADS)
     await api.post(f"{ns}/hosts/h9/drain")
     await api.post(f"{ns}/hosts/h9/undrain")
     assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
@@ -102,6 +110,7 @@ async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
     loads = {f"e{at}": {f"s{at}": 0.3} for at in (1, 2, 3, 4)}
     ns = await create_with_loads(api, loads)
     responses = [await api.post(f"{ns}/executors/e{at}/drain") for at in (1, 2, 3)]
+    # The total load of 1.2 fits on three executors and on two, but not on one.
     assert [item.status for item in responses] == [202, 202, 409]
     assert responses[2].reason == "would_overload"
 
@@ -120,7 +129,10 @@ async def test_an_executor_without_shards_may_always_be_drained(api: ApiClient):
     assert (await api.post(f"{ns}/executors/e1/drain")).body["state"] == "drained"
 
 
-async def test_undeclared_capacity_is_not_a_limit(api: ApiClient):
+async def test_a_capacity_of_one_is_no_limit_for_far_higher_loads_without_a_high_mark(
+    api: ApiClient,
+):
+    """The 0.1.0 kit sends a capacity of 1 by default, so with such loads it is not trusted."""
     ns = await create_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert (preview["room"]["mark"], preview["moved_load"]) == (None, pytest.approx(300.0))
@@ -129,14 +141,14 @@ async def test_undeclared_capacity_is_not_a_limit(api: ApiClient):
 
 
 async def test_a_drain_preview_counts_pinned_shards(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL)
+    ns = await create_with_loads(api, LOADS)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e1"})
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["pinned"] == 1
 
 
 async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL)
+    ns = await create_with_loads(api, LOADS)
     for path, body in (
         ("shards/a/move", {"to": "e2"}),
         ("shards/a/pin", {"executor": "e2"}),
@@ -145,6 +157,7 @@ async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient)
         assert preview["moved_load"] == pytest.approx(0.3)
         assert preview["target_before"] == pytest.approx(0.2)
         assert preview["target_after"] == pytest.approx(0.5)
+    # A pin to the current owner moves nothing.
     pin_preview = (await api.post(f"{ns}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
     assert (pin_preview["moved_load"], pin_preview["target_after"]) == (
         0.0,
@@ -158,7 +171,7 @@ async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient)
 
 
 async def test_closed_executor_adds_no_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LEVEL)
+    ns = await create_with_loads(api, LOADS)
     await api.post(f"{ns}/executors/e2/cordon")
     preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["executors"] == 1

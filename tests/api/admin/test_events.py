@@ -1,4 +1,9 @@
-"""Events over HTTP: pages, filters, cursors, waiting."""
+"""The route that lists a namespace's event log: paging, filters, cursors and long polls.
+
+A page has `more` if further events follow, and `missed` if some events after the given cursor are
+no longer retained. A cursor is `<cluster ID>:<revision>`. `api` is a client of a real node that the
+tests share, and `ns` is the URL path of a new namespace.
+"""
 
 import asyncio
 from typing import Any
@@ -21,7 +26,7 @@ async def create_fleet(api: ApiClient) -> str:
     return ns
 
 
-async def events(api: ApiClient, ns: str, query: str = "") -> dict[str, Any]:
+async def get_events(api: ApiClient, ns: str, query: str = "") -> dict[str, Any]:
     response = await api.get(f"{ns}/events{query}")
     assert response.status == 200, response.raw
     body: dict[str, Any] = response.body
@@ -35,7 +40,7 @@ def event_kinds(page: dict[str, Any]) -> list[str]:
 async def test_events_are_listed_oldest_first(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/move", {"to": "e2", "reason": "hot"})
-    page = await events(api, ns)
+    page = await get_events(api, ns)
     assert event_kinds(page) == [
         "executor_joined",
         "shards_placed",
@@ -72,31 +77,31 @@ async def test_every_action_records_actor_and_reason(api: ApiClient):
         ("executors/e2/evict", {"reason": "r"}, "executor_evicted"),
     ]
     for path, body, kind in actions:
-        after = (await events(api, ns))["cursor"]
+        after = (await get_events(api, ns))["cursor"]
         assert (await api.post(f"{ns}/{path}", body)).status in {200, 202}
-        (event,) = (await events(api, ns, f"?after={after}&kind={kind}"))["events"]
+        (event,) = (await get_events(api, ns, f"?after={after}&kind={kind}"))["events"]
         assert (event["by"], event["reason"]) == ("127.0.0.1", "r"), path
         assert event["at"] > "2020"
     await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 30}})
-    changed = (await events(api, ns, "?kind=policy_changed"))["events"][-1]
+    changed = (await get_events(api, ns, "?kind=policy_changed"))["events"][-1]
     assert changed["detail"] == "lease_ttl_s 20.0 -> 30.0"
     assert changed["by"] == "127.0.0.1"
     await api.request("DELETE", f"{ns}/shards/a")
-    assert (await events(api, ns, "?kind=shard_retired"))["events"][0]["by"] == "127.0.0.1"
+    assert (await get_events(api, ns, "?kind=shard_retired"))["events"][0]["by"] == "127.0.0.1"
 
 
 async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/move", {"to": "e2"})
-    joined = await events(api, ns, "?kind=executor_joined")
+    joined = await get_events(api, ns, "?kind=executor_joined")
     assert [event["executor"] for event in joined["events"]] == ["e1", "e2"]
-    both = await events(api, ns, "?kind=executor_joined,move_ordered")
+    both = await get_events(api, ns, "?kind=executor_joined,move_ordered")
     assert event_kinds(both) == ["executor_joined", "executor_joined", "move_ordered"]
-    assert event_kinds(await events(api, ns, "?shard=a&executor=e2")) == [
+    assert event_kinds(await get_events(api, ns, "?shard=a&executor=e2")) == [
         "move_ordered",
         "handoff_started",
     ]
-    assert event_kinds(await events(api, ns, "?executor=e9")) == []
+    assert event_kinds(await get_events(api, ns, "?executor=e9")) == []
 
 
 @pytest.mark.parametrize(
@@ -110,18 +115,19 @@ async def test_malformed_query_is_rejected(api: ApiClient, query: str):
 
 async def test_pages_join_without_gap_or_repetition(api: ApiClient):
     ns = await api.namespace()
-    start = (await events(api, ns))["cursor"]
+    start = (await get_events(api, ns))["cursor"]
     await api.join(ns, *(f"e{number}" for number in range(7)))
     seen, cursor = [], start
     while True:
-        page = await events(api, ns, f"?after={cursor}&limit=3")
+        page = await get_events(api, ns, f"?after={cursor}&limit=3")
         assert not page["missed"]
         seen += [event["executor"] for event in page["events"]]
         cursor = page["cursor"]
         if not page["more"]:
             break
     assert seen == [f"e{number}" for number in range(7)]
-    newest = await events(api, ns, "?limit=2")
+    # Without a cursor, a page holds the newest events.
+    newest = await get_events(api, ns, "?limit=2")
     assert [event["executor"] for event in newest["events"]] == ["e5", "e6"]
     assert newest["cursor"] == cursor
     assert (await api.get(f"{ns}/events?after={cursor}")).status == 304
@@ -129,7 +135,7 @@ async def test_pages_join_without_gap_or_repetition(api: ApiClient):
 
 async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
     ns = await create_fleet(api)
-    cursor = (await events(api, ns))["cursor"]
+    cursor = (await get_events(api, ns))["cursor"]
     query = f"?after={cursor}&wait=10s&kind=drain_started"
     waiting = asyncio.ensure_future(api.get(f"{ns}/events{query}"))
     await wait_for_polls(api, 1)
@@ -143,10 +149,11 @@ async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
 
 async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: Node):
     ns = await create_fleet(api)
-    cursor = (await events(api, ns))["cursor"]
+    cursor = (await get_events(api, ns))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=1s"))
     await asyncio.sleep(0.1)
     before = node.store.state.namespaces[ns.rpartition("/")[2]].revision
+    # A new address is a replicated change that records no event.
     await api.heartbeat(ns, "e1", 2, address="elsewhere:1")
     assert node.store.state.namespaces[ns.rpartition("/")[2]].revision > before
     assert (await waiting).status == 304
@@ -154,9 +161,9 @@ async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: No
 
 async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
     ns = await create_fleet(api)
-    cursor = (await events(api, ns))["cursor"]
+    cursor = (await get_events(api, ns))["cursor"]
     query = "&wait=1s&kind=executor_lost"
-    waiting = asyncio.ensure_future(events(api, ns, f"?after={cursor}{query}"))
+    waiting = asyncio.ensure_future(get_events(api, ns, f"?after={cursor}{query}"))
     await wait_for_polls(api, 1)
     await api.post(f"{ns}/executors/e2/cordon")
     page = await waiting
@@ -167,31 +174,31 @@ async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
 
 async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, node: Node):
     ns = await create_fleet(api)
-    page = await events(api, ns, "?limit=1")
-    foreign = await events(api, ns, "?after=elsewhere:5")
+    page = await get_events(api, ns, "?limit=1")
+    foreign = await get_events(api, ns, "?after=elsewhere:5")
     assert foreign["missed"]
-    assert len(foreign["events"]) == 3
+    assert len(foreign["events"]) == 3  # the whole log: two joins and one placement
     ring = node.store.state.namespaces[ns.rpartition("/")[2]].events
-    first = (await events(api, ns))["events"][0]["id"]
+    first = (await get_events(api, ns))["events"][0]["id"]
     cluster_id = page["cursor"].partition(":")[0]
-    assert not (await events(api, ns, f"?after={cluster_id}:0"))["missed"]
+    assert not (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
     ring.forgotten = first  # simulate overflow of the event log
     assert EVENTS_MAX >= 1000
-    assert (await events(api, ns, f"?after={cluster_id}:0"))["missed"]
-    assert not (await events(api, ns, f"?after={cluster_id}:{first}"))["missed"]
+    assert (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
+    assert not (await get_events(api, ns, f"?after={cluster_id}:{first}"))["missed"]
     ring.forgotten = 0
 
 
 async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
     ns = await create_fleet(api)
-    cluster_id = (await events(api, ns))["cursor"].partition(":")[0]
+    cluster_id = (await get_events(api, ns))["cursor"].partition(":")[0]
     response = await api.get(f"{ns}/events?after={cluster_id}:{2**52}")
     assert (response.status, response.reason) == (503, "recovering")
 
 
 async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
     ns = await api.namespace()
-    cursor = (await events(api, ns))["cursor"]
+    cursor = (await get_events(api, ns))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=10s"))
     await wait_for_polls(api, 1)
     await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")

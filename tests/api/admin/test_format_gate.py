@@ -1,4 +1,10 @@
-"""Requests and settings that use format 2, on a cluster whose third node is upgraded late."""
+"""Requests and settings that need log format 2, on a cluster whose third node is upgraded late.
+
+The leader writes an entry in a newer format only once every member can read it, and this raises the
+cluster's `state.format`. Until then, it rejects the request, defers the setting or writes an older
+equivalent. The policy values `budget_scope` and `mass_failure_hold_s = "forever"` need format 2.
+`OLD` makes a node read format 1 only, and `led_by` transfers leadership.
+"""
 
 import asyncio
 from unittest.mock import ANY, Mock
@@ -21,6 +27,7 @@ class Cluster(Fleet):
     """Three nodes, of which n3 begins on an old version."""
 
     async def start_two(self, policy="{}"):
+        """Form the cluster with the namespace `jobs`, then stop the old n3. n1 is the leader."""
         self.settings = {item.node.name: item for item in settings_of(3, SEED + policy)}
         for name in ("n1", "n2"):
             await self.start(name, FORMATS)
@@ -32,10 +39,12 @@ class Cluster(Fleet):
         await self.stop("n3")
 
     async def start_third(self):
+        """Start n3 on the current version, and wait until the newest format may be written."""
         await self.start("n3", FORMATS)
         await until(lambda: self.nodes["n1"].consensus.format_for_all == FORMATS.newest)
 
     async def change(self, **policy):
+        """Patch the policy of `jobs` through n1."""
         return await self.request("n1", "PATCH", JOBS, {"policy": policy})
 
     @property
@@ -55,18 +64,26 @@ async def cluster():
 
 
 async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
+    """A move budget that the operator sets caps all balancing moves, even urgent ones.
+
+    Format 1 infers that from a value other than the default. So setting the default value
+    explicitly has this effect only if `budget_scope` can be stored.
+    """
     await cluster.start_two()
-    budget = {"move_budget_ratio": 0.01}
+    budget = {"move_budget_ratio": 0.01}  # the default value
+    # While n3 is old, the request succeeds without the cap, and an explicit scope is rejected.
     assert (await cluster.change(balancer=budget)).status == 200
     assert not cluster.policy.balancer.budget_caps_all
     assert (await cluster.change(balancer={"budget_scope": "all"})).status == 409
     await cluster.start_third()
+    # After the upgrade, a repeated creation and a non-default value still need only format 1.
     repeated = {"kind": "open", "policy": {"balancer": budget}}
     assert (await cluster.request("n1", "PUT", JOBS, repeated)).status == 200
     await cluster.change(balancer={"move_budget_ratio": 0.5})
     assert (cluster.policy.balancer.budget_caps_all, cluster.state.format) == (True, 1)
     await cluster.change(balancer=budget)
     assert (cluster.policy.balancer.budget_caps_all, cluster.state.format) == (True, 2)
+    # An explicit scope is not overridden.
     await cluster.change(balancer={"budget_scope": "tuning"})
     await cluster.change(balancer=budget)
     assert not cluster.policy.balancer.budget_caps_all
@@ -82,6 +99,7 @@ async def test_a_connected_old_member_holds_back_a_new_field(cluster):
 
 async def test_a_configured_policy_is_completed_after_an_edit_and_an_election(cluster, caplog):
     await cluster.start_two('{ mass_failure_hold_s = "forever", lease_ttl_s = 20 }')
+    # "forever" cannot be stored yet, so the default of 60 s applies. Once stored, it is None.
     assert (cluster.policy.mass_failure_hold_s, cluster.policy.lease_ttl_s) == (60, 20)
     await until(lambda: "policy_deferred namespace=jobs fields=mass_failure_hold_s" in caplog.text)
     await cluster.change(lease_ttl_s=30)
@@ -89,6 +107,7 @@ async def test_a_configured_policy_is_completed_after_an_edit_and_an_election(cl
     await cluster.start_third()
     await until(lambda: cluster.policy.mass_failure_hold_s is None)
     assert cluster.policy.lease_ttl_s == 30
+    # The configured value is applied only once: a later edit survives the next election.
     await cluster.change(mass_failure_hold_s=60)
     await cluster.led_by("n1")
     assert (await cluster.change(lease_ttl_s=40)).body["policy"]["mass_failure_hold_s"] == 60
@@ -103,10 +122,10 @@ async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespa
     assert cluster.state.format == 1
 
 
-@pytest.mark.parametrize("writable", [1, 2])
-async def test_an_operators_park_replaces_an_automatic_one(cluster, writable):
+@pytest.mark.parametrize("writable_format", [1, 2])
+async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_format):
     await cluster.start_two()
-    if writable == 2:
+    if writable_format == 2:
         await cluster.start_third()
     async with api_client(cluster.nodes["n1"]) as api:
         name, ns = "crashing", "/v1/namespaces/crashing"
@@ -120,6 +139,7 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable):
         finally:
             heartbeat_task.cancel()
         epoch = shards["7"].epoch
+        # An operator's park must postpone the leader's automatic retry, which would undo it.
         parks = (
             cluster.nodes["n1"]
             .leader.current()
@@ -134,9 +154,10 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable):
         postpone.assert_called_once_with("7", ANY)
         assert (parked.body["state"], parked.body["parked"]) == ("parked", "mine")
         assert not shards["7"].is_auto_parked
-        assert (shards["7"].epoch, cluster.state.format) == (epoch, writable)
+        assert (shards["7"].epoch, cluster.state.format) == (epoch, writable_format)
 
-        # Undo without an id takes the newest event of this list.
+        # An automatic unpark must not be listed as an operator action (`orders=true`), because an
+        # undo without an ID takes the newest event of that list.
         retry = UnparkShard(namespace=name, key="7", by="coordinator")
         assert (await cluster.nodes["n1"].store.execute(retry)).count == 1
         actions = (await api.get(f"{ns}/events?orders=true")).body["events"]

@@ -1,4 +1,10 @@
-"""Large creations and reservations use format 2 if every node has it, and work without it."""
+"""Commands that affect many shards, with and without log format 2.
+
+With format 2, the leader splits such a command into batches or compresses it. It may do so only if
+every member can read that format, and the request must succeed either way. `start_two` leaves the
+third node stopped on an old version, and `start_third` upgrades it. Each test lowers the size from
+which a command counts as large to 100 shards.
+"""
 
 import pytest
 
@@ -23,6 +29,7 @@ async def test_a_large_namespace_can_be_created(cluster, monkeypatch, expected_f
         body = {"kind": "fixed", "shard_count": count}
         return (await cluster.request("n2", "PUT", f"/v1/namespaces/{name}", body)).status
 
+    # Neither a small namespace nor a rejected large request raises the format.
     assert [await create("small", 100), await create("small", 6_000)] == [201, 409]
     assert cluster.state.format == 1
     assert [await create("large", 6_000), await create("large", 6_000)] == [201, 200]
@@ -45,6 +52,7 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
         )
         await cluster.nodes["n1"].store.execute(close)
         await api.join(ns, "e1")
+        # Once e1 owns every shard, it leaves for a restart and rejoins as the incarnation e1-b.
         await until(lambda: not namespace.placeable)
         await api.heartbeat(ns, "e1", 2, status="leaving", back_within_s=60)
         assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
@@ -69,7 +77,8 @@ async def test_only_entries_of_a_large_namespace_are_compressed(
     if expected_format == 2:
         await cluster.start_third()
     keys = [f"tenant-{number}" for number in range(2_000)]
-    for batch, number in ((keys[:1_000], 1), (keys[1_000:], expected_format)):
+    # The namespace is empty before the first batch, so only the second one may be compressed.
+    for batch, format_after in ((keys[:1_000], 1), (keys[1_000:], expected_format)):
         await cluster.request("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": batch})
-        assert cluster.state.format == number
+        assert cluster.state.format == format_after
     await until(lambda: set(cluster.nodes["n2"].store.state.namespaces["jobs"].shards) == set(keys))

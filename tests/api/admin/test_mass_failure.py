@@ -1,4 +1,9 @@
-"""Mass failure routes: the alarm, paused failover and proceed."""
+"""The routes that show and end a mass failure.
+
+When many executors fall silent at once, the leader raises an alarm and pauses failover (state
+`holding`), so their shards stay assigned. An operator's `proceed` lets the failover go ahead. `api`
+is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -63,9 +68,9 @@ async def test_alarm_appears_in_every_status_response(
     assert (await api.get(f"{ns}/balance")).body["skipped"] == "mass_failure"
     (event,) = (await api.get(f"{ns}/events?kind=mass_failure_raised")).body["events"]
     assert event["detail"] == "3 of 4 executors are silent"
-    figures = (await api.get("/metrics")).raw.decode()
-    assert f'shard_coordinator_mass_failure{{namespace="{name}"}} 1.0' in figures
-    assert f'shard_coordinator_executors_silent{{namespace="{name}"}}' in figures
+    metrics = (await api.get("/metrics")).raw.decode()
+    assert f'shard_coordinator_mass_failure{{namespace="{name}"}} 1.0' in metrics
+    assert f'shard_coordinator_executors_silent{{namespace="{name}"}}' in metrics
     assert await owners(api, ns) == {"e1", "e2", "e3", "e4"}
     assert f"mass_failure_raised namespace={name} silent=3 total=4" in [
         record.getMessage() for record in caplog.get_records("setup") + caplog.records
@@ -76,7 +81,7 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient
     ns = outage
     preview = (await api.post(f"{ns}/mass-failure/proceed?dry_run=true")).body
     assert preview["would"].startswith("fail over 3 unresponsive executors")
-    assert preview["shards"] == 6
+    assert preview["shards"] == 6  # three executors with two shards each
     assert (await api.get(f"{ns}/mass-failure")).body["state"] == "holding"
     action = {"reason": "rack 4"}
     response = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
@@ -113,12 +118,12 @@ async def test_returning_executors_keep_their_shards(api: ApiClient, outage: str
     ns = outage
     before = (await api.get(f"{ns}/shards")).body["shards"]
 
-    async def is_over() -> bool:
+    async def heartbeat_and_check_alarm_is_over() -> bool:
         for name in ("e1", "e2", "e3", "e4"):
             assert (await api.heartbeat(ns, name, 5)).status == 200
         return bool((await api.get(f"{ns}/mass-failure")).body["state"] == "none")
 
-    await until(is_over)
+    await until(heartbeat_and_check_alarm_is_over)
     after = (await api.get(f"{ns}/shards")).body["shards"]
     assert [(s["key"], s["executor"], s["epoch"]) for s in after] == [
         (s["key"], s["executor"], s["epoch"]) for s in before
@@ -136,7 +141,7 @@ async def test_deregistration_is_accepted_during_an_alarm(api: ApiClient, outage
     assert [event["executor"] for event in left] == ["e4"]
 
 
-async def test_proceed_without_an_alarm_is_rejected(api: ApiClient):
+async def test_proceed_without_an_alarm_changes_nothing(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     before = (await api.get(ns)).body

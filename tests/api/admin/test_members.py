@@ -1,4 +1,9 @@
-"""Membership changes and moves through the API and its clients, on real nodes."""
+"""Adding, removing and moving Raft members through the API, the kit and `shardctl`.
+
+Moving a member gives it new Raft and API addresses. Adding one needs log format 2.
+`membership.version` counts membership changes and `state.moved` holds the recorded moves, so `(0,
+{})` means that nothing changed. The nodes are real and store their state on disk.
+"""
 
 import asyncio
 import contextlib
@@ -19,19 +24,22 @@ from tests.ports import free_port
 from tests.waiting import until
 
 
-def address():
+def free_address():
     return f"127.0.0.1:{free_port()}"
 
 
 @contextlib.asynccontextmanager
 async def cluster(folder, size):
-    """Yield the leader, its followers, and a function that calls a membership route."""
-    peers = {f"n{number}": address() for number in range(size)}
+    """Yield the leader, its followers, and a function that returns a members route's response.
+
+    The response is a pair of the status and the body text.
+    """
+    peers = {f"n{number}": free_address() for number in range(size)}
     nodes = [
         Node(
             Settings(
                 node=NodeSettings(name=name, peers=peers),
-                api=ApiSettings(bind=address()),
+                api=ApiSettings(bind=free_address()),
                 storage=StorageSettings(dir=str(folder / name)),
             )
         )
@@ -44,48 +52,54 @@ async def cluster(folder, size):
         await until(lambda: all(node.store.state.cluster_id for node in nodes))
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
 
-        async def call(method, path="", **options):
+        async def call_members(method, path="", **options):
             url = f"{leader.settings.api_url}/v1/cluster/members{path}"
             async with session.request(method, url, **options) as response:
                 return response.status, await response.text()
 
-        yield leader, [node for node in nodes if node is not leader], call
+        yield leader, [node for node in nodes if node is not leader], call_members
 
 
 async def test_a_dry_run_and_a_late_retry_change_nothing(tmp_path):
-    async with cluster(tmp_path, 1) as (leader, _, call):
-        member = {"node": "new", "raft": address(), "api": f"http://{address()}"}
+    async with cluster(tmp_path, 1) as (leader, _, call_members):
+        member = {"node": "new", "raft": free_address(), "api": f"http://{free_address()}"}
         keyed = {"json": member, "headers": {"Idempotency-Key": "add"}}
-        assert (await call("POST", "?dry_run=true", json=member))[0] == 200
+        assert (await call_members("POST", "?dry_run=true", json=member))[0] == 200
         assert (leader.consensus.membership.version, leader.store.state.format) == (0, 1)
-        assert '"role":"learner"' in (await call("POST", **keyed))[1]
+        assert '"role":"learner"' in (await call_members("POST", **keyed))[1]
         assert leader.store.state.format == 2
-        assert "n0 is the only voter" in (await call("DELETE", "/n0"))[1]
+        assert "n0 is the only voter" in (await call_members("DELETE", "/n0"))[1]
         for _ in range(2):
-            assert (await call("DELETE", "/new", headers={"Idempotency-Key": "remove"}))[0] == 204
-        assert "new is not a member" in (await call("DELETE", "/new"))[1]
-        assert (await call("POST", **keyed))[0] == 200
+            assert (await call_members("DELETE", "/new", headers={"Idempotency-Key": "remove"}))[
+                0
+            ] == 204
+        assert "new is not a member" in (await call_members("DELETE", "/new"))[1]
+        # A late retry of the addition succeeds, but does not bring the removed member back.
+        assert (await call_members("POST", **keyed))[0] == 200
         assert list(leader.consensus.membership.addresses) == ["n0"]
 
 
 async def test_two_destroyed_nodes_of_five_are_removed_in_format_1(tmp_path):
-    async with cluster(tmp_path, 5) as (leader, (*destroyed, up, _), call):
+    async with cluster(tmp_path, 5) as (leader, (*destroyed, up, _), call_members):
         for node in destroyed:
             await node.consensus.stop()
         await until(lambda: sum(peer.connected for peer in leader.consensus.status().peers) == 2)
-        status, text = await call("DELETE", f"/{up.settings.node.name}")
+        # Removing a running member would leave two running voters of four.
+        status, text = await call_members("DELETE", f"/{up.settings.node.name}")
         assert (status, leader.store.state.format) == (409, 1)
         assert "there would be no quorum" in text
         for node in destroyed:
-            assert (await call("DELETE", f"/{node.settings.node.name}"))[0] == 204
+            assert (await call_members("DELETE", f"/{node.settings.node.name}"))[0] == 204
         assert len(leader.consensus.membership.voters) == 3
 
 
 async def shardctl(node, *arguments):
+    """Run `shardctl cluster ARGUMENTS` against the node."""
     return await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "cluster", *arguments)
 
 
-async def stop(leader, node):
+async def stop_member(leader, node):
+    """Stop a node, wait until the leader has lost its link to it, and return its name."""
     await node.stop()
     name = node.settings.node.name
     await until(lambda: name not in leader.consensus._links.up)
@@ -93,11 +107,11 @@ async def stop(leader, node):
 
 
 async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
-    async with cluster(tmp_path, 3) as (leader, (other, follower), call):
-        api, raft = f"http://{address()}", address()
+    async with cluster(tmp_path, 3) as (leader, (other, follower), call_members):
+        api, raft = f"http://{free_address()}", free_address()
         result = await shardctl(follower, "move-member", "n11", "--api", api, "--raft", raft)
         assert "'n11' is not one of the members (n0, n1, n2)" in result.err
-        name = await stop(leader, other)
+        name = await stop_member(leader, other)
         result = await shardctl(follower, "add-member", name, "--api", api, "--raft", raft)
         assert f"{name} is already a member" in result.err
         async with Operator(follower.settings.api_url) as operator:
@@ -106,31 +120,32 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
             with pytest.raises(errors.Conflict, match="already a member"):
                 await operator.add_member(name, api=api, raft=raft)
         assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
-        # Version 0.2.0 sends this for both commands.
-        assert (await call("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
+        # Version 0.2.0 sends this same request to add and to move, so it must stay accepted.
+        assert (await call_members("POST", json={"node": name, "api": api, "raft": raft}))[0] == 200
 
 
 async def test_the_api_url_of_another_member_is_refused_while_that_member_runs(tmp_path):
-    async with cluster(tmp_path, 3) as (leader, (other, follower), call):
-        name = await stop(leader, other)
+    async with cluster(tmp_path, 3) as (leader, (other, follower), call_members):
+        name = await stop_member(leader, other)
         for verb, node, owner in (("add-member", "new", leader), ("move-member", name, follower)):
-            addresses = ("--api", f"{owner.settings.api_url}/", "--raft", address())
+            addresses = ("--api", f"{owner.settings.api_url}/", "--raft", free_address())
             result = await shardctl(leader, verb, node, *addresses)
             assert f"is the API URL of {owner.settings.node.name}" in result.err
         assert (leader.consensus.membership.version, leader.store.state.moved) == (0, {})
+        # A member may be given its own URL, whether it runs or not.
         for node, owner in ((follower.settings.node.name, follower), (name, other)):
             member = {"node": node, "api": owner.settings.api_url}
-            assert (await call("POST", "?dry_run=true", json=member))[0] == 200
+            assert (await call_members("POST", "?dry_run=true", json=member))[0] == 200
 
 
 async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monkeypatch):
     monkeypatch.setattr("coordinator.process.set_up_logs", lambda *_: None)
-    async with cluster(tmp_path, 3) as (leader, (removed, follower), call):
-        name = await stop(leader, removed)
-        move = {"node": name, "raft": address(), "api": f"http://{address()}"}
-        assert (await call("POST", json=move))[0] == 200
+    async with cluster(tmp_path, 3) as (leader, (removed, follower), call_members):
+        name = await stop_member(leader, removed)
+        move = {"node": name, "raft": free_address(), "api": f"http://{free_address()}"}
+        assert (await call_members("POST", json=move))[0] == 200
         assert f"but {name} is at {move['raft']}" in (await shardctl(leader, "check")).err
-        assert (await call("DELETE", f"/{name}"))[0] == 204
+        assert (await call_members("DELETE", f"/{name}"))[0] == 204
         await until(lambda: name not in follower.consensus.membership.addresses)
         for node in (leader, follower):
             result, old = await shardctl(leader, "check"), node.settings
@@ -154,8 +169,9 @@ async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_pa
         result = await asyncio.to_thread(run, "--endpoints", urls, "cluster", "check")
         assert result.status == 1
         assert "is not a node of the cluster that this client reached first" in result.out
+        # The operator learns all members. Then a node of another cluster takes its endpoint.
         await operator.cluster()
-        await stop(leader, first)
+        await stop_member(leader, first)
         async with running(replace(other.settings, **settings_at_address_of(first))) as (reused,):
             await until(lambda: reused.store.state.cluster_id)
             assert (await operator.cluster()).cluster_id == leader.store.state.cluster_id
@@ -174,13 +190,13 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
 
 def settings_at_address_of(node):
     """The settings that make a single node use the API address of `node`."""
-    return {"api": node.settings.api, "node": NodeSettings(name="n1", peers={"n1": address()})}
+    return {"api": node.settings.api, "node": NodeSettings(name="n1", peers={"n1": free_address()})}
 
 
 @pytest.mark.long
 async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp_path):
-    peers = {name: address() for name in ("n1", "n2", "n3")}
-    apis, nodes = {name: address() for name in peers}, {}
+    peers = {name: free_address() for name in ("n1", "n2", "n3")}
+    apis, nodes = {name: free_address() for name in peers}, {}
 
     async def start(*names, **options):
         for name in names:
@@ -196,7 +212,7 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
         while nodes:
             await nodes.popitem()[1].stop()
 
-    def is_complete():
+    def is_cluster_connected():
         statuses = [node.consensus.status() for node in nodes.values()]
         return all(
             status.leader and status.cluster_id and all(peer.connected for peer in status.peers)
@@ -204,6 +220,7 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
         ) and {status.role for status in statuses} == {"leader", "follower"}
 
     async def replace_node(name, raft):
+        """Replace a member by a node with an empty disk at the Raft address `raft`."""
         await nodes.pop(name).stop()
         shutil.rmtree(tmp_path / name)
         await until(lambda: all(name not in node.consensus._links.up for node in nodes.values()))
@@ -211,26 +228,28 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
             await operator.move_member(name, api=f"http://{apis[name]}", raft=raft)
         peers[name] = raft
         await start(name)
-        await until(is_complete)
+        await until(is_cluster_connected)
 
     try:
         await start(*peers)
-        await until(is_complete)
-        await replace_node("n2", address())
-        await replace_node("n3", old_address := address())
+        await until(is_cluster_connected)
+        await replace_node("n2", free_address())
+        await replace_node("n3", old_address := free_address())
+        # After a full stop, new addresses in the settings override the recorded moves.
         await stop_all()
-        peers.update({name: address() for name in peers})
+        peers.update({name: free_address() for name in peers})
         await start(*peers)
-        await until(is_complete)
+        await until(is_cluster_connected)
         await replace_node("n3", old_address)
 
+        # Finally, recover the cluster from n1 alone, with empty nodes n2 and n3.
         former_id = nodes["n1"].store.state.cluster_id
         await stop_all()
         for name in ("n2", "n3"):
             shutil.rmtree(tmp_path / name)
-            peers[name] = address()
+            peers[name] = free_address()
         await start("n1", former_id=former_id)
         await start("n2", "n3")
-        await until(is_complete)
+        await until(is_cluster_connected)
     finally:
         await stop_all()

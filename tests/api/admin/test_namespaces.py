@@ -1,4 +1,9 @@
-"""Namespace routes."""
+"""The routes that create, list, patch and delete namespaces.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+The `path` of a validation error names the invalid field, and a namespace's ETag is its policy
+version.
+"""
 
 import pytest
 
@@ -76,6 +81,7 @@ async def test_a_patch_changes_only_what_it_names(api: ApiClient):
 
 async def test_patch_is_validated_against_unchanged_fields(api: ApiClient):
     ns = await api.namespace(heartbeat_interval_s=4)
+    # The heartbeat interval may be at most half of the lease.
     response = await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 7}})
     assert response.body["errors"][0]["path"] == "policy.heartbeat_interval_s"
 

@@ -1,4 +1,11 @@
-"""Plan, what-if, capacity and decision routes."""
+"""The routes that preview and explain balancing without moving any shard.
+
+`plan` previews the next pass, `what-if` simulates another fleet or policy, `capacity` tabulates
+fleet sizes, and `history` lists past decisions. The *gap* is the spread minus its best possible
+value; balancing starts above `start_gap` and stops at `stop_gap`. `high_mark` is the highest
+acceptable utilisation, and a *saturated* executor has more work than its load shows. Most tests use
+`create_uneven_fleet`: a total load of 8 on three executors of capacity 1.
+"""
 
 import asyncio
 import threading
@@ -32,6 +39,7 @@ async def create_uneven_fleet(api: ApiClient, **balancer: Any) -> str:
 
 
 async def report(api: ApiClient, ns: str, name: str, sequence: int = 2, **process: float) -> None:
+    """Send a heartbeat with a load of 1 for each of the executor's shards, and process signals."""
     listed = (await api.get(f"{ns}/shards?executor={name}")).body["shards"]
     shards = {item["key"]: {"epoch": item["epoch"], "load": 1.0} for item in listed}
     response = await api.heartbeat(
@@ -82,6 +90,7 @@ async def test_rejected_moves_name_their_rule(api: ApiClient):
 async def test_what_if_simulates_other_fleets(api: ApiClient):
     ns = await create_uneven_fleet(api)
     fewer = (await api.post(f"{ns}/balance/what-if", {"without_hosts": ["h2"]})).body
+    # `owed` counts the shards that must move because their executor is removed.
     assert (fewer["executors"], fewer["owed"], fewer["unplaced"]) == (2, 1, 0)
     assert fewer["plan"]["after"]["hottest"] == pytest.approx(4.0)
     more = (await api.post(f"{ns}/balance/what-if", {"executors": 4})).body
@@ -90,8 +99,8 @@ async def test_what_if_simulates_other_fleets(api: ApiClient):
     assert more["passes"] >= 1
     loose = {"policy": {"balancer": {"stop_gap": 5.0, "start_gap": 5.0}}}
     assert (await api.post(f"{ns}/balance/what-if", loose)).body["plan"]["moves"] == 0
-    unknown_target = {"without_executors": list(EXECUTORS)}
-    assert (await api.post(f"{ns}/balance/what-if", unknown_target)).body["unplaced"] == 8
+    without_any_executor = {"without_executors": list(EXECUTORS)}
+    assert (await api.post(f"{ns}/balance/what-if", without_any_executor)).body["unplaced"] == 8
     assert set((await get_owners(api, ns)).values()) == set(EXECUTORS)
 
 
@@ -115,11 +124,13 @@ async def test_invalid_what_if_is_rejected(api: ApiClient, body: dict[str, Any])
 async def test_capacity_estimates_the_executors_needed(api: ApiClient):
     ns = await create_uneven_fleet(api, high_mark=2.5)
     response = (await api.get(f"{ns}/balance/capacity?executors=2-5")).body
+    # `floor` is the least load that the busiest executor can have.
     assert (response["demand"], response["executors"], response["floor"]) == (
         8.0,
         3,
         pytest.approx(8 / 3),
     )
+    # 8 / 2.5, rounded up. The formula and the simulated plans agree.
     assert (response["needed"], response["needed_planned"]) == (4, 4)
     rows = {row["executors"]: row for row in response["table"]}
     assert set(rows) == {2, 3, 4, 5}
@@ -132,6 +143,7 @@ async def test_capacity_estimates_the_executors_needed(api: ApiClient):
 async def test_a_saturated_executor_makes_the_figures_lower_bounds(api: ApiClient):
     ns = await create_uneven_fleet(api)
     assert not (await api.get(f"{ns}/balance/capacity")).body["lower_bound"]
+    # Lasting event loop lag marks an executor as saturated.
     for sequence in (3, 4, 5):
         await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     response = (await api.get(f"{ns}/balance/capacity")).body
@@ -151,6 +163,7 @@ async def test_too_expensive_capacity_table_is_rejected(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await create_uneven_fleet(api)
+    # The limit is on shards times fleet sizes: 8 shards allow two sizes.
     monkeypatch.setattr("coordinator.api.admin.plans.WORK_MAX", 16)
     response = await api.get(f"{ns}/balance/capacity?executors=1-3")
     assert response.reason == "invalid"
@@ -159,6 +172,7 @@ async def test_too_expensive_capacity_table_is_rejected(
 
 
 async def test_balance_reports_both_hash_baselines(api: ApiClient):
+    """The baselines are the spreads that a hash modulo n and a hash ring would give."""
     ns = await create_uneven_fleet(api)
     balance = (await api.get(f"{ns}/balance")).body
     assert balance["static_hash"] >= balance["best_possible"]
@@ -173,19 +187,20 @@ async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, 
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
     soft = node.leader.current().soft_state(state, 0.0)
     soft.balancer.next_pass_at = soft.balancer.tuning_from = 0.0  # skip the warm-up
-    history = await until(lambda: find_decision(api, ns))
+    history = await until(lambda: get_history_if_it_has_decisions(api, ns))
     (result,) = history["decisions"]
     assert (result["dry_run"], result["effect"], result["realised"]) == (True, "pending", None)
     assert result["hottest_predicted"] < result["hottest_before"] == 6.0
     assert history["passes"][0]["decision"] == result["id"]
     body = (await api.get(f"{ns}/balance/decisions/{result['id']}")).body
+    # Planning again from the recorded inputs gives the same plan.
     assert body["replayed"] is True
     assert [member["executor"] for member in body["executors"]] == list(EXECUTORS)
     assert body["plan"]["moves"] == result["moves"] == len(body["plan"]["moved"])
     assert await get_owners(api, ns) == before
 
 
-async def find_decision(api: ApiClient, ns: str) -> Any:
+async def get_history_if_it_has_decisions(api: ApiClient, ns: str) -> Any:
     history = (await api.get(f"{ns}/balance/history")).body
     return history if history["decisions"] else None
 
@@ -211,23 +226,23 @@ async def test_a_shard_explanation_has_readable_text(api: ApiClient):
 
 async def test_only_one_simulation_runs_at_a_time(api: ApiClient):
     ns = await create_uneven_fleet(api)
-    forecasts = PlanWorker(SystemClock())
+    worker = PlanWorker(SystemClock())
     gate = threading.Event()
-    first = asyncio.create_task(forecasts.run_in_thread(gate.wait))
+    first = asyncio.create_task(worker.run_in_thread(gate.wait))
     await asyncio.sleep(0)
     with pytest.raises(BusyError):
-        await forecasts.run_in_thread(lambda: True)
+        await worker.run_in_thread(lambda: True)
     first.cancel()  # the thread keeps running
     await asyncio.sleep(0)
     with pytest.raises(BusyError):
-        await forecasts.run_in_thread(lambda: True)
+        await worker.run_in_thread(lambda: True)
     gate.set()
-    await until(lambda: is_free(forecasts))
+    await until(lambda: is_free(worker))
     assert (await api.get(f"{ns}/balance/plan")).status == 200
 
 
-async def is_free(forecasts: PlanWorker) -> bool:
+async def is_free(worker: PlanWorker) -> bool:
     try:
-        return await forecasts.run_in_thread(lambda: True)
+        return await worker.run_in_thread(lambda: True)
     except BusyError:
         return False

@@ -1,4 +1,8 @@
-"""A shard that crashes its executors is parked, shown and unparked."""
+"""Poison shards over HTTP: the leader parks a shard that keeps crashing its executors.
+
+The routes, events and metrics show why it was parked, and an operator's `undrain` unparks it. `api`
+is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+"""
 
 import asyncio
 from typing import Any
@@ -14,7 +18,11 @@ NAMES = ("e1", "e2", "e3")
 
 
 class Fleet:
-    """Executors that crash on one shard and restart at once with `predecessor_dead`."""
+    """Three simulated executors. One that is assigned the shard `poison` crashes and restarts.
+
+    The new incarnation names the crashed one in `predecessor_dead`, so no lease has to expire.
+    `numbers` holds each executor's current incarnation number.
+    """
 
     def __init__(self, api: ApiClient, ns: str, poison: str) -> None:
         self.api, self.ns, self.poison = api, ns, poison
@@ -52,18 +60,18 @@ class Fleet:
         await self.heartbeat(name, 1, joining=True, predecessor_dead=dead)
 
 
-async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiClient):
+async def test_a_crashing_shard_is_parked_with_a_reason_until_it_is_undrained(api: ApiClient):
     ns = await api.namespace("fixed", 12, lease_ttl_s=30, initial_hold_s=0.1)
     fleet = Fleet(api, ns, "7")
     heartbeat_task = asyncio.ensure_future(fleet.keep_heartbeating())
     try:
 
-        async def parked() -> Any:
+        async def get_shard_if_parked() -> Any:
             assert not heartbeat_task.done(), heartbeat_task.exception()
             shard = (await api.get(f"{ns}/shards/7")).body
             return shard if shard["state"] == "parked" else None
 
-        shard = await until(parked)
+        shard = await until(get_shard_if_parked)
         assert shard["parked"].startswith(f"poison: present at {fleet.crashes} crashes")
         assert len(shard["strikes"]) == fleet.crashes
         assert {strike["kind"] for strike in shard["strikes"]} == {"crash"}
@@ -79,6 +87,7 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiC
         name = ns.rpartition("/")[2]
         assert f'shard_coordinator_shards_parked_for_poison{{namespace="{name}"}} 1.0' in text
 
+        # Repair the shard: from now on, no key crashes an executor.
         crashes, fleet.poison = fleet.crashes, ""
         undrained = await api.post(f"{ns}/shards/7/undrain", {"reason": "repaired"})
         assert undrained.status in {200, 202}
@@ -93,7 +102,7 @@ async def test_a_shard_that_kills_its_executors_is_parked_and_says_why(api: ApiC
         heartbeat_task.cancel()
 
 
-async def test_the_poison_threshold_is_configurable_and_null_disables_parking(api: ApiClient):
+async def test_the_poison_threshold_accepts_null_and_five_but_not_one(api: ApiClient):
     ns = await api.namespace(poison_threshold=None)
     assert (await api.get(ns)).body["policy"]["poison_threshold"] is None
     changed = await api.request("PATCH", ns, {"policy": {"poison_threshold": 5}})

@@ -1,4 +1,8 @@
-"""Status, chart and metrics requests leave the leader's soft state unchanged."""
+"""Status, chart and metrics requests leave the leader's soft state unchanged.
+
+Only the controller's step may change that state. The test turns the step off on a real node, and
+compares the serialized soft state before and after each request.
+"""
 
 import pickle
 from math import inf
@@ -14,7 +18,7 @@ READS = ("balance", "balance/placement", "balance/series", "balance/plan", "exec
 
 
 def snapshot(soft):
-    """Serialize each part, without the caches that are derived from the other parts."""
+    """Pickle each attribute of the soft state, leaving out caches of derived values."""
     caches = {"roster", "totals", "_loads", "_changed", "_recent_mean"}
 
     def fields(part):
@@ -29,7 +33,8 @@ async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
     soft = node.leader.current()._soft_states[path.rpartition("/")[2]]
-    # Leave work that a step would do: a sample, a baseline and a version to drop.
+    # Make periodic work overdue, so that a read that did it would be noticed: taking a utilisation
+    # sample, computing the hashing baseline, and forgetting a version that no executor runs.
     soft.balancer.running_pass = soft.samples.running_baseline = soft.samples.baseline = None
     soft.samples.sampled_at = soft.samples.baseline_at = -inf
     soft.rollout.versions_since["gone"] = 0.0

@@ -1,4 +1,8 @@
-"""Undo, action expiry and ownership history."""
+"""Undoing operator actions, actions that expire, and a shard's owner at a past time.
+
+Every action records an event, and an undo names the ID of that event. `api` is a client of a real
+node that the tests share, and `ns` is the URL path of a new namespace.
+"""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -22,7 +26,8 @@ async def create_fleet(api: ApiClient) -> str:
     return ns
 
 
-async def actions(api: ApiClient, ns: str, query: str = "") -> list[dict[str, Any]]:
+async def get_action_events(api: ApiClient, ns: str, query: str = "") -> list[dict[str, Any]]:
+    """Return the events of operator actions, which `orders=true` selects."""
     response = await api.get(f"{ns}/events?orders=true{query}")
     assert response.status == 200, response.raw
     events: list[dict[str, Any]] = response.body["events"]
@@ -32,7 +37,7 @@ async def actions(api: ApiClient, ns: str, query: str = "") -> list[dict[str, An
 async def test_undoing_a_pin_records_an_event(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e2", "reason": "oops"})
-    (pinned,) = await actions(api, ns)
+    (pinned,) = await get_action_events(api, ns)
     assert (pinned["can_undo"], pinned["undoes"]) == (True, None)
     preview = await api.post(f"{ns}/events/{pinned['id']}/undo?dry_run=true")
     assert preview.body["would"] == (
@@ -44,17 +49,21 @@ async def test_undoing_a_pin_records_an_event(api: ApiClient):
     assert (undone.body["kind"], undone.body["undoes"]) == ("shard_unpinned", pinned["id"])
     assert (undone.body["by"], undone.body["reason"]) == ("127.0.0.1", "wrong shard")
     assert (await api.get(f"{ns}/shards/a")).body["pinned"] is None
-    assert [item["id"] for item in await actions(api, ns)] == [pinned["id"], undone.body["id"]]
+    assert [item["id"] for item in await get_action_events(api, ns)] == [
+        pinned["id"],
+        undone.body["id"],
+    ]
 
 
 async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/executors/e1/cordon")
-    (cordoned,) = await actions(api, ns)
+    (cordoned,) = await get_action_events(api, ns)
     path, key = f"{ns}/events/{cordoned['id']}/undo", {"Idempotency-Key": f"undo {ns}"}
     first = await api.post(path, **key)
     repeated = await api.post(path, **key)
     assert (repeated.status, repeated.body) == (200, first.body)
+    # Without the key, this is a second undo, and the first one has superseded the event.
     another = await api.post(path)
     assert (another.status, another.reason) == (409, "conflict")
     assert "came after it" in another.body["detail"]
@@ -63,6 +72,7 @@ async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
 async def test_only_existing_action_events_can_be_undone(api: ApiClient):
     ns = await create_fleet(api)
     events = (await api.get(f"{ns}/events")).body["events"]
+    # The first event is an executor's join, which is not an operator action.
     joined = await api.post(f"{ns}/events/{events[0]['id']}/undo")
     assert (joined.status, joined.reason) == (409, "conflict")
     for text in ("1", "9" * 16, "9" * 17, "x"):
@@ -75,22 +85,23 @@ async def test_events_filter_by_host_and_time(api: ApiClient):
     before = datetime.now(UTC) - timedelta(seconds=1)
     await api.post(f"{ns}/hosts/h2/drain", {"reason": "kernel"})
     await api.post(f"{ns}/executors/e1/cordon", {"reason": "sick"})
-    (drained,) = await actions(api, ns, "&host=h2")
+    (drained,) = await get_action_events(api, ns, "&host=h2")
     assert (drained["kind"], drained["by"], drained["reason"]) == (
         "drain_started",
         "127.0.0.1",
         "kernel",
     )
-    assert [item["executor"] for item in await actions(api, ns, "&host=h1")] == ["e1"]
+    assert [item["executor"] for item in await get_action_events(api, ns, "&host=h1")] == ["e1"]
     early, late = (f"{at:%FT%TZ}" for at in (before, before + timedelta(hours=1)))
-    assert len(await actions(api, ns, f"&since={early}&until={late}")) == 2
-    assert await actions(api, ns, f"&since={late}") == []
-    assert await actions(api, ns, f"&until={early}") == []
+    assert len(await get_action_events(api, ns, f"&since={early}&until={late}")) == 2
+    assert await get_action_events(api, ns, f"&since={late}") == []
+    assert await get_action_events(api, ns, f"&until={early}") == []
     for invalid in ("since=03:10", "since=2026-13-01T00:00Z", "until=2026-11-30T03:10:00"):
         assert (await api.get(f"{ns}/events?{invalid}")).reason == "invalid"
 
 
 async def owner_at(api: ApiClient, ns: str, at: str) -> dict[str, Any]:
+    """Return who owned the shard `a` at a given time. `told` says the same in a sentence."""
     response = await api.get(f"{ns}/shards/a?at={quote(at)}")
     assert response.status == 200, response.raw
     body: dict[str, Any] = response.body["then"]
@@ -99,24 +110,24 @@ async def owner_at(api: ApiClient, ns: str, at: str) -> dict[str, Any]:
 
 async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
     ns = await create_fleet(api)
-    now = (await api.get(f"{ns}/shards/a")).body
-    assert "then" not in now
+    placed = (await api.get(f"{ns}/shards/a")).body
+    assert "then" not in placed
     created = (await api.get(ns)).body["created_at"]
-    unknown_target = await owner_at(api, ns, created)
-    assert (unknown_target["known"], unknown_target["executor"], unknown_target["until"]) == (
+    at_creation = await owner_at(api, ns, created)
+    assert (at_creation["known"], at_creation["executor"], at_creation["until"]) == (
         True,
         None,
-        now["since"],
+        placed["since"],
     )
     await asyncio.sleep(0.01)
     await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     assert await api.release(ns, "e1") == 1
     moved = (await api.get(f"{ns}/shards/a")).body
-    first = await owner_at(api, ns, now["since"])
-    assert (first["executor"], first["epoch"]) == ("e1", now["epoch"])
-    assert (first["since"], first["until"]) == (now["since"], moved["since"])
+    first = await owner_at(api, ns, placed["since"])
+    assert (first["executor"], first["epoch"]) == ("e1", placed["epoch"])
+    assert (first["since"], first["until"]) == (placed["since"], moved["since"])
     assert first["told"] == (
-        f"e1 owned it under epoch {now['epoch']}, from {now['since']} until {moved['since']}"
+        f"e1 owned it under epoch {placed['epoch']}, from {placed['since']} until {moved['since']}"
     )
     second = await owner_at(api, ns, moved["since"])
     assert (second["executor"], second["epoch"], second["until"]) == ("e2", moved["epoch"], None)
@@ -142,12 +153,12 @@ async def test_actions_expire_with_an_event(api: ApiClient):
     assert (pin["pinned"], pin["pin_reason"]) == ("e1", "cache")
     assert pin["pinned_until"] > drain["since"]
 
-    async def ended() -> list[dict[str, Any]]:
+    async def get_all_three_end_events() -> list[dict[str, Any]]:
         query = "?kind=drain_ended,cordon_ended,shard_unpinned"
         events: list[dict[str, Any]] = (await api.get(f"{ns}/events{query}")).body["events"]
         return events if len(events) == 3 else []
 
-    result = await until(ended)
+    result = await until(get_all_three_end_events)
     assert {(item["cause"], item["by"]) for item in result} == {("expired", "")}
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
     shard = (await api.get(f"{ns}/shards/a")).body
@@ -159,15 +170,15 @@ async def test_finished_drain_records_an_event(api: ApiClient):
     drain = (await api.post(f"{ns}/executors/e1/drain")).body
     assert (drain["state"], drain["finished_at"]) == ("draining", None)
 
-    async def released() -> bool:
+    async def acknowledge_release() -> bool:
         return await api.release(ns, "e1") == 1
 
-    await until(released)
+    await until(acknowledge_release)
 
-    async def finished() -> Any:
+    async def get_finish_events() -> Any:
         return (await api.get(f"{ns}/events?kind=drain_finished")).body["events"]
 
-    (event,) = await until(finished)
+    (event,) = await until(get_finish_events)
     assert (event["executor"], event["count"], event["detail"]) == ("e1", 1, drain["id"])
     assert (await api.get(f"{ns}/drains/{drain['id']}")).body["finished_at"] == event["at"]
 

@@ -1,4 +1,9 @@
-"""Every route with every role, in an allowed, a forbidden and a missing namespace."""
+"""Authorization of every API route, for every role, on a real node with a tokens file.
+
+For each role, the token `any-<role>` covers all namespaces and `mine-<role>` only the namespace
+`mine`. The namespace `other` exists and `absent` does not. Most requests have no body, so an
+authorized one may still fail: only 401 and 403 count as denials.
+"""
 
 import asyncio
 import json
@@ -41,7 +46,7 @@ shard_count = 2
 """
 
 
-def roles_of(route: Route) -> set[str]:
+def allowed_roles(route: Route) -> set[str]:
     """Return the roles allowed on a route, specified independently of the route table."""
     match route.audience, route.method:
         case "executor", "GET":
@@ -63,7 +68,7 @@ def roles_of(route: Route) -> set[str]:
     raise AssertionError((route.method, route.path))
 
 
-def is_open(route: Route) -> bool:
+def needs_no_token(route: Route) -> bool:
     return route.audience in {"service", "dashboard"} and route.path != "/metrics"
 
 
@@ -86,6 +91,7 @@ async def node(keys: Keys) -> AsyncIterator[Node]:
 
 
 def path_of(route: Route, namespace: str = "mine") -> str:
+    """Fill in the route's path variables from `NAMES`, with a placeholder for the others."""
     names = defaultdict(lambda: "x1", NAMES, namespace=namespace)
     return route.path.format_map(names)
 
@@ -110,6 +116,7 @@ class Client:
             body.pop("instance", None)
             if response.status == 401:
                 assert response.headers["WWW-Authenticate"].startswith("Bearer")
+            # An unauthenticated client must learn nothing about the cluster.
             if token not in self.known:
                 assert not {"X-Cluster-Id", "X-Leader"} & set(response.headers), path
                 assert "leader" not in body
@@ -123,7 +130,7 @@ async def client(node: Node, keys: Keys) -> AsyncIterator[Client]:
 
 
 def routes_deletes_last() -> Iterator[Route]:
-    # Deleting a namespace and transferring leadership come last: they disturb the other routes.
+    # DELETE routes come last, because they may remove what the other routes address.
     return iter(sorted(ROUTES, key=lambda route: route.method == "DELETE"))
 
 
@@ -133,11 +140,11 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     access, responses = node.app[APP_CONTEXT].access, set()
     invalid_token = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
     for route in routes_deletes_last():
-        access._failures = FailureCounter()
+        access._failures = FailureCounter()  # or repeated failures would turn 401 into 429
         for namespace in ("mine", "absent"):
             for token in (None, invalid_token):
                 status, body = await client.request(route.method, path_of(route, namespace), token)
-                if is_open(route):
+                if needs_no_token(route):
                     assert status not in {401, 403}, route.path
                 else:
                     responses.add((status, json.dumps(body, sort_keys=True)))
@@ -150,7 +157,7 @@ async def test_each_role_can_use_exactly_its_routes(keys: Keys, client: Client):
     for route in routes_deletes_last():
         for role in Role:
             status, body = await client.request(route.method, path_of(route), keys[f"any-{role}"])
-            if role in roles_of(route):
+            if role in allowed_roles(route):
                 assert status not in {401, 403}, (route.method, route.path, role, body)
             else:
                 assert status == 403, (route.method, route.path, role)
@@ -161,14 +168,15 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
     keys: Keys, client: Client
 ):
     for route in routes_deletes_last():
-        if is_open(route):
+        if needs_no_token(route):
             continue
         for role in set(Role) - {Role.METRICS}:
             token = keys[f"mine-{role}"]
             if "namespace" not in route.variables:
                 status, _ = await client.request(route.method, path_of(route), token)
-                is_good = route.filters_namespaces and role in roles_of(route)
-                assert (status == 403) is not is_good, (route.path, role)
+                # A scoped token may use a cluster-wide route only if it filters its response.
+                is_allowed = route.filters_namespaces and role in allowed_roles(route)
+                assert (status == 403) is not is_allowed, (route.path, role)
                 continue
             other, absent = await asyncio.gather(
                 client.request(route.method, path_of(route, "other"), token),
@@ -178,7 +186,7 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
             assert other[0] == 403
             assert repr(route.permission.value) in other[1]["detail"]
             status, body = await client.request(route.method, path_of(route), token)
-            assert (status == 403) is (role not in roles_of(route)), (route.path, role, body)
+            assert (status == 403) is (role not in allowed_roles(route)), (route.path, role, body)
 
 
 async def test_namespace_lists_are_filtered_by_scope(keys: Keys, client: Client):

@@ -1,4 +1,9 @@
-"""Auditing, token rotation and revocation, rate limits and cross-site requests."""
+"""How real nodes identify API callers: auditing, token changes, rate limits and scopes.
+
+The token labelled `boss` is an operator's, and `eye` is a viewer's. A node watches its tokens file,
+and `node.reload()` forces a read; it logs `tokens_read`, or `tokens_kept` if the file is invalid.
+Nodes without tokens must still reject requests that a foreign web page makes.
+"""
 
 import asyncio
 import contextlib
@@ -44,11 +49,13 @@ async def secured_nodes(
 async def send_action(
     caller: ApiClient, token: dict[str, str], path: str = f"{NS}/balance/pause"
 ) -> ApiResponse:
+    """Send an operator action with these headers. By default, it pauses the balancer."""
     return await caller.request("POST", path, {"reason": "test"}, headers=token)
 
 
 async def test_action_is_recorded_under_the_token_label(keys: Keys):
     async with secured_nodes(keys) as (_, (api,)):
+        # The forwarding headers claim another caller, but the token decides.
         sent = keys.bearer("boss") | {"X-Forwarded-By": "n9", "X-Forwarded-Caller": "10.9.9.9"}
         assert (await send_action(api, sent)).status == 200
         response = await api.get(f"{NS}/balance", **keys.bearer("eye"))
@@ -67,6 +74,7 @@ async def test_action_is_logged_with_actor_and_outcome(
         await api.request("DELETE", delete_path, headers=keys.bearer("boss"))
         await send_action(api, keys.bearer("boss"), f"{NS}/shards/none/drain")
         await send_action(api, keys.bearer("eye"))
+    # An audit line starts with `order`. The viewer's forbidden request is not audited.
     lines = [line.getMessage() for line in caplog.records if line.getMessage()[:6] == "order "]
     assert lines == [
         f"order by=boss method=POST path={NS}/balance/pause came_to=done",
@@ -118,8 +126,8 @@ async def test_token_revoked_during_a_long_poll_gets_no_data(keys: Keys):
         keys.revoke("eye")
         await until(lambda: "eye" not in node.app[APP_CONTEXT].access.tokens.labels)
         assert (await send_action(api, keys.bearer("boss"))).status == 200
-        withdrawn, valid_response = await asyncio.gather(*polls)
-        assert (withdrawn.status, valid_response.status) == (401, 200)
+        revoked_response, valid_response = await asyncio.gather(*polls)
+        assert (revoked_response.status, valid_response.status) == (401, 200)
 
 
 async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest.LogCaptureFixture):
@@ -169,10 +177,10 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
         assert int(responses[-1].headers["Retry-After"]) > 1
         assert not {"X-Cluster-Id", "X-Leader"} & set(responses[-1].headers)
         assert (await send_action(api, keys.bearer("boss"))).status == 200
-        counted = node.store.stats.rejected
-        assert counted["unknown_credential"] == FAILURES_MAX
-        assert counted["too_many_failures"] == 5
-        assert caplog.text.count("turned_away") <= 2, "a flood must not fill a disk"
+        rejections = node.store.stats.rejected
+        assert rejections["unknown_credential"] == FAILURES_MAX
+        assert rejections["too_many_failures"] == 5
+        assert caplog.text.count("turned_away") <= 2, "the log of rejections is rate-limited"
         assert "shc_wrong" not in caplog.text
 
 
@@ -182,6 +190,7 @@ async def test_token_rate_limit_is_enforced(keys: Keys):
         assert (await api.get(NS, **keys.bearer("slow"))).status == 200
         response = await api.get(NS, **keys.bearer("slow"))
         assert (response.status, response.reason) == (429, "rate_limited")
+        # At this rate, the next request is allowed in 1,000 s.
         assert int(response.headers["Retry-After"]) > 100
         assert (await api.get(NS, **keys.bearer("eye"))).status == 200
 
@@ -243,34 +252,35 @@ async def test_executor_scope_is_enforced(keys: Keys):
 async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys):
     for host in ("h1", "h2"):
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
-    ours, theirs = keys.bearer("h1"), keys.bearer("h2")
+    h1_token, h2_token = keys.bearer("h1"), keys.bearer("h2")
     async with secured_nodes(keys) as (_, (api,)):
         path = f"{NS}/executors/e1"
-        lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **theirs)
+        lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **h2_token)
         assert lying.reason == "forbidden", "the heartbeat claims host h1"
-        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
+        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **h1_token)).status == 200
         steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
-        assert (await api.post(f"{path}/heartbeat", steal, **theirs)).reason == "forbidden"
+        assert (await api.post(f"{path}/heartbeat", steal, **h2_token)).reason == "forbidden"
         for method, rest, body in (
             ("GET", "/assignments?incarnation=i1", None),
             ("POST", "/acks", {"incarnation": "i1"}),
             ("DELETE", "?incarnation=i1", None),
         ):
             responses = [
-                await api.request(method, f"{NS}/executors/{name}{rest}", body, headers=theirs)
+                await api.request(method, f"{NS}/executors/{name}{rest}", body, headers=h2_token)
                 for name in ("e1", "absent")
             ]
+            # The error does not reveal whether the executor exists.
             assert {response.reason for response in responses} == {"forbidden"}
             assert responses[0].body["detail"] == responses[1].body["detail"]
-            assert (await api.request(method, path + rest, body, headers=ours)).status < 300
-        repeated = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
-        assert repeated.status == 204, "saying so twice is saying it once"
+            assert (await api.request(method, path + rest, body, headers=h1_token)).status < 300
+        repeated = await api.request("DELETE", f"{path}?incarnation=i1", headers=h1_token)
+        assert repeated.status == 204, "deregistering is idempotent"
 
 
 async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Keys):
     for host in ("h1", "h2"):
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
-    ours, theirs = keys.bearer("h1"), keys.bearer("h2")
+    h1_token, h2_token = keys.bearer("h1"), keys.bearer("h2")
     path = f"{NS}/executors/e1"
     leaving = HEARTBEAT | {
         "sequence": 2,
@@ -279,14 +289,14 @@ async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Key
         "back_within_s": 20,
     }
     async with secured_nodes(keys) as ((node,), (api,)):
-        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **ours)).status == 200
+        assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **h1_token)).status == 200
         assert (await api.get(f"{NS}/shards/a/owner", **keys.bearer("boss"))).status == 200
-        assert (await api.post(f"{path}/heartbeat", leaving, **ours)).status == 200
-        left = await api.request("DELETE", f"{path}?incarnation=i1", headers=ours)
+        assert (await api.post(f"{path}/heartbeat", leaving, **h1_token)).status == 200
+        left = await api.request("DELETE", f"{path}?incarnation=i1", headers=h1_token)
         assert left.status == 204
         assert "e1" in node.store.state.namespaces["jobs"].reservations
         steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
-        assert (await api.post(f"{path}/heartbeat", steal, **theirs)).reason == "forbidden"
+        assert (await api.post(f"{path}/heartbeat", steal, **h2_token)).reason == "forbidden"
         rejoin = HEARTBEAT | {"incarnation": "i3"}
-        assert (await api.post(f"{path}/heartbeat", rejoin, **ours)).status == 200
+        assert (await api.post(f"{path}/heartbeat", rejoin, **h1_token)).status == 200
         assert list(node.store.state.namespaces["jobs"].owned("e1")) == ["a"]

@@ -1,4 +1,10 @@
-"""The limits of a stolen token for executor `bad`, whose thief knows all names, keys and epochs."""
+"""What an attacker cannot do with the stolen token of one executor.
+
+The executors `bad` and `good` share eight shards of the namespace `mine`. Each has a token of the
+same name, limited to its own name and host and to a capacity of 2; `boss` is an operator's token.
+The attacker has the token of `bad` and knows all names, keys and epochs. A heartbeat reports
+running shards in `shards`, and stopped ones to recover in `last_held`.
+"""
 
 import contextlib
 from collections.abc import AsyncIterator
@@ -50,6 +56,7 @@ class CompromisedCluster:
         return await self.api.request(method, path, body, headers=self.keys.bearer(label))
 
     async def heartbeat(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
+        """Send a heartbeat with the token `label`, by default for the executor of that name."""
         self.sequence += 1
         body = {"incarnation": f"{label}-1", "sequence": self.sequence, "host": label, **fields}
         return await self.request(
@@ -57,14 +64,17 @@ class CompromisedCluster:
         )
 
     async def ack(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
+        """Send acknowledgements with the token `label`, by default for its own executor."""
         body = {"incarnation": f"{label}-1", **fields}
         return await self.request(label, "POST", f"{NS}/executors/{executor or label}/acks", body)
 
     def owners(self) -> dict[str, tuple[str | None, int]]:
+        """Return the executor and the epoch of each shard."""
         shards = self.node.store.state.namespaces["mine"].shards
         return {key: (shard.executor, shard.epoch) for key, shard in shards.items()}
 
     def held_by(self, executor: str) -> dict[str, int]:
+        """Return the epoch of each shard that the executor owns."""
         return {key: epoch for key, (owner, epoch) in self.owners().items() if owner == executor}
 
 
@@ -133,8 +143,9 @@ async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
         assert (await cluster.heartbeat("bad", name, joining=True)).reason == "forbidden"
         path = f"{NS}/executors/{name}?incarnation=good-1"
         assert (await cluster.request("bad", "DELETE", path)).reason == "forbidden"
-    repeated = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
-    assert (await cluster.heartbeat("bad", **repeated)).status == 200
+    # Reporting that the other executor's incarnation has crashed frees none of its shards.
+    false_crash_report = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
+    assert (await cluster.heartbeat("bad", **false_crash_report)).status == 200
     assert {key: cluster.owners()[key] for key in theirs} == {key: before[key] for key in theirs}
 
 
@@ -143,16 +154,16 @@ async def test_false_ownership_report_is_detected(cluster: CompromisedCluster):
     held = {**cluster.held_by("bad"), key: epoch}
     claims = {item: {"epoch": at} for item, at in held.items()}
 
-    async def noticed() -> bool:
+    async def heartbeat_and_check_for_stray_event() -> bool:
         await cluster.heartbeat("bad", shards=claims)
         events = (await cluster.request("boss", "GET", f"{NS}/events?limit=50")).body["events"]
         return any(event["shard"] == key and "held_astray" in event["kind"] for event in events)
 
-    await until(noticed)
+    await until(heartbeat_and_check_for_stray_event)
 
 
 async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedCluster):
-    before, counter = cluster.owners(), cluster.node.store.state.next_epoch
+    before, next_epoch_before = cluster.owners(), cluster.node.store.state.next_epoch
     for epoch in (0, 1, EPOCH_MAX):
         claims = {key: {"epoch": epoch} for key in before}
         assert (await cluster.heartbeat("bad", shards=claims)).status < 500
@@ -163,7 +174,8 @@ async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedC
     assert (await cluster.heartbeat("bad", shards=beyond)).reason == "invalid"
     assert (await cluster.heartbeat("bad", shards={"k0": {"epoch": -1}})).reason == "invalid"
     assert all(epoch >= before[key][1] for key, (_, epoch) in cluster.owners().items())
-    assert cluster.node.store.state.next_epoch - counter <= len(before)
+    # At most one new assignment per shard: no reported epoch has advanced the counter.
+    assert cluster.node.store.state.next_epoch - next_epoch_before <= len(before)
 
 
 async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
@@ -182,8 +194,8 @@ async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
         "loads of other executors' shards are ignored"
     )
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
-    many = {f"l{item}": "x" for item in range(33)}
-    assert (await cluster.heartbeat("bad", labels=many)).reason == "invalid"
+    too_many_labels = {f"l{item}": "x" for item in range(33)}
+    assert (await cluster.heartbeat("bad", labels=too_many_labels)).reason == "invalid"
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
     # The history of closed incarnations is bounded.
     for number in range(3, 40):
@@ -201,8 +213,10 @@ async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
     owned = cluster.held_by("bad")
     theirs = {key: {"epoch": epoch, "load": 0.5} for key, epoch in cluster.held_by("good").items()}
     await cluster.heartbeat("good", shards=theirs)
-    silent = {key: {"epoch": epoch} for key, epoch in owned.items()}
-    assert (await cluster.heartbeat("bad", shards=silent, process={"cpu_cores": 1.9})).status == 200
+    without_loads = {key: {"epoch": epoch} for key, epoch in owned.items()}
+    assert (
+        await cluster.heartbeat("bad", shards=without_loads, process={"cpu_cores": 1.9})
+    ).status == 200
     body = (await cluster.request("boss", "GET", f"{NS}/balance")).body
     assert body["unmeasured"] == len(owned), "a missing report is shown as unknown, not as zero"
     record = (await cluster.request("boss", "GET", f"{NS}/executors/bad")).body

@@ -1,4 +1,9 @@
-"""Roles, permissions and scopes."""
+"""The rules that decide whether a caller may use a route, tested without a node.
+
+Each route requires one permission, and `GRANTS` maps roles to permissions. An *open* route needs no
+credential. `REPORT` allows heartbeats, and `FOLLOW` allows reading an executor's assignments. A
+`Scope` limits a credential to names or prefixes; an empty one allows all.
+"""
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
@@ -23,13 +28,15 @@ from coordinator.config.settings import Settings
 from coordinator.runtime.clock import SystemClock
 from tests.api.nodes import DOCUMENT
 
-NODE = Settings()
+SETTINGS = Settings()
 VIEWER_ROUTE = next(route for route in ROUTES if route.path == "/v1/namespaces")
 
 
 def test_every_permission_is_granted_and_anonymous_has_only_open_routes():
     assert set().union(*GRANTS.values()) == set(Permission)
-    assert {right for right in Permission if UNRESTRICTED.may(right)} == set(Permission)
+    assert {permission for permission in Permission if UNRESTRICTED.may(permission)} == set(
+        Permission
+    )
     for route in ROUTES:
         error = permission_error(
             ANONYMOUS,
@@ -59,12 +66,12 @@ def test_scope_matches_names_and_prefixes(patterns: tuple[str, ...], name: str, 
     assert Scope(patterns).admits(name) is admits
 
 
-def test_executor_scope_applies_only_to_executor_permissions():
+def test_executor_scope_limits_the_report_and_follow_permissions():
     caller = Caller("one", Role.EXECUTOR, executors=Scope(("e-*",)))
 
-    def error(right: Permission, executor: str) -> str | None:
+    def error(permission: Permission, executor: str) -> str | None:
         return permission_error(
-            caller, right, namespace="n", executor=executor, filters_namespaces=False
+            caller, permission, namespace="n", executor=executor, filters_namespaces=False
         )
 
     assert error(Permission.REPORT, "e-1") is None
@@ -90,12 +97,13 @@ def test_openapi_marks_the_open_routes():
 def test_only_a_valid_authorization_header_is_accepted(text: str):
     token = generate_token()
     line = f'a = {{ role = "operator", sha256 = "{hash_token(token).hex()}" }}'
-    access = AccessControl(NODE, SystemClock(), parse_tokens(f"[tokens]\n{line}"))
+    access = AccessControl(SETTINGS, SystemClock(), parse_tokens(f"[tokens]\n{line}"))
     for header in (text, f"Bearer {text}", f"Bearer {token}{text or '.'}", f"Basic {token}"):
         request = make_mocked_request("GET", "/v1/namespaces", headers={"Authorization": header})
         if header.strip() != f"Bearer {token}":
             with pytest.raises(ApiError) as raised:
                 access.authorize(request, {}, VIEWER_ROUTE)
             assert raised.value.reason in {"unauthenticated", "rate_limited"}
+    # The scheme's case and surrounding spaces do not matter.
     valid_request = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
     assert access.authorize(valid_request, {}, VIEWER_ROUTE).label == "a"

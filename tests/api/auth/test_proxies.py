@@ -1,4 +1,8 @@
-"""Client addresses behind trusted proxies."""
+"""Finding a client's address from `X-Forwarded-For`, which only trusted proxies may set.
+
+`peer` is the address of the TCP connection. The header is read from right to left, up to the first
+address that is not a trusted proxy.
+"""
 
 import pytest
 
@@ -31,6 +35,11 @@ def test_a_host_name_is_rejected():
 
 @pytest.mark.parametrize(("trusted", "status"), [("127.0.0.1", 401), ("127.0.0.2", 429)])
 async def test_only_a_trusted_proxy_can_name_the_client(tmp_path, trusted, status):
+    """Unauthenticated requests from 127.0.0.1 each name a different client.
+
+    If that address is trusted, each client has failed only once (401). Otherwise all failures count
+    against 127.0.0.1, which exceeds the limit (429).
+    """
     settings = settings_of(extra=f'trusted_proxies = ["{trusted}"]\n{Keys(tmp_path).settings}')
     async with running(*settings) as (node,), api_client(node) as api:
         for number in range(FAILURES_MAX + 1):

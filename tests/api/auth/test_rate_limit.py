@@ -1,4 +1,9 @@
-"""Token buckets and failure windows, with simulated time."""
+"""The per-token request rate limiter and the per-address counter of failed authentications.
+
+`RateLimiter.take(name, per_s, now)` returns 0.0 if the request is allowed, and otherwise the
+seconds to wait. `FailureCounter.count(address, now)` records a failure and returns the address's
+total in its current window.
+"""
 
 import pytest
 
@@ -17,6 +22,7 @@ def test_bucket_allows_its_rate_plus_a_one_second_burst():
     assert rates.take("a", 2.0, 100.0) == pytest.approx(0.5)
     assert rates.take("a", 2.0, 100.25) == pytest.approx(0.25)
     assert rates.take("a", 2.0, 100.5) == 0.0
+    # A long idle time saves up no more than one second of requests.
     assert [rates.take("a", 2.0, 900.0) for _ in range(3)] == [0.0, 0.0, pytest.approx(0.5)]
 
 
@@ -39,7 +45,7 @@ def test_buckets_of_removed_tokens_are_dropped():
         rates.take(name, 1.0, 0.0)
     rates.retain(["b", "c"])
     assert len(rates) == 1
-    assert rates.take("b", 1.0, 0.0) > 0.0, "used tokens are not refunded"
+    assert rates.take("b", 1.0, 0.0) > 0.0, "the retained bucket is still empty"
 
 
 def test_failures_are_counted_by_address_within_a_window():
@@ -72,8 +78,8 @@ def test_oldest_address_is_evicted_at_the_limit():
     failures = FailureCounter()
     for number in range(ADDRESSES_MAX):
         failures.count(f"a{number}", 0.0)
-    failures.count("a0", 0.0)
+    failures.count("a0", 0.0)  # now a1 has the oldest last failure
     failures.count("new", 0.0)
     assert len(failures) == ADDRESSES_MAX
     assert failures.count("a0", 0.0) == 3
-    assert failures.count("a1", 0.0) == 1
+    assert failures.count("a1", 0.0) == 1  # it was evicted, so its count restarts

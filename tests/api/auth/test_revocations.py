@@ -1,44 +1,52 @@
-"""The warning about removed and expired credentials is bounded and ends by itself."""
+"""`Revocations` warns when clients still present a removed or expired credential.
+
+`replace(old, new, now_ms)` records a reload of the tokens file, and `record_rejection` a failed
+authentication. A warning lasts for `REPORT_MS` after a rejection, and a credential is recognized
+for `RECENT_MS` after it ended. The last argument of every call is the time in ms.
+"""
 
 from coordinator.api.auth.revocations import RECENT_MS, REPORT_MS, Revocations
 from coordinator.api.auth.tokens import ENTRIES_MAX, hash_token, parse_tokens
 
-KEY = hash_token("secret")
+SECRET_HASH = hash_token("secret")
 
 
-def tokens(text="secret", extra=""):
+def token_store(text="secret", extra=""):
+    """Return a parsed tokens file whose only entry, `web`, has the token `text`."""
     digest = hash_token(text).hex()
     return parse_tokens(f'tokens.web = {{ role = "executor", sha256 = "{digest}"{extra} }}')
 
 
 def test_a_replaced_token_is_reported_while_it_is_used_and_for_a_limited_time():
-    revocations, new = Revocations(), tokens("other")
-    revocations.replace(tokens(), new, 0)
-    revocations.replace(new, new, 1)
+    revocations, new = Revocations(), token_store("other")
+    revocations.replace(token_store(), new, 0)
+    revocations.replace(new, new, 1)  # a reload without changes must not forget the removal
+    # A token that was never valid causes no warning.
     revocations.record_rejection(hash_token("guess"), new, 1)
     assert revocations.warnings(1) == []
-    revocations.record_rejection(KEY, new, 1)
+    revocations.record_rejection(SECRET_HASH, new, 1)
     assert "'web', which was removed" in revocations.warnings(REPORT_MS)[0]
     assert revocations.warnings(REPORT_MS + 1) == []
-    revocations.record_rejection(KEY, new, RECENT_MS)
+    revocations.record_rejection(SECRET_HASH, new, RECENT_MS)
     assert revocations.warnings(RECENT_MS) == []
 
 
 def test_an_expired_token_is_reported_until_it_is_extended():
-    revocations, expired = Revocations(), tokens(extra=", expires_at = 1970-01-01T00:00:01Z")
-    revocations.record_rejection(KEY, expired, 1000)
+    revocations, expired = Revocations(), token_store(extra=", expires_at = 1970-01-01T00:00:01Z")
+    revocations.record_rejection(SECRET_HASH, expired, 1000)
     assert "'web', which has expired" in revocations.warnings(1000)[0]
-    revocations.replace(expired, tokens(extra=", expires_at = 1970-01-01T00:00:09Z"), 1001)
+    revocations.replace(expired, token_store(extra=", expires_at = 1970-01-01T00:00:09Z"), 1001)
     assert revocations.warnings(1001) == []
 
 
 def test_only_the_latest_removals_are_remembered():
-    revocations, new = Revocations(), tokens("other")
+    revocations, new = Revocations(), token_store("other")
     names = [f"c{number}" for number in range(ENTRIES_MAX)]
     many = parse_tokens("\n".join(f'certificates.{name}.role = "router"' for name in names))
-    revocations.replace(tokens(), many, 0)
+    # Remove `web` first, then `ENTRIES_MAX` certificates, which push it out of the record.
+    revocations.replace(token_store(), many, 0)
     revocations.replace(many, new, 0)
-    for key in (KEY, *names):
+    for key in (SECRET_HASH, *names):
         revocations.record_rejection(key, new, 0)
     assert len(revocations.warnings(0)) == ENTRIES_MAX
     assert "'web'" not in "".join(revocations.warnings(0))

@@ -1,4 +1,9 @@
-"""API TLS: handshakes, client certificates, renewal and forwarding."""
+"""TLS on the API port of real nodes: handshakes, client certificates, renewal and forwarding.
+
+`folder` holds a CA and the certificates that it signed. `Keys(folder)` writes the tokens file that
+the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that sends only those
+stalls in its handshake.
+"""
 
 import asyncio
 import contextlib
@@ -93,39 +98,43 @@ async def wait_for_namespace(*nodes: Node) -> None:
 def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: Runner):
     keys = Keys(folder, boss={"role": "operator"})
 
-    async def asked(node: Node, session: aiohttp.ClientSession) -> int:
+    async def get_status(node: Node, session: aiohttp.ClientSession) -> int:
         headers = keys.bearer("boss")
         async with session.get(
             f"{node.settings.api_url}/v1/namespaces", headers=headers
         ) as response:
             return response.status
 
-    async def life() -> None:
+    async def scenario() -> None:
         async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
             await wait_for_namespace(node)
-            assert await asked(node, session) == 200
+            assert await get_status(node, session) == 200
             port = node.settings.api_address[1]
+            # A plaintext request gets no HTTP response.
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
             with contextlib.suppress(ConnectionResetError):
                 assert b"HTTP" not in await reader.read()
             writer.close()
-            held, open_writer = await asyncio.open_connection(
+            open_reader, open_writer = await asyncio.open_connection(
                 "localhost", port, ssl=ssl.create_default_context(cafile=folder / "ca.pem")
             )
-            ask = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
-            open_writer.write(ask + b"\r\n")
-            await held.readuntil(b"ok\n")
-            before = await asyncio.to_thread(serial, port)
+            request_head = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
+            open_writer.write(request_head + b"\r\n")
+            await open_reader.readuntil(b"ok\n")
+            before = await asyncio.to_thread(get_certificate_serial, port)
+            # Renew the certificate while that connection is open.
             make_certs(folder, "localhost")
             node.reload()
-            await until(lambda: asyncio.to_thread(lambda: serial(port) != before))
-            assert await asked(node, session) == 200
-            open_writer.write(ask + b"Connection: close\r\n\r\n")
-            assert (await held.read()).startswith(b"HTTP/1.1 200"), "no handshake is aborted"
+            await until(lambda: asyncio.to_thread(lambda: get_certificate_serial(port) != before))
+            assert await get_status(node, session) == 200
+            open_writer.write(request_head + b"Connection: close\r\n\r\n")
+            assert (await open_reader.read()).startswith(b"HTTP/1.1 200"), (
+                "open connections survive"
+            )
             open_writer.close()
 
-    def serial(port: int) -> str:
+    def get_certificate_serial(port: int) -> str:
         context = ssl.create_default_context(cafile=folder / "ca.pem")
         with (
             socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
@@ -134,13 +143,13 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             assert tls_socket.version() == "TLSv1.3"
             return str((tls_socket.getpeercert() or {})["serialNumber"])
 
-    run(life())
+    run(scenario())
 
 
 def test_slow_handshake_is_aborted(folder: Path):
     Keys(folder)
 
-    async def life() -> None:
+    async def scenario() -> None:
         async with running(*tls_nodes(folder, extra="[limits]\nheader_timeout_s = 0.3")) as (node,):
             port = node.settings.api_address[1]
             for prefix in (b"", b"\x16\x03\x01"):
@@ -151,14 +160,14 @@ def test_slow_handshake_is_aborted(folder: Path):
                         assert await reader.read() == b""
                 writer.close()
 
-    uvloop.run(life())
+    uvloop.run(scenario())
 
 
 @BOTH_LOOPS
 def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runner):
     Keys(folder)
 
-    async def life() -> None:
+    async def scenario() -> None:
         limits = "[limits]\nconnections = 8\nconnections_per_address = 8"
         async with running(*tls_nodes(folder, extra=limits)) as (node,):
             port = node.settings.api_address[1]
@@ -182,14 +191,14 @@ def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runne
                 slow_client.close()
             await until(lambda: node._listener.count == 0)
 
-    run(life())
+    run(scenario())
 
 
 @BOTH_LOOPS
 def test_silent_clients_do_not_block_handshakes(folder: Path, run: Runner):
     Keys(folder)
 
-    async def life() -> None:
+    async def scenario() -> None:
         async with running(*tls_nodes(folder)) as (node,):
             port = node.settings.api_address[1]
             silent = [
@@ -204,7 +213,7 @@ def test_silent_clients_do_not_block_handshakes(folder: Path, run: Runner):
                 item.close()
             await until(lambda: node._listener.count == 0)
 
-    run(life())
+    run(scenario())
 
 
 @BOTH_LOOPS
@@ -214,10 +223,11 @@ def test_failed_handshakes_throttle_the_address(
     monkeypatch.setattr(throttle, "STRIKES_MAX", 3)
     Keys(folder)
 
-    async def life() -> None:
-        slowly = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
-        async with running(*tls_nodes(folder, extra=slowly)) as (node,):
+    async def scenario() -> None:
+        limits = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
+        async with running(*tls_nodes(folder, extra=limits)) as (node,):
             port = node.settings.api_address[1]
+            # Five plaintext requests fail their handshakes, which exceeds the three strikes.
             for _ in range(5):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -230,12 +240,13 @@ def test_failed_handshakes_throttle_the_address(
                 asyncio.ensure_future(asyncio.open_connection("localhost", port, ssl=context))
                 for _ in range(4)
             ]
+            # New connections of the address are now queued, and admitted at 20 per second.
             await until(lambda: node._listener.held_back >= 2)
             for _, writer in await asyncio.gather(*tasks):  # no queued data is lost
                 writer.close()
             await until(lambda: node._listener.count == 0)
 
-    run(life())
+    run(scenario())
 
 
 def test_listed_client_certificate_needs_no_token(folder: Path):
@@ -254,20 +265,22 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
         ):
             return response.status
 
-    async def life() -> None:
+    async def scenario() -> None:
         settings = tls_nodes(folder, extra=f'api_client_ca = "{folder}/ca.pem"')
         async with running(*settings) as (node,):
             await wait_for_namespace(node)
             url = f"{node.settings.api_url}/v1/namespaces/jobs"
             routing = f"{url}/routing"
-            assert await status(routing, "router.example", folder) == 503  # claims come first
+            # Authorized: the 503 only means that the namespace's claim window is still open.
+            assert await status(routing, "router.example", folder) == 503
+            # A router may not view the namespace, and an unlisted certificate is no credential.
             assert await status(url, "router.example", folder) == 403
             assert await status(routing, "nobody.example", folder) == 401
             assert await status(routing, "", folder) == 401
             with pytest.raises(aiohttp.ClientError):
                 await status(routing, "router.example", folder / "foreign")
 
-    uvloop.run(life())
+    uvloop.run(scenario())
 
 
 def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
@@ -276,7 +289,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
         keys.path.read_text() + '[certificates]\n"boss.example" = { role = "operator" }\n'
     )
 
-    async def life() -> None:
+    async def scenario() -> None:
         settings = tls_nodes(folder, 3, f'api_client_ca = "{folder}/ca.pem"')
         async with running(*settings) as nodes, tls_client(folder, "boss.example") as session:
             await wait_for_namespace(*nodes)
@@ -284,23 +297,24 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
             follower = next(node for node in nodes if node is not leader)
             path = "/v1/namespaces/jobs/balance/pause"
 
-            async def order(node: Node, **headers: str) -> aiohttp.ClientResponse:
+            async def pause_balancer(node: Node, **headers: str) -> aiohttp.ClientResponse:
                 async with session.post(
                     node.settings.api_url + path, json={}, headers=headers
                 ) as response:
                     await response.read()
                     return response
 
-            def by() -> str:
+            def paused_by() -> str:
                 return leader.store.state.namespaces["jobs"].info.pause.by  # type: ignore[union-attr]
 
-            assert (await order(follower, **keys.bearer("boss"))).status == 200
-            assert by() == "boss"
-            reply = await order(follower)
+            assert (await pause_balancer(follower, **keys.bearer("boss"))).status == 200
+            assert paused_by() == "boss"
+            # With only a certificate, the follower refers the client to the leader.
+            reply = await pause_balancer(follower)
             assert reply.status == 503
             assert reply.headers["X-Leader"] == leader.settings.api_url
-            assert (await order(leader)).status == 200
-            assert by() == "boss.example"
+            assert (await pause_balancer(leader)).status == 200
+            assert paused_by() == "boss.example"
             # The kit follows X-Leader.
             context = ssl.create_default_context(cafile=folder / "ca.pem")
             context.load_cert_chain(folder / "boss.example.pem", folder / "boss.example.key")
@@ -308,11 +322,11 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
                 await operator.resume_balance("jobs")
             assert leader.store.state.namespaces["jobs"].info.pause is None
 
-    uvloop.run(life())
+    uvloop.run(scenario())
 
 
 @pytest.mark.parametrize(("days", "left_days"), [(30, 30.0), (3, 3.0)])
-async def test_certificate_lifetime_is_reported(
+async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
     folder: Path, caplog: pytest.LogCaptureFixture, days: int, left_days: float
 ):
     make_certs(folder, "localhost", days=days)
@@ -369,4 +383,5 @@ async def test_kit_reports_an_untrusted_certificate(folder: Path):
         async with Operator([f"https://{raft}"], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable) as failed:
                 await operator.namespaces()
+        # A TLS error's number must not be described as if it were an OS error number.
         assert "Operation not permitted" not in str(failed.value)

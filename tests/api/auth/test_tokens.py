@@ -1,4 +1,9 @@
-"""Parsing the tokens file and looking up credentials."""
+"""Parsing the tokens file, and looking up a credential in the result.
+
+The TOML file maps labels to token hashes in `[tokens]` and lists client certificate names in
+`[certificates]`. Each entry has a role and optional limits. A lookup returns the matching entry,
+whose `caller` is the authenticated identity.
+"""
 
 import contextlib
 import json
@@ -25,7 +30,7 @@ from coordinator.api.auth.tokens import (
     read_tokens,
 )
 
-NOW_MS = 1_800_000_000_000
+NOW_MS = 1_800_000_000_000  # 2027-01-15T08:00:00Z
 SHA = hash_token("x").hex()
 
 
@@ -35,17 +40,18 @@ def parse_errors(text: str) -> list[str]:
     return list(caught.value.errors)
 
 
-def line(token: str, rest: str = "") -> str:
+def entry_for(token: str, rest: str = "") -> str:
+    """Return the TOML of an executor's entry for the token, with `rest` as further fields."""
     return f'{{ role = "executor", sha256 = "{hash_token(token).hex()}"{rest} }}'
 
 
 def test_token_is_found_by_its_hash():
     first, second = generate_token(), generate_token()
     limit = ', namespaces = ["n*"]'
-    store = parse_tokens(f'[tokens]\n"a" = {line(first)}\n"b" = {line(second, limit)}')
-    caller = store.find_token(first, NOW_MS)
-    assert caller is not None
-    assert (caller.caller.label, caller.caller.role) == ("a", Role.EXECUTOR)
+    store = parse_tokens(f'[tokens]\n"a" = {entry_for(first)}\n"b" = {entry_for(second, limit)}')
+    entry = store.find_token(first, NOW_MS)
+    assert entry is not None
+    assert (entry.caller.label, entry.caller.role) == ("a", Role.EXECUTOR)
     other = store.find_token(second, NOW_MS)
     assert other is not None
     assert other.caller.namespaces.admits("n-1")
@@ -54,19 +60,20 @@ def test_token_is_found_by_its_hash():
         assert store.find_token(invalid, NOW_MS) is None
 
 
-def test_tokens_are_long_random_and_found_by_scanners():
+def test_generated_tokens_are_unique_long_and_have_the_prefix():
     tokens = {generate_token() for _ in range(100)}
     assert len(tokens) == 100
+    # Secret scanners recognize the prefix. 43 characters of base64 hold 32 random bytes.
     assert all(token.startswith(PREFIX) and len(token) == len(PREFIX) + 43 for token in tokens)
 
 
-def test_a_token_that_is_too_long_is_not_even_hashed():
+def test_a_token_that_is_too_long_is_rejected_even_if_listed():
     long = "x" * (TOKEN_CHARACTERS_MAX + 1)
-    assert parse_tokens(f"[tokens]\na = {line(long)}").find_token(long, NOW_MS) is None
+    assert parse_tokens(f"[tokens]\na = {entry_for(long)}").find_token(long, NOW_MS) is None
 
 
 def test_token_expires_at_the_configured_time():
-    store = parse_tokens(f"[tokens]\na = {line('t', ', expires_at = 2027-01-15T08:00:00Z')}")
+    store = parse_tokens(f"[tokens]\na = {entry_for('t', ', expires_at = 2027-01-15T08:00:00Z')}")
     assert store.find_token("t", NOW_MS - 1) is not None
     assert store.find_token("t", NOW_MS) is None
 
@@ -75,9 +82,9 @@ def test_certificate_must_match_exactly_one_entry():
     store = parse_tokens(
         '[certificates]\n"Router.example" = { role = "router" }\n"b.example" = { role = "viewer" }'
     )
-    caller = store.find_certificate(frozenset({"router.example", "else.example"}), NOW_MS)
-    assert caller is not None
-    assert (caller.caller.label, caller.caller.role) == ("Router.example", Role.ROUTER)
+    entry = store.find_certificate(frozenset({"router.example", "else.example"}), NOW_MS)
+    assert entry is not None
+    assert (entry.caller.label, entry.caller.role) == ("Router.example", Role.ROUTER)
     assert store.find_certificate(frozenset({"router.example", "b.example"}), NOW_MS) is None
     assert store.find_certificate(frozenset({"c.example"}), NOW_MS) is None
     assert store.find_certificate(frozenset(), NOW_MS) is None
@@ -91,15 +98,21 @@ def test_certificate_must_match_exactly_one_entry():
         ('[tokens]\na = { role = "viewer" }', "tokens.a.sha256: is missing"),
         (f'[tokens]\na = {{ role = "root", sha256 = "{SHA}" }}', "tokens.a.role: must be '"),
         ('[tokens]\na = { role = "viewer", sha256 = "x" }', "tokens.a.sha256: expected str match"),
-        (f"[tokens]\na = {line('x', ', namespace = []')}", "tokens.a.namespace: unknown key; did"),
         (
-            f"[tokens]\na = {line('x', ', executors = [' + chr(34) + '*a' + chr(34) + ']')}",
+            f"[tokens]\na = {entry_for('x', ', namespace = []')}",
+            "tokens.a.namespace: unknown key; did",
+        ),
+        (
+            f"[tokens]\na = {entry_for('x', ', executors = [' + chr(34) + '*a' + chr(34) + ']')}",
             "tokens.a.exec",
         ),
-        (f'[tokens]\n"a b" = {line("x")}', "tokens.a b: does not match"),
-        (f"[tokens]\na = {line('x')}\nb = {line('x')}", "tokens.b.sha256: is already used by 'a'"),
+        (f'[tokens]\n"a b" = {entry_for("x")}', "tokens.a b: does not match"),
         (
-            f"[tokens]\na = {line('x', ', expires_at = 2027-01-15T08:00:00')}",
+            f"[tokens]\na = {entry_for('x')}\nb = {entry_for('x')}",
+            "tokens.b.sha256: is already used by 'a'",
+        ),
+        (
+            f"[tokens]\na = {entry_for('x', ', expires_at = 2027-01-15T08:00:00')}",
             "tokens.a.expires_at: n",
         ),
         (
@@ -111,7 +124,7 @@ def test_certificate_must_match_exactly_one_entry():
             "tokens.a.hosts: applies only to the executor role, not router",
         ),
         (
-            f'[tokens]\na = {line("x")}\n[certificates]\na = {{ role = "viewer" }}',
+            f'[tokens]\na = {entry_for("x")}\n[certificates]\na = {{ role = "viewer" }}',
             "certificates.a: is also the label of a token",
         ),
         (
@@ -122,10 +135,13 @@ def test_certificate_must_match_exactly_one_entry():
         ("", "is empty"),
         ("\ufeff# rendered by a tool\n\n", "is empty"),
         *(
-            (f"[tokens]\na = {line('x', f', {limit} = []')}", f"tokens.a.{limit}: is empty")
+            (f"[tokens]\na = {entry_for('x', f', {limit} = []')}", f"tokens.a.{limit}: is empty")
             for limit in ("namespaces", "executors", "hosts")
         ),
-        (f"[tokens]\na = {line('x', ', namespaces = ' + 2 * chr(34))}", "tokens.a.namespaces: "),
+        (
+            f"[tokens]\na = {entry_for('x', ', namespaces = ' + 2 * chr(34))}",
+            "tokens.a.namespaces: ",
+        ),
         ("[certificates]\na = { role = 'viewer', namespaces = [] }", "certificates.a.namespaces"),
         ("tokens = []", "tokens: must be a table, not a list"),
     ],
@@ -138,7 +154,7 @@ def test_errors_never_quote_a_secret():
     secret = generate_token()
     for text in (
         f"[tokens]\na = {secret}",
-        f'[tokens]\n"{secret}" = {line("x")}',
+        f'[tokens]\n"{secret}" = {entry_for("x")}',
         f'[tokens]\na = {{ role = "viewer", sha256 = "{secret}" }}',
         f'[tokens]\na = {{ role = "viewer", token = "{secret}" }}',
         f'[tokens]\na = "{secret}"',
@@ -147,7 +163,7 @@ def test_errors_never_quote_a_secret():
 
 
 def test_too_many_entries_are_rejected():
-    lines = [f"a{number} = {line(str(number))}" for number in range(ENTRIES_MAX + 1)]
+    lines = [f"a{number} = {entry_for(str(number))}" for number in range(ENTRIES_MAX + 1)]
     assert parse_errors("[tokens]\n" + "\n".join(lines)) == [
         f"tokens: more than {ENTRIES_MAX} entries"
     ]
@@ -169,6 +185,7 @@ FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=7), st.text(max_size=8))
 def test_arbitrary_text_parses_or_raises_token_file_error(fields: dict[str, str], label: str):
+    # Half of the examples start from a valid entry, so that they reach the later checks.
     valid = {"role": '"executor"', "sha256": f'"{SHA}"'} if len(fields) % 2 else {}
     inline = ", ".join(f"{key} = {value}" for key, value in (valid | fields).items())
     for text in (
@@ -195,7 +212,7 @@ def test_a_file_that_others_can_read_or_change_is_refused(tmp_path: Path, mode: 
     assert read_tokens(str(path)).labels == frozenset()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
 def test_file_of_another_user_is_rejected(tmp_path: Path):
     path = tmp_path / "tokens.toml"
     path.write_text("")

@@ -1,4 +1,7 @@
-"""HEAD returns the status of GET, without a body."""
+"""Every node responds to HEAD with the status of the GET, and sends no body.
+
+The requests use a raw socket, because an HTTP client would hide a body that was sent by mistake.
+"""
 
 import asyncio
 
@@ -6,6 +9,7 @@ from tests.api.nodes import api_client, ready, running, settings_of
 
 
 async def test_leader_and_followers_serve_head(monkeypatch):
+    # Treat nearly every response as large, so that the code that writes in pieces is covered.
     monkeypatch.setattr("coordinator.api.http.body_limits.LARGE_BYTES", 10)
     async with running(*settings_of(3)) as nodes, api_client(nodes[0]) as api:
         await ready(api)

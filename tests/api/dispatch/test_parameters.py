@@ -1,4 +1,8 @@
-"""Parameter validation matches the OpenAPI document on every route."""
+"""Every route validates its parameters as the OpenAPI document describes them.
+
+`ROUTES` is the node's route table, and `DOCUMENT` is the OpenAPI document generated from it.
+`Parameter.error_for` returns an empty string for a valid value.
+"""
 
 import re
 
@@ -34,10 +38,10 @@ CHECKED_BY_HANDLER = {"confirm"}
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient):
+    """The namespace in the path does not exist, so a lookup before validation would give 404."""
     for route, parameter in PARAMETERS:
-        if (
-            parameter.name in CHECKED_BY_HANDLER or parameter is KEY_IN_QUERY
-        ):  # checked like a key in the path
+        # `KEY_IN_QUERY` is a shard key, which is validated like a key in the path.
+        if parameter.name in CHECKED_BY_HANDLER or parameter is KEY_IN_QUERY:
             continue
         response = await api.request(
             route.method,
@@ -83,6 +87,7 @@ def test_valid_cursors_match_the_pattern(text: str):
 
 
 def test_every_link_supplies_its_targets_parameters():
+    """An OpenAPI link says how to call another operation with the values of a response."""
     targets = {
         operation["operationId"]: {
             described["name"] for described in operation["parameters"] if described["in"] == "path"
@@ -97,6 +102,7 @@ def test_every_link_supplies_its_targets_parameters():
         for response in operation["responses"].values()
         for link in response.get("links", {}).values()
     ]
+    # Guards against a document without links, for which the loop would check nothing.
     assert len({link["operationId"] for link in links}) > 30
     for link in links:
         assert targets[link["operationId"]] <= set(link["parameters"])

@@ -1,4 +1,9 @@
-"""Handling common to all routes: headers, body limits, errors and shutdown."""
+"""Request handling that all routes share: headers, media types, limits, errors and shutdown.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+`limited_api` is a client of a separate node that allows two long polls and waits 0.3 s for a header
+or a body. An error response is a problem document, whose `reason` names the error.
+"""
 
 import asyncio
 import contextlib
@@ -47,7 +52,7 @@ async def test_responses_have_request_id_and_cluster_headers(api: ApiClient):
         assert response.headers["X-Leader"] == api.base
 
 
-async def test_valid_client_request_id_is_kept(api: ApiClient):
+async def test_valid_client_request_id_is_kept_and_an_invalid_one_is_replaced(api: ApiClient):
     response = await api.get("/livez", **{"X-Request-Id": "abc-1._Z"})
     assert response.headers["X-Request-Id"] == "abc-1._Z"
     for invalid in ("a b", "x" * 65, "", "a\u00e4"):
@@ -104,12 +109,13 @@ async def test_json_accepts_a_utf8_charset(api: ApiClient, media: str):
     assert response.status == 201
 
 
-async def test_msgpack_is_for_heartbeats_only(api: ApiClient):
+async def test_msgpack_is_for_heartbeats_only_and_must_be_well_formed(api: ApiClient):
     ns = await api.namespace()
     response = await api.request(
         "POST", f"{ns}/shards", data=b"\x80", headers={"Content-Type": "application/msgpack"}
     )
     assert response.reason == "unsupported_media"
+    # No data, an empty map, a reserved byte, deep nesting, and a map with a false length.
     for data in (b"", b"\x80", b"\xc1", b"\x91" * 100_000, b"\xdf\xff\xff\xff\xff"):
         reply = await api.request(
             "POST",
@@ -252,6 +258,7 @@ async def limited_api() -> AsyncIterator[ApiClient]:
 async def test_slow_first_header_is_aborted(limited_api: ApiClient):
     raw = RawClient(limited_api.base)
     started_at = time.monotonic()
+    # The node closes without a response after half a header, and after no data at all.
     assert await raw.exchange(b"GET /livez HT") == b""
     assert await raw.exchange() == b""
     assert time.monotonic() - started_at < 2.0
@@ -297,15 +304,16 @@ async def test_total_size_of_incoming_bodies_is_limited():
         ns = await caller.namespace()
         name = ns.rpartition("/")[2].encode()
         async with contextlib.AsyncExitStack() as stack:
-            pairs = []
+            readers = []
             for _ in range(4):
                 port = int(caller.base.rpartition(":")[2])
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 stack.callback(writer.close)
+                # Each 5 MiB body lacks its last byte, so the node has to keep it in memory.
                 writer.write(head % (name, len(piece) + 1) + piece)
-                pairs.append(reader)
-            # Three bodies fit. The fourth is rejected and its connection closed.
-            reads = [asyncio.create_task(reader.readline()) for reader in pairs]
+                readers.append(reader)
+            # Three bodies fit in 16 MiB. The fourth is rejected and its connection closed.
+            reads = [asyncio.create_task(reader.readline()) for reader in readers]
             done, others = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             assert [item.result().split()[1] for item in done] == [b"429"]
             assert (
@@ -328,7 +336,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
 
 
 @pytest.mark.parametrize(
-    "request_line",
+    "raw_request",
     [
         b"GET / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
         b"GET /livez\x00 HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -337,8 +345,8 @@ async def test_total_size_of_incoming_bodies_is_limited():
         b"GET /livez HTTP/1.1\r\nHost: x\r\n" + b"A: b\r\n" * 5000 + b"\r\n",
     ],
 )
-async def test_malformed_http_gets_400_and_is_closed(limited_api: ApiClient, request_line: bytes):
-    response = await RawClient(limited_api.base).exchange(request_line)
+async def test_malformed_http_gets_400_and_is_closed(limited_api: ApiClient, raw_request: bytes):
+    response = await RawClient(limited_api.base).exchange(raw_request)
     assert response.startswith((b"HTTP/1.1 400", b"HTTP/1.0 400"))
 
 

@@ -1,4 +1,9 @@
-"""The route index finds the right route in few attempts."""
+"""`RouteIndex`, which finds the handler of an HTTP request without trying every route.
+
+It is used in two ways: aiohttp's router calls `resolve`, and `bypass_router` dispatches ordinary
+paths directly, leaving unusual ones to aiohttp. Each test handler responds with its own method,
+path template and path variables.
+"""
 
 import pytest
 from aiohttp import web
@@ -9,6 +14,7 @@ from coordinator.api.dispatch.router import RouteIndex
 from coordinator.api.routes import ROUTES
 
 NAMESPACE_ROUTES = [route for route in ROUTES if route.path.startswith(f"{NAMESPACES}/")]
+FELL_BACK = "left to aiohttp's router"
 
 
 @pytest.fixture
@@ -28,7 +34,7 @@ def handler_of(route):
 
 async def fallback(_request):
     """Stands in for aiohttp's router."""
-    return web.Response(text="not at once")
+    return web.Response(text=FELL_BACK)
 
 
 async def dispatch(index, request):
@@ -45,7 +51,8 @@ async def test_every_path_resolves_to_its_route_and_variables(index, route):
     response = await match_info.handler(request_with_match(match_info, route.method, path))
     assert response.text.startswith(f"{route.method} {route.path} ")
     assert set(match_info) == set(route.variables)
-    assert await dispatch(index, make_mocked_request(route.method, path)) == "not at once"
+    # Direct dispatch declines this path, because its variables are percent-encoded.
+    assert await dispatch(index, make_mocked_request(route.method, path)) == FELL_BACK
 
 
 @pytest.mark.parametrize(
@@ -73,7 +80,7 @@ async def test_direct_dispatch_agrees_with_the_router(index, route):
 )
 async def test_unusual_requests_fall_back_to_aiohttp(index, method, path, headers):
     request = make_mocked_request(method, f"{NAMESPACES}{path}", headers=headers)
-    assert await dispatch(index, request) == "not at once"
+    assert await dispatch(index, request) == FELL_BACK
 
 
 def request_with_match(match_info, method, path):
@@ -116,4 +123,5 @@ async def test_few_resources_are_tried_for_any_path(index, monkeypatch):
         await index.resolve(
             make_mocked_request(route.method, route.path.replace("{", "").replace("}", ""))
         )
+        # Only routes with the same number of segments and a matching last one are tried.
         assert tries <= 6, route.path

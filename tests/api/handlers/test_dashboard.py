@@ -1,4 +1,9 @@
-"""The dashboard's static files, security headers, caching and CORS."""
+"""How a node serves the dashboard: static files, security headers, caching and CORS.
+
+The page may read from every node of its cluster. So the API URLs of those nodes, and no others, are
+allowed as CORS origins and in the page's content security policy. `api` is a client of a real node
+that the tests share, and `api.base` is that node's URL.
+"""
 
 import re
 from dataclasses import replace
@@ -26,9 +31,13 @@ async def test_the_page_and_its_assets_are_served(api: ApiClient):
     assert loaded
     for path in loaded:
         assert (await api.get(f"/{path}")).status == 200, path
-    kinds = {name: (await api.get(f"/assets/{name}")) for name in assets() if name != "index.html"}
-    assert all(response.status == 200 for response in kinds.values())
-    scripts = {a.headers["Content-Type"] for name, a in kinds.items() if name.endswith(".js")}
+    responses = {
+        name: (await api.get(f"/assets/{name}")) for name in assets() if name != "index.html"
+    }
+    assert all(response.status == 200 for response in responses.values())
+    scripts = {
+        reply.headers["Content-Type"] for name, reply in responses.items() if name.endswith(".js")
+    }
     assert scripts == {"text/javascript; charset=utf-8"}
 
 
@@ -69,7 +78,7 @@ async def test_other_files_are_not_served(api: ApiClient, name: str):
     assert (await api.get(f"/assets/{name}")).reason == "route_not_found"
 
 
-STATUS = Status(
+LEADER_STATUS = Status(
     name="n1",
     role="leader",
     term=1,
@@ -91,7 +100,8 @@ STATUS = Status(
 # CORS
 
 
-def status(**peers: str | None) -> Status:
+def status_with_peers(**peers: str | None) -> Status:
+    """Return a Raft status whose peers announce these API URLs."""
     peer_statuses = [
         PeerStatus(
             name,
@@ -104,13 +114,13 @@ def status(**peers: str | None) -> Status:
         )
         for name, url in peers.items()
     ]
-    return replace(STATUS, peers=tuple(peer_statuses))
+    return replace(LEADER_STATUS, peers=tuple(peer_statuses))
 
 
 def test_only_valid_origins_appear_in_headers():
     origins = cluster_origins(
         "http://n1:7070",
-        status(
+        status_with_peers(
             n2="https://N2.example:7070/",
             n3="http://x; script-src *",
             n4="http://a b",
@@ -118,7 +128,7 @@ def test_only_valid_origins_appear_in_headers():
             n6="http://[::1]:7070",
             n7="javascript:1",
         ),
-        {"n5": "http://moved:1"},
+        {"n5": "http://moved:1"},  # the URL recorded when the member was moved
     )
     assert origins == (
         "http://n1:7070",

@@ -1,4 +1,10 @@
-"""The executor routes: heartbeats, assignments, acknowledgements and deregistration."""
+"""The executor routes: heartbeats, assignments, acknowledgements and deregistration.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+`api.heartbeat(ns, executor, sequence)` uses the incarnation `<executor>-a` by default. Sequence 1
+joins, as `api.join` does. An incarnation is *closed* once it has ended, and the error's `cause`
+says how. The `path` of a validation error names the invalid field.
+"""
 
 import asyncio
 import json
@@ -14,7 +20,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def assignments(api: ApiClient, ns: str, executor: str, query: str = "") -> ApiResponse:
+async def get_assignments(api: ApiClient, ns: str, executor: str, query: str = "") -> ApiResponse:
     return await api.get(f"{ns}/executors/{executor}/assignments?incarnation={executor}-a{query}")
 
 
@@ -61,7 +67,7 @@ async def test_heartbeat_supports_msgpack(api: ApiClient):
 
 
 @pytest.mark.parametrize("load", [math.nan, math.inf, -math.inf, -1.0, 1e13, True, "1"])
-async def test_msgpack_load_must_be_finite(api: ApiClient, load: object):
+async def test_msgpack_load_must_be_a_number_within_range(api: ApiClient, load: object):
     ns = await api.namespace()
     shards = {"a": {"epoch": 1, "load": load}}
     body = {"incarnation": "i", "sequence": 1, "joining": True, "shards": shards}
@@ -87,7 +93,7 @@ async def test_a_new_incarnation_closes_the_old_one(api: ApiClient):
     assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
     old = await api.heartbeat(ns, "e1", 2)
     assert (old.reason, old.body["cause"]) == ("incarnation_closed", "superseded")
-    poll = await assignments(api, ns, "e1")
+    poll = await get_assignments(api, ns, "e1")
     assert (poll.reason, poll.body["cause"]) == ("incarnation_closed", "superseded")
 
 
@@ -213,11 +219,11 @@ async def test_assignments_are_always_the_full_set(api: ApiClient):
     ns = await api.namespace("fixed", 4)
     await api.join(ns, "e1")
 
-    async def full() -> bool:
-        return len((await assignments(api, ns, "e1")).body["assignments"]) == 4
+    async def has_all_shards() -> bool:
+        return len((await get_assignments(api, ns, "e1")).body["assignments"]) == 4
 
-    await until(full)
-    response = await assignments(api, ns, "e1")
+    await until(has_all_shards)
+    response = await get_assignments(api, ns, "e1")
     assert [line["key"] for line in response.body["assignments"]] == ["0", "1", "2", "3"]
     assert {line["state"] for line in response.body["assignments"]} == {"run"}
     assert len({line["epoch"] for line in response.body["assignments"]}) == 4
@@ -237,8 +243,8 @@ async def test_assignments_come_in_msgpack_when_asked_for(api: ApiClient):
 async def test_an_assignment_poll_ends_when_its_assignments_change(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    cursor = (await assignments(api, ns, "e1")).body["cursor"]
-    poll = asyncio.ensure_future(assignments(api, ns, "e1", f"&after={cursor}&wait=20s"))
+    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
+    poll = asyncio.ensure_future(get_assignments(api, ns, "e1", f"&after={cursor}&wait=20s"))
     await wait_for_polls(api, 1)
     assert not poll.done()
     await api.post(f"{ns}/shards", {"keys": ["a"]})
@@ -251,8 +257,8 @@ async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
     await api.join(ns, "e1")
     await api.join(ns, "e2")
     await api.post(f"{ns}/executors/e1/cordon")
-    cursor = (await assignments(api, ns, "e1")).body["cursor"]
-    poll = asyncio.ensure_future(assignments(api, ns, "e1", f"&after={cursor}&wait=600ms"))
+    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
+    poll = asyncio.ensure_future(get_assignments(api, ns, "e1", f"&after={cursor}&wait=600ms"))
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     assert (await api.owner(ns, "a"))["executor"] == "e2"
     assert (await poll).status == 304
@@ -261,11 +267,12 @@ async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
 async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    cursor = (await assignments(api, ns, "e1")).body["cursor"]
+    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
     started_at = time.monotonic()
-    response = await assignments(api, ns, "e1", f"&after={cursor}&wait=400ms")
+    response = await get_assignments(api, ns, "e1", f"&after={cursor}&wait=400ms")
     assert (response.status, response.raw) == (304, b"")
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5
+    # Jitter may end a wait up to 1/16 early. The 0.02 s allows for timer precision.
     assert 0.4 * 15 / 16 - 0.02 <= time.monotonic() - started_at < 1.0
 
 
@@ -273,7 +280,7 @@ async def test_assignments_require_a_known_incarnation(api: ApiClient):
     ns = await api.namespace()
     missing = await api.get(f"{ns}/executors/e1/assignments")
     assert missing.body["errors"][0]["path"] == "incarnation"
-    assert (await assignments(api, ns, "e1")).reason == "executor_not_found"
+    assert (await get_assignments(api, ns, "e1")).reason == "executor_not_found"
 
 
 async def test_acknowledging_a_release_hands_the_shard_over(api: ApiClient):
@@ -343,8 +350,9 @@ async def leave_for_restart(api: ApiClient, ns: str, back_within_s: float = 20) 
     leaving = await api.heartbeat(
         ns, "e1", 2, status="leaving", back_within_s=back_within_s, version="v1"
     )
+    # Because it will return, it is not drained: it keeps its shard until it deregisters.
     assert leaving.body["status"] == "cordoned"
-    assert (await assignments(api, ns, "e1")).body["assignments"][0]["state"] == "run"
+    assert (await get_assignments(api, ns, "e1")).body["assignments"][0]["state"] == "run"
     left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
     assert left.status == 204
 
@@ -355,7 +363,7 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
     sent_at = time.monotonic()
     response = await api.get(f"{ns}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
-    assert time.monotonic() - sent_at < 1  # no caller waits for a restart
+    assert time.monotonic() - sent_at < 1  # a lookup does not wait for the restart
     assert "e1" in response.body["detail"]
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["reserved"], shard["executor"]) == ("vacant", "e1", None)
@@ -448,11 +456,11 @@ async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiCli
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     before = await api.owner(ns, "a")
     assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
-    successors = f"{ns}/executors/e1/assignments?incarnation=e1-b"
-    assert (await api.get(successors)).body["assignments"] == []
+    successor_path = f"{ns}/executors/e1/assignments?incarnation=e1-b"
+    assert (await api.get(successor_path)).body["assignments"] == []
     left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
     assert left.status == 204
-    (row,) = (await api.get(successors)).body["assignments"]
+    (row,) = (await api.get(successor_path)).body["assignments"]
     assert (row["key"], row["state"]) == ("a", "run")
     assert row["epoch"] > before["epoch"]
 
@@ -461,13 +469,13 @@ async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
     ns = await api.namespace("fixed", 100)
     await api.join(ns, "e1")
 
-    async def full() -> bool:
-        return len((await assignments(api, ns, "e1")).body["assignments"]) == 100
+    async def has_all_shards() -> bool:
+        return len((await get_assignments(api, ns, "e1")).body["assignments"]) == 100
 
-    await until(full)
+    await until(has_all_shards)
     held = {
         line["key"]: {"epoch": line["epoch"], "load": 0.01}
-        for line in (await assignments(api, ns, "e1")).body["assignments"]
+        for line in (await get_assignments(api, ns, "e1")).body["assignments"]
     }
     assert (await api.heartbeat(ns, "e1", 2, shards=held)).status == 200
     body = (await api.get(f"{ns}/executors/e1")).body
@@ -482,16 +490,16 @@ async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
 ):
     ns = await api.namespace("fixed", 2)
     await api.join(ns, "e1")
-    await until(lambda: _has_all(api, ns, "e1-a", 2))
+    await until(lambda: _has_assignment_count(api, ns, "e1-a", 2))
     # Both requests are validated before either is committed.
     await asyncio.gather(
         api.heartbeat(ns, "e1", incarnation="e1-b"),
         api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a"),
     )
-    await until(lambda: _has_all(api, ns, "e1-b", 2), within_s=3.0)
+    await until(lambda: _has_assignment_count(api, ns, "e1-b", 2), within_s=3.0)
 
 
-async def _has_all(api: ApiClient, ns: str, incarnation: str, count: int) -> bool:
+async def _has_assignment_count(api: ApiClient, ns: str, incarnation: str, count: int) -> bool:
     response = await api.get(f"{ns}/executors/e1/assignments?incarnation={incarnation}")
     return response.status == 200 and len(response.body["assignments"]) == count
 
@@ -524,6 +532,7 @@ async def test_invalid_key_is_rejected_and_named_in_every_field(
         response = await api.request("POST", f"{ns}/executors/e1/acks", body)
     assert (response.status, response.reason) == (422, "invalid")
     (error,) = response.body["errors"]
+    # Elsewhere, the schema rejects an empty key or one over 256 characters with its own message.
     if field == "shards" or "control" in failure or (key and len(key) <= 256):
         assert error == {"path": field, "message": f"the key {key[:64]!r} {failure}"}
     # The lease survives: the same heartbeat without the key is accepted.

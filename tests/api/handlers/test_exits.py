@@ -1,4 +1,9 @@
-"""Reports that another executor's process has exited."""
+"""Reporting that an executor's process has exited, so that failover need not await its lease.
+
+Another process sends the executor's DELETE with `exited=true`. The node responds with 202 while the
+failover is pending, and with 204 once that incarnation is gone or if it is unknown. `api.join`
+creates the incarnation `<executor>-a` on a real node.
+"""
 
 import pytest
 
@@ -14,16 +19,19 @@ async def test_a_reported_exit_ends_the_lease_of_that_incarnation_only(api):
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     await api.join(ns, "e2")
 
-    async def is_done(executor="e1", incarnation="e1-a"):
+    async def report_exit(executor="e1", incarnation="e1-a"):
+        """Send the report, and return whether the incarnation is gone."""
         path = f"{ns}/executors/{executor}?incarnation={incarnation}&exited=true"
         return {202: False, 204: True}[(await api.request("DELETE", path)).status]
 
-    assert await is_done(incarnation="earlier")
-    assert await is_done(executor="e9")
+    # Reports about another incarnation or an unknown executor leave e1 alive.
+    assert await report_exit(incarnation="earlier")
+    assert await report_exit(executor="e9")
     assert (await api.heartbeat(ns, "e1", 2)).status == 200
-    assert not await is_done()
-    await until(is_done)
+    assert not await report_exit()
+    await until(report_exit)
     assert (await api.owner(ns, "a"))["executor"] == "e2"
+    # The exit counts as a crash against the shard that was running.
     assert [strike["kind"] for strike in (await api.get(f"{ns}/shards/a")).body["strikes"]] == [
         "crash"
     ]

@@ -1,4 +1,9 @@
-"""Readiness during a rolling update in which nodes change address and DNS lags."""
+"""`/readyz` during a rolling update in which nodes change address and DNS lags.
+
+A restarted node becomes ready only when it is connected to every member that its peers can reach.
+Otherwise, stopping the next node could break the quorum. Once ready, it stays ready if a link
+breaks. `ready(client)` waits for readiness and fails on a timeout.
+"""
 
 import asyncio
 import contextlib
@@ -24,6 +29,7 @@ class Pods:
         self.nodes, self.callers = {}, {}
 
     async def replace(self, number, ip):
+        """Restart node `number` at `ip` without updating DNS, and return a client of it."""
         stack = self.stacks[number]
         await stack.aclose()
         peers = ", ".join(f'n{n} = "n{n}.test:{self.ports[n]}"' for n in range(3))
@@ -65,29 +71,30 @@ async def failing_checks(caller):
 
 async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
     await ready(await pods.replace(2, "127.0.0.2"))
-    second = await pods.replace(1, "127.0.0.2")
+    n1 = await pods.replace(1, "127.0.0.2")
     await until(lambda: pods.nodes[1].consensus.status().has_quorum)
     for _ in range(5):  # n1 and n2 cannot resolve each other, so n0 must not stop yet
         await asyncio.sleep(0.2)
-        assert "peers connected" in await failing_checks(second)
+        assert "peers connected" in await failing_checks(n1)
     pods.dns.records["n2.test"] = "127.0.0.2"
-    await ready(second)
+    await ready(n1)
 
-    await pods.stacks[0].aclose()
-    await ready(second)
-    await second.namespace()
-    last = await pods.replace(0, "127.0.0.2")
+    await pods.stacks[0].aclose()  # stops n0
+    await ready(n1)
+    await n1.namespace()  # a write commits, so n1 and n2 form a quorum
+    n0 = await pods.replace(0, "127.0.0.2")
     pods.dns.records["n1.test"] = "127.0.0.2"
-    await ready(last)
+    await ready(n0)
 
 
 async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
-    await pods.stacks[2].aclose()
+    await pods.stacks[2].aclose()  # stops n2
     await ready(await pods.replace(1, "127.0.0.1"))
 
 
 async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
     first, second = (number for number, node in pods.nodes.items() if not node.leader.is_leading)
+    # Point every name at an unused address, so that the aborted link cannot reconnect.
     pods.dns.records.update(dict.fromkeys(pods.dns.records, "127.0.0.2"))
     pods.nodes[first].consensus._links.up[f"n{second}"].abort()
     await ready(pods.callers[first])

@@ -1,4 +1,10 @@
-"""Requests to a namespace whose claim window is open."""
+"""Requests to a namespace whose claim window is open, as after the cluster lost its state.
+
+`is_recovering=True` leaves a new namespace's window open, which lasts for one lease. A surviving
+executor claims its running shards in a heartbeat's `shards`, and those that it has already stopped
+in `last_held`. The leader *adopts* a claim by assigning the shard to it with a higher epoch.
+`not_renewed` lists the shards that the executor's lease no longer covers.
+"""
 
 import asyncio
 
@@ -10,8 +16,8 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 LEASE_S = 1.0
-POLICY = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 0.4, "initial_hold_s": 0}
-LONG = {"lease_ttl_s": 30}
+SHORT_LEASE = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 0.4, "initial_hold_s": 0}
+LONG_LEASE = {"lease_ttl_s": 30}
 
 
 async def report_held(api: ApiClient, ns: str, executor: str, sequence: int = 1, **fields: object):
@@ -20,8 +26,8 @@ async def report_held(api: ApiClient, ns: str, executor: str, sequence: int = 1,
 
 
 async def lengthen_lease(api: ApiClient, ns: str) -> None:
-    """A lease that outlasts the test; the window stays as short as it was."""
-    assert (await api.request("PATCH", ns, {"policy": LONG})).status == 200
+    """Give e1 a lease that outlasts the test. The window stays as short as it was."""
+    assert (await api.request("PATCH", ns, {"policy": LONG_LEASE})).status == 200
     assert (await report_held(api, ns, "e1", 2, shards=None)).status == 200
 
 
@@ -56,7 +62,7 @@ async def test_reads_are_rejected_during_the_claim_window(api: ApiClient, path: 
     assert (await api.get(f"{ns}/shards")).body["shards"] == []
 
 
-async def test_a_long_poll_that_outlives_its_namespace_is_refused_as_well(api: ApiClient):
+async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.create_task(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
@@ -68,7 +74,7 @@ async def test_a_long_poll_that_outlives_its_namespace_is_refused_as_well(api: A
 
 
 async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
-    ns = await api.namespace(is_recovering=True, **POLICY)
+    ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
     assert (
         await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
     ).status == 200
@@ -81,14 +87,14 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     await lengthen_lease(api, ns)
     await wait_until_closed(api, ns)
     assert (await api.owner(ns, "a"))["executor"] == "e1"
-    sets = await api.get(f"{ns}/executors/e1/assignments?incarnation=e1-a")
-    assert [line["key"] for line in sets.body["assignments"]] == ["a", "b"]
+    assignments = await api.get(f"{ns}/executors/e1/assignments?incarnation=e1-a")
+    assert [line["key"] for line in assignments.body["assignments"]] == ["a", "b"]
     kinds = [event["kind"] for event in (await api.get(f"{ns}/events")).body["events"]]
     assert {"claims_adopted", "claims_closed"} <= set(kinds)
 
 
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
-    ns = await api.namespace(is_recovering=True, **POLICY)
+    ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
     assert (await report_held(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
     await lengthen_lease(api, ns)
     assert (await api.get(f"{ns}/shards")).body["shards"] == []
@@ -128,7 +134,7 @@ async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     assert pairs == {("e1", "e2", "a")}
 
 
-async def test_executor_that_reports_no_shards_field_is_closed(api: ApiClient):
+async def test_unknown_executor_that_neither_joins_nor_claims_is_told_it_expired(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
     response = await report_held(api, ns, "e1")
     assert (response.status, response.body["cause"]) == (409, "expired")
@@ -142,10 +148,18 @@ async def test_manual_moves_are_rejected_during_the_claim_window(api: ApiClient)
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_a_later_survivor_inherits_every_batch_before_it_is_renewed(api: ApiClient):
-    ns = await api.namespace(is_recovering=True, **LONG)
-    earlier = {f"k{number}": {"epoch": 7} for number in range(700)}
-    assert (await report_held(api, ns, "e1", shards=earlier)).status == 200
-    later = await report_held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
-    assert (later.status, later.body["status"], later.body["not_renewed"]) == (200, "active", [])
+async def test_a_second_surviving_incarnation_is_adopted_after_one_with_many_claims(api: ApiClient):
+    """Two incarnations of e1 survived. The second reports after the first has claimed 700 shards.
+
+    The response to the second must wait until it is active and its own claim is adopted.
+    """
+    ns = await api.namespace(is_recovering=True, **LONG_LEASE)
+    first_claims = {f"k{number}": {"epoch": 7} for number in range(700)}
+    assert (await report_held(api, ns, "e1", shards=first_claims)).status == 200
+    successor = await report_held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
+    assert (successor.status, successor.body["status"], successor.body["not_renewed"]) == (
+        200,
+        "active",
+        [],
+    )
     assert (await api.get(f"{ns}/shards/other")).body["executor"] == "e1"

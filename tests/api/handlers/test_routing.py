@@ -1,4 +1,10 @@
-"""Owner lookups and the routing table route."""
+"""The routes that routers use: owner lookups and the routing table.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which has the
+form `<cluster ID>:<revision>`. `api.owner` performs a lookup, and `api.release` acknowledges an
+executor's pending stops.
+"""
 
 import asyncio
 import gzip
@@ -24,7 +30,7 @@ async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     owner = await api.owner(ns, "a")
-    assert owner.pop("epoch") > 2**20
+    assert owner.pop("epoch") > 2**20  # epochs start at the cluster's creation time << 20
     cursor = owner.pop("cursor")
     assert owner == {
         "namespace": ns.rpartition("/")[2],
@@ -125,7 +131,7 @@ async def test_lookup_during_a_handoff_returns_both_owners(api: ApiClient):
     assert set(table["executors"]) == {"e1", "e2"}
 
 
-async def test_a_linearizable_lookup_is_confirmed_by_a_quorum(api: ApiClient):
+async def test_a_lookup_accepts_linearizable_consistency_and_rejects_unknown_levels(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     response = await api.get(f"{ns}/shards/a/owner?consistency=linearizable")
@@ -155,6 +161,7 @@ async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
     await api.owner(ns, "b")
     await api.post(f"{ns}/shards", {"keys": ["p"]})
     await api.owner(ns, "p")
+    # Park "p" and retire "gone". Each takes effect when e1 acknowledges the stop.
     for key in ("p", "gone"):
         request = (
             ("POST", f"{ns}/shards/p/drain") if key == "p" else ("DELETE", f"{ns}/shards/gone")

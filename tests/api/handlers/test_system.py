@@ -1,11 +1,15 @@
-"""Health, documentation, metrics and cluster routes of a single node."""
+"""The health, documentation, metrics and cluster routes.
+
+`api` is a client of a real single-node cluster that keeps its state in memory. `DOCUMENT` is the
+OpenAPI document, `ROUTES` the route table, and `PROBLEMS` the table of error reasons.
+"""
 
 import asyncio
 
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
-from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
-from prometheus_client.parser import text_string_to_metric_families as plain
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
+from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
@@ -42,7 +46,7 @@ async def test_the_document_is_valid_openapi(api: ApiClient):
     OpenAPIV31SpecValidator(served).validate()
 
 
-async def test_the_document_and_the_table_name_the_same_paths():
+async def test_the_document_lists_every_route_with_a_unique_operation_id():
     documented = {
         (method.upper(), path)
         for path, operations in DOCUMENT["paths"].items()
@@ -66,17 +70,18 @@ async def test_every_route_specific_reason_is_documented():
 async def test_metrics_are_prometheus_text_and_openmetrics_when_asked_for(api: ApiClient):
     response = await api.get("/metrics")
     assert response.headers["Content-Type"].startswith("text/plain")
-    assert list(plain(response.raw.decode()))
+    assert list(parse_text(response.raw.decode()))
     modern = await api.get("/metrics", Accept="application/openmetrics-text; version=1.0.0")
     assert modern.headers["Content-Type"].startswith("application/openmetrics-text")
-    assert list(openmetrics(modern.raw.decode()))
+    assert list(parse_openmetrics(modern.raw.decode()))
 
 
 async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], float]:
+    """Return each sample's value by its name without the prefix and by its label values."""
     text = (await api.get("/metrics")).raw.decode()
     return {
         (sample.name.removeprefix(PREFIX), tuple(sample.labels.values())): sample.value
-        for family in plain(text)
+        for family in parse_text(text)
         for sample in family.samples
     }
 
@@ -115,7 +120,7 @@ async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: Ap
     await api.owner(ns, "a-very-unusual-key")
     text = (await api.get("/metrics")).raw.decode()
     assert "a-very-unusual-key" not in text
-    families = {family.name: family for family in plain(text)}
+    families = {family.name: family for family in parse_text(text)}
     own = {name for name in families if name.startswith(PREFIX)}
     assert own == {PREFIX + name for name in METRICS}
     assert {name for name in families if name not in own} == {
@@ -147,7 +152,7 @@ async def test_cluster_status_is_served(api: ApiClient):
     assert body["applied_index"] >= 1
 
 
-async def test_members_do_not_change_without_a_journal(api: ApiClient):
+async def test_membership_changes_are_rejected_without_disk_storage(api: ApiClient):
     member = {"node": "n9", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9"}
     unknown = await api.post("/v1/cluster/members", member)
     assert (unknown.status, unknown.reason) == (409, "conflict")
@@ -181,7 +186,7 @@ async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: Ap
     assert "stop it first" in response.body["detail"]
     body = (await api.get("/v1/cluster")).body
     assert body["format"] >= 0
-    assert body["nodes"][0]["formats"] == [1, 3]
+    assert body["nodes"][0]["formats"] == [1, 3]  # the oldest and newest log format that it reads
 
 
 async def test_single_node_cannot_transfer_leadership(api: ApiClient):

@@ -1,4 +1,4 @@
-"""Parsing and comparing cursors."""
+"""Parsing a cursor, `<cluster ID>:<revision>`, and comparing it with a node's current state."""
 
 import pytest
 from hypothesis import given
@@ -47,4 +47,4 @@ def test_cursor_position_is_relative_to_the_current_state():
     assert cursor.position("c", 6) is CursorPosition.BEHIND
     assert cursor.position("c", 5) is CursorPosition.CURRENT
     assert cursor.position("c", 4) is CursorPosition.AHEAD
-    assert cursor.position("d", 4) is CursorPosition.NEW
+    assert cursor.position("d", 4) is CursorPosition.NEW  # the cursor is from another cluster

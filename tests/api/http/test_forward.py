@@ -1,4 +1,9 @@
-"""Followers forward requests to the leader, or serve them from their own state."""
+"""Followers forward requests to the leader, or serve them from their own state.
+
+Most tests share a cluster of three real nodes; a *caller* is an HTTP client of one node. A
+forwarded request carries `HOP_HEADER`, and a request with that header is never forwarded again. The
+last tests run a `Forwarder` against a fake leader that fails.
+"""
 
 import asyncio
 import contextlib
@@ -25,7 +30,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 @dataclass(slots=True)
 class Cluster:
-    """Three nodes, and a caller of each, the leader's first."""
+    """Three nodes, with a client of the leader and one of each follower."""
 
     nodes: list[Node]
     leader: ApiClient
@@ -102,11 +107,12 @@ async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
     created = await follower.owner(ns, "a%2Fb")
     assert (created["key"], created["executor"]) == ("a/b", "e1")
 
-    async def is_copied() -> bool:
+    async def is_served_locally() -> bool:
+        """Look up with the hop header, so that only the follower's own state can respond."""
         response = await follower.get(f"{ns}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
         return response.status == 200 and float(response.headers["X-Leader-Contact-Seconds"]) < 5
 
-    await until(is_copied)
+    await until(is_served_locally)
 
 
 async def test_absolute_url_request_is_forwarded(cluster: Cluster):
@@ -144,6 +150,7 @@ async def test_a_follower_forwards_a_poll_far_ahead_of_its_state(cluster: Cluste
     ns = await cluster.leader.namespace()
     cluster_id = (await cluster.leader.get(ns)).headers["X-Cluster-Id"]
     response = await follower.get(f"{ns}/routing?after={cluster_id}:{2**50}")
+    # This is the leader's response to a cursor that is ahead of its own state.
     assert (response.status, response.reason) == (503, "recovering")
 
 
@@ -204,10 +211,11 @@ async def test_a_large_response_is_forwarded_intact(cluster: Cluster):
 
     await until(is_placed)
     direct = await cluster.leader.get(f"{ns}/routing?consistency=linearizable")
-    passed = await follower.get(f"{ns}/routing?consistency=linearizable")
+    forwarded = await follower.get(f"{ns}/routing?consistency=linearizable")
+    # 3,000 keys of 200 bytes each.
     assert len(direct.raw) > 600_000
-    assert passed.raw == direct.raw
-    assert passed.headers["X-Leader"] == cluster.leader.base
+    assert forwarded.raw == direct.raw
+    assert forwarded.headers["X-Leader"] == cluster.leader.base
 
 
 async def test_a_large_request_body_is_forwarded_intact(cluster: Cluster):
@@ -244,7 +252,7 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     assert unknown.body["errors"][0]["path"] == "to"
 
 
-async def test_a_move_to_another_members_address_is_refused_and_a_new_api_is_remembered():
+async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_members():
     settings = settings_of(3)
     async with running(*settings) as (node, _, stopped), api_client(node) as caller:
         await ready(caller)
@@ -269,8 +277,9 @@ async def test_a_move_to_another_members_address_is_refused_and_a_new_api_is_rem
                 "127.0.0.1:9",
                 "http://127.0.0.1:9",
             )
-        same = {"node": "n3", "api": "http://127.0.0.1:10"}
-        reply = await caller.post("/v1/cluster/members", same)
+        # Without `raft`, only the API URL changes.
+        api_only = {"node": "n3", "api": "http://127.0.0.1:10"}
+        reply = await caller.post("/v1/cluster/members", api_only)
         (moved_member,) = [item for item in reply.body["nodes"] if item["node"] == "n3"]
         assert (moved_member["address"], moved_member["api"]) == (
             "127.0.0.1:9",
@@ -282,16 +291,16 @@ async def test_leader_requests_fail_without_a_quorum():
     (first, *_) = settings_of(3)
     async with running(first) as (node,), api_client(node) as caller:
         assert (await caller.get("/livez")).status == 200
-        ready_ = await caller.get("/readyz?verbose")
-        assert ready_.status == 503
-        assert b"[-] leader known" in ready_.raw
-        for ask in (
+        readiness = await caller.get("/readyz?verbose")
+        assert readiness.status == 503
+        assert b"[-] leader known" in readiness.raw
+        for pending_request in (
             caller.request("PUT", "/v1/namespaces/n", {"kind": "open"}),
             caller.heartbeat("/v1/namespaces/n", "e1"),
             caller.get("/v1/namespaces/n/balance"),
             caller.get("/v1/namespaces?consistency=linearizable"),
         ):
-            response = await ask
+            response = await pending_request
             assert (response.status, response.reason) == (503, "no_leader")
             assert response.headers["Retry-After"] == "1"
         for path in (
@@ -331,7 +340,7 @@ async def heartbeat_if_accepted(caller: ApiClient, ns: str) -> ApiResponse | Non
 
 
 class FakeLeader:
-    """A fake leader that is unreachable or disconnects mid-request."""
+    """A server that disconnects before its response ("cut") or during the body ("half")."""
 
     def __init__(self, behaviour: str) -> None:
         self._behaviour = behaviour

@@ -1,4 +1,8 @@
-"""Long-poll timeouts are never late, and are aligned only while there are few waiters."""
+"""The jitter of long-poll timeouts: a wait may end up to `JITTER` early, but never late.
+
+To save wake-ups, waits also end together at multiples of `ALIGN_S`. That applies only while few
+polls are open, and only to a wait whose jitter is at least `ALIGN_S` (5 s, but not 1 s).
+"""
 
 import asyncio
 import random
@@ -12,13 +16,16 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.mark.parametrize(
-    ("wait_s", "waiting", "are_together"),
+    ("wait_s", "waiting", "are_aligned"),
     [(5.0, ALIGN_WAITERS_MAX, True), (5.0, ALIGN_WAITERS_MAX + 1, False), (1.0, 1, False)],
 )
-async def test_waits_end_within_their_jitter(*, wait_s: float, waiting: int, are_together: bool):
+async def test_waits_end_within_their_jitter_and_align_only_if_few_and_long(
+    *, wait_s: float, waiting: int, are_aligned: bool
+):
     polls, now = LongPolls(Watches(), 10_000, random.Random(1)), asyncio.get_running_loop().time
     polls.count = waiting
     drawn = [(polls._jittered_s(wait_s), now()) for _ in range(200)]
-    assert all(wait_s * (1 - JITTER) <= item <= wait_s for item, _ in drawn)
-    ticks = [(item + at) / ALIGN_S for item, at in drawn]
-    assert (sum(abs(tick - round(tick)) < 0.02 for tick in ticks) > 150) is are_together
+    assert all(wait_s * (1 - JITTER) <= length_s <= wait_s for length_s, _ in drawn)
+    ticks = [(began_at + length_s) / ALIGN_S for length_s, began_at in drawn]
+    # Unaligned, only about 4 % of the 200 waits would end this close to a multiple.
+    assert (sum(abs(tick - round(tick)) < 0.02 for tick in ticks) > 150) is are_aligned

@@ -1,4 +1,8 @@
-"""The record of requests for missing namespaces."""
+"""`MissingNamespaces` remembers the nonexistent namespaces that clients recently asked for.
+
+After a cluster has lost its state, these names tell the operator what to recreate. The last
+argument of `record` and `recent` is the current time in seconds.
+"""
 
 from coordinator.api.http.missing_namespaces import NAMES_MAX, REMEMBER_S, MissingNamespaces
 
@@ -9,4 +13,5 @@ def test_names_are_bounded_and_expire():
         missing.record(f"n{number}", 0.0)
         missing.record("wanted", 1.0)
     assert len(missing.recent(1.0)) == NAMES_MAX
+    # The names from time 0 have just expired. "wanted" was recorded one second later.
     assert missing.recent(REMEMBER_S) == ["wanted"]

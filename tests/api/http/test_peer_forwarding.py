@@ -1,4 +1,9 @@
-"""Requests through a follower while the leader's API port is closed."""
+"""A follower forwards API requests over its Raft link, so it does not need the leader's API port.
+
+In the `api_partition` fixture, that port is closed. Its `caller` (the operator token `boss`) and
+its `worker` (an executor token) are both clients of a follower, and e1 has joined the namespace
+`ns`.
+"""
 
 import asyncio
 import json
@@ -37,6 +42,7 @@ async def api_partition(tmp_path):
 
 
 def forbid_ordinary_forwarding(api_partition):
+    """Make any forwarding on the follower's ordinary path fail."""
     if api_partition.follower._listener._fast_path is None:
         pytest.skip("needs the fast path")
     api_partition.follower.app[APP_CONTEXT].forwarder.forward = None
@@ -47,6 +53,7 @@ async def test_no_lease_expires_during_an_api_partition(api_partition):
     ns = await api_partition.caller.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
     await api_partition.worker.join(ns, "e1")
     epoch = (await api_partition.caller.owner(ns, "a"))["epoch"]
+    # Sixteen heartbeats take at least 4 s, which is longer than the lease.
     for sequence in range(2, 18):
         assert (await api_partition.worker.heartbeat(ns, "e1", sequence)).status == 200
         await asyncio.sleep(0.25)
@@ -60,6 +67,7 @@ async def test_an_action_is_authorized_and_audited_as_its_caller(api_partition):
 
 
 async def test_the_leader_checks_the_token_of_a_heartbeat_itself(api_partition, monkeypatch):
+    # Make every token unknown to the leader, but not to the follower.
     tokens, find = api_partition.leader.app[APP_CONTEXT].access.tokens, TokenStore.find_token
     monkeypatch.setattr(
         TokenStore, "find_token", lambda self, *args: None if self is tokens else find(self, *args)
@@ -82,7 +90,8 @@ async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_par
         return response.status, response.headers["X-Request-Id"]
 
     assert await asyncio.gather(*map(beat, names)) == [(200, name) for name in names]
-    for key in ("a", "%61"):  # the second takes the ordinary path, and is local too
+    # "%61" is "a" escaped. It takes the ordinary path, which must not forward the lookup either.
+    for key in ("a", "%61"):
         reply = await api_partition.caller.get(
             f"{api_partition.ns}/shards/{key}/owner?consistency=linearizable"
         )
@@ -109,7 +118,9 @@ async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(api_par
         ("GET", "balance", "no_leader"),
     ],
 )
-async def test_the_link_breaks_after_a_request_was_sent(api_partition, method, path, reason):
+async def test_a_link_that_breaks_after_sending_leaves_only_a_writes_outcome_unknown(
+    api_partition, method, path, reason
+):
     links = api_partition.leader.consensus._links
     receive = links.handlers["streams"]
 
@@ -133,6 +144,8 @@ async def test_the_link_breaks_after_a_request_was_sent(api_partition, method, p
 
 
 async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(api_partition):
+    # The leader no longer serves forwarded requests. Unlike `outcome_unknown`, `no_leader` tells
+    # the client that nothing was written.
     api_partition.leader.consensus.services.clear()
     assert (
         await api_partition.caller.post(f"{api_partition.ns}/hosts/h/drain")
@@ -145,6 +158,7 @@ async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(
         await api_partition.caller.post(f"{api_partition.ns}/shards", {"keys": keys})
     ).status == 201
     await api_partition.caller.owner(api_partition.ns, keys[-1])
+    # Drop the leader's confirmations, so that the follower cannot serve a linearizable read.
     api_partition.follower.consensus._links.handlers["read_index_ack"] = lambda *_: None
     url = f"{api_partition.caller.base}{api_partition.ns}/routing?consistency=linearizable"
 
@@ -153,6 +167,7 @@ async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(
             return sorted(json.loads(await response.read())["owners"]) == keys
 
     await until(is_complete)
+    # The leader's count of responses shows that it served the table.
     assert api_partition.leader.store.stats.responses["/v1/namespaces/{namespace}/routing", 200]
 
 
@@ -167,6 +182,7 @@ async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(api_partit
 
 
 async def test_a_tls_request_is_not_sent_over_a_plaintext_link(api_partition):
+    # `streams` is the transport over the Raft link, and `is_secured` means that the API has TLS.
     assert Forwarder("n", api_partition.follower.consensus).streams is not None
     assert Forwarder("n", api_partition.follower.consensus, is_secured=True).streams is None
 

@@ -1,4 +1,8 @@
-"""Problem documents and the table of error reasons."""
+"""The API's error responses, which are JSON problem documents.
+
+Each has a `reason` from the table `PROBLEMS`, which gives its status and title. Clients depend on
+the reasons and statuses, so `CONTRACT` repeats them here.
+"""
 
 import msgspec
 import pytest
@@ -66,10 +70,10 @@ def test_there_is_no_page_for_an_unknown_reason():
 @pytest.mark.parametrize("reason", CONTRACT)
 def test_retryable_errors_have_a_delay(reason: str):
     error = ApiError(reason)
-    is_passing = PROBLEMS[reason].status in {429, 503, 504}
-    assert ("Retry-After" in error.headers) == is_passing
+    is_retryable = PROBLEMS[reason].status in {429, 503, 504}
+    assert ("Retry-After" in error.headers) == is_retryable
     body = msgspec.json.decode(error.encode(request_id="r", leader=None))
-    assert ("retry_after_s" in body) == is_passing
+    assert ("retry_after_s" in body) == is_retryable
 
 
 def test_retry_after_is_whole_seconds_rounded_up():

@@ -1,4 +1,8 @@
-"""Parsing of query parameters, names and shard keys."""
+"""Parsing and validation of URL parts: durations, names, shard keys, flags and times.
+
+Each parser raises `ApiError` for invalid text. `raw_segment(path, 4)` decodes the path segment that
+holds the shard key.
+"""
 
 import pytest
 from hypothesis import given
@@ -93,7 +97,7 @@ def test_a_choice_must_be_one_of_the_listed_values():
         ("1970-01-01T00:00:01Z", 1_000),
         ("1970-01-01T00:00:00.25Z", 250),
         ("2026-11-30T12:00:00.999999999Z", 1_796_040_000_999),
-        ("2026-02-30T00:00:00Z", 1_772_409_600_000),
+        ("2026-02-30T00:00:00Z", 1_772_409_600_000),  # February 30 rolls over to March 2
         ("9999-12-31T23:59:59Z", 253_402_300_799_000),
     ],
 )

@@ -1,4 +1,9 @@
-"""Encoded routing tables are shared between requests, within size limits."""
+"""`RoutingCache` encodes a routing table once and shares the bytes between requests.
+
+A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
+large table is built in slices, while the state may change. `fleet(2, 200)` builds a state with two
+executors and the shards 0 to 199, and `start` begins a handoff.
+"""
 
 import asyncio
 import gzip
@@ -33,7 +38,7 @@ def build_state(*names: str, shards: int = 0) -> ClusterState:
     return state
 
 
-async def table(
+async def get_table(
     cache: RoutingCache, namespace: NamespaceState, after: int | None = None, **options: bool
 ) -> EncodedTable:
     variant = RoutingCacheKey(
@@ -45,44 +50,45 @@ async def table(
 async def test_identical_requests_share_the_same_bytes():
     namespace = build_state("n").namespaces["n"]
     cache = RoutingCache()
-    first = await table(cache, namespace)
-    assert await table(cache, namespace) is first
-    assert await table(cache, namespace, as_msgpack=True) is not first
-    assert await table(cache, namespace, after=namespace.revision) is not first
+    first = await get_table(cache, namespace)
+    assert await get_table(cache, namespace) is first
+    assert await get_table(cache, namespace, as_msgpack=True) is not first
+    assert await get_table(cache, namespace, after=namespace.revision) is not first
 
 
 async def test_change_invalidates_the_cache():
     state = build_state("n")
     cache = RoutingCache()
-    before = await table(cache, state.namespaces["n"])
+    before = await get_table(cache, state.namespaces["n"])
     state.apply(DeclareShards(namespace="n", keys=("a",)))
-    after = await table(cache, state.namespaces["n"])
+    after = await get_table(cache, state.namespaces["n"])
     assert json.loads(before.body)["cursor"] != json.loads(after.body)["cursor"]
 
 
 async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
     encoded_for: list[int | None] = []
-    response = routing_cache._build_response
+    build_response = routing_cache._build_response
 
     def counted(namespace: NamespaceState, cursor: str, after: int | None) -> Any:
         encoded_for.append(after)
-        return response(namespace, cursor, after)
+        return build_response(namespace, cursor, after)
 
     monkeypatch.setattr(routing_cache, "_build_response", counted)
     namespace = build_state("n").namespaces["n"]
     cache = RoutingCache()
     for after in range(routing_cache.VARIANTS_MAX + 1):
-        await table(cache, namespace, after)
-    await table(cache, namespace, routing_cache.VARIANTS_MAX)
+        await get_table(cache, namespace, after)
+    await get_table(cache, namespace, routing_cache.VARIANTS_MAX)
     assert len(encoded_for) == routing_cache.VARIANTS_MAX + 1
-    await table(cache, namespace, 0)  # the oldest was evicted
+    await get_table(cache, namespace, 0)  # the oldest was evicted
     assert len(encoded_for) == routing_cache.VARIANTS_MAX + 2
 
 
 async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
     namespace = build_state("n", shards=2).namespaces["n"]
     cache = RoutingCache()
-    behind = [await table(cache, namespace, after) for after in range(namespace.ring.floor)]
+    # No delta exists for revisions below the change ring's floor.
+    behind = [await get_table(cache, namespace, after) for after in range(namespace.ring.floor)]
     assert len(behind) > 1
     assert len({id(item) for item in behind}) == 1
     assert json.loads(behind[0].body)["kind"] == "snapshot"
@@ -92,7 +98,7 @@ async def test_deleted_namespaces_are_evicted():
     cache = RoutingCache()
     for number in range(NAMESPACES_MAX + 1):
         namespace = build_state(f"n{number}").namespaces[f"n{number}"]
-        await table(cache, namespace)
+        await get_table(cache, namespace)
     assert len(cache._entries) <= NAMESPACES_MAX
 
 
@@ -111,24 +117,27 @@ async def test_compression_happens_once_for_all(monkeypatch: pytest.MonkeyPatch,
         monkeypatch.setattr(routing_cache, "OFF_LOOP_FROM_BYTES", 20)
     namespace = build_state("n", shards=10).namespaces["n"]
     cache = RoutingCache()
-    leaving = asyncio.ensure_future(table(cache, namespace, as_gzip=True))
+    leaving = asyncio.ensure_future(get_table(cache, namespace, as_gzip=True))
     await asyncio.sleep(0)
     leaving.cancel()  # one cancellation does not affect the others
-    responses = await asyncio.gather(*(table(cache, namespace, as_gzip=True) for _ in range(10)))
+    responses = await asyncio.gather(
+        *(get_table(cache, namespace, as_gzip=True) for _ in range(10))
+    )
     assert len({id(response) for response in responses}) == 1
     assert len(calls) == 1
-    assert gzip.decompress(responses[0].body) == (await table(cache, namespace)).body
+    assert gzip.decompress(responses[0].body) == (await get_table(cache, namespace)).body
 
 
 async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
     names = [f"n{number}" for number in range(20)]
     state = build_state(*names, shards=100)
-    size = len((await table(RoutingCache(), state.namespaces["n0"])).body)
+    size = len((await get_table(RoutingCache(), state.namespaces["n0"])).body)
     monkeypatch.setattr(routing_cache, "CACHE_BYTES_MAX", 5 * size)
     cache = RoutingCache()
     for name in names:
-        created = await table(cache, state.namespaces[name])
-        assert await table(cache, state.namespaces[name]) is created
+        created = await get_table(cache, state.namespaces[name])
+        assert await get_table(cache, state.namespaces[name]) is created
+        # Five tables fit. The 99 bytes allow for tables that are slightly longer than the first.
         held = [entry for _, by_cursor in cache._entries.values() for entry in by_cursor.values()]
         assert (
             sum(len(entry.body) for entry in held if isinstance(entry, EncodedTable))
@@ -140,39 +149,40 @@ def park(state: ClusterState, key: str) -> None:
     applied(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
 
 
-def read(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
+def decode(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
     uncompressed = gzip.decompress(encoded.body) if encoded.is_gzip else encoded.body
     return msgspec.msgpack.decode(uncompressed) if as_msgpack else json.loads(uncompressed)
 
 
-@pytest.mark.parametrize("size", [1, 7, 40])
+@pytest.mark.parametrize("slice_shards", [1, 7, 40])
 @pytest.mark.parametrize("as_gzip", [False, True])
 @pytest.mark.parametrize("as_msgpack", [False, True])
 async def test_sliced_table_ignores_concurrent_changes(
-    monkeypatch: pytest.MonkeyPatch, size: int, *, as_gzip: bool, as_msgpack: bool
+    monkeypatch: pytest.MonkeyPatch, slice_shards: int, *, as_gzip: bool, as_msgpack: bool
 ):
     state = fleet(2, 200)
     start(state, "0", "e2")
     park(state, "1")
-    at_once = read(await table(RoutingCache(), namespace_of(state)))
-    assert (len(at_once["owners"]), at_once["moving"], at_once["parked"]) == (
+    unsliced = decode(await get_table(RoutingCache(), namespace_of(state)))
+    assert (len(unsliced["owners"]), unsliced["moving"], unsliced["parked"]) == (
         199,
         {"0": "e2"},
         ["1"],
     )
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
-    monkeypatch.setattr(routing_cache, "SLICE_SHARDS", size)
+    monkeypatch.setattr(routing_cache, "SLICE_SHARDS", slice_shards)
     building = RoutingCache().get_nowait(
         namespace_of(state), "c", RoutingCacheKey(None, as_msgpack, as_gzip)
     )
     assert isinstance(building, asyncio.Task)
-    for turn in range(200 // size - 2):
+    # Park another shard between slices, stopping shortly before the build ends.
+    for turn in range(200 // slice_shards - 2):
         await asyncio.sleep(0)
         assert not building.done()
         park(state, str(199 - turn))
     encoded = await building
     assert encoded.is_gzip is as_gzip
-    assert read(encoded, as_msgpack=as_msgpack) == at_once
+    assert decode(encoded, as_msgpack=as_msgpack) == unsliced
 
 
 async def test_requests_after_a_change_share_the_next_build(
@@ -184,11 +194,12 @@ async def test_requests_after_a_change_share_the_next_build(
     tasks = []
     for key in "01234":
         park(state, key)
-        tasks.append(asyncio.ensure_future(table(cache, namespace_of(state))))
+        tasks.append(asyncio.ensure_future(get_table(cache, namespace_of(state))))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
+    # The first request began a build. The other four arrived during it and share the next one.
     first, *later = await asyncio.gather(*tasks)
-    assert read(first)["parked"] == ["0"]
-    assert sorted(read(later[0])["parked"]) == [*"01234"]
-    assert {id(item) for item in later} == {id(await table(cache, namespace_of(state)))}
+    assert decode(first)["parked"] == ["0"]
+    assert sorted(decode(later[0])["parked"]) == [*"01234"]
+    assert {id(item) for item in later} == {id(await get_table(cache, namespace_of(state)))}
     assert not cache._building

@@ -1,4 +1,9 @@
-"""aiohttp's private names stay in one module, and a node runs without them."""
+"""aiohttp's private names stay in one class, and a node also runs without them.
+
+The fast path needs those names (`HANDLER_NAMES`). A node turns it off, with a warning, if one is
+missing or the aiohttp release is not in `TESTED_RELEASES`. The pytest option `--public-aiohttp`
+turns it off for a whole test run.
+"""
 
 import ast
 import importlib
@@ -43,7 +48,7 @@ def private_names(cls: type) -> set[str]:
     return {name for name in names if name.startswith("_") and not name.startswith("__")}
 
 
-def test_one_class_uses_private_names_and_the_check_lists_them_all():
+def test_only_fast_connection_uses_private_names_and_handler_names_lists_them():
     # Ruff's SLF001 covers access from outside a subclass.
     used = {
         cls: names
@@ -59,13 +64,18 @@ def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release(
         ",".join(str(r.specifier) for r in project_requirements() if r.name == "aiohttp")
     )
     releases = [*TESTED_RELEASES, "3.99.0"]
+    # The requirement excludes the release before the tested ones, and the next major version.
     assert list(allowed.filter(["3.14.3", *releases, "4.0.0"])) == releases
     lock = (Path(__file__).parents[3] / "configs/requirements.lock").read_text()
     assert any(f"aiohttp=={release} " in lock for release in TESTED_RELEASES)
 
 
 async def serve_an_executor(monkeypatch) -> Counter[bool]:
-    """Run a node through a join and a lookup; count the requests offered to the fast path."""
+    """Run a node through a join and a lookup.
+
+    Return how many requests the fast path accepted (True) and declined (False). The result is empty
+    if the fast path is off.
+    """
     async with running(*settings_of()) as (node,), api_client(node) as api:
         offered = count_fast_path(node, monkeypatch)
         await ready(api)

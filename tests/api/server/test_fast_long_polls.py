@@ -1,4 +1,10 @@
-"""Long polls on the fast path behave like those on the ordinary path."""
+"""Long polls on the fast path behave like those on the ordinary path.
+
+`fast_path_counts` counts the requests that the fast path accepted (True) and declined (False). The
+fast path accepts only a `Host` header that the ordinary path has already checked. `raw_get(path,
+id)` builds a request with that request ID, and `wait_for_polls(api, n)` waits until the node has
+exactly n open polls.
+"""
 
 import asyncio
 import gc
@@ -30,13 +36,14 @@ async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
     """Create a namespace and an executor. Return its path and both poll URLs with cursors."""
     ns = await api.namespace()
     await api.join(ns, "e1")
-    assigned = f"{ns}/executors/e1/assignments?incarnation=e1-a"
-    cursor = (await api.get(assigned)).body["cursor"]
-    table = (await api.get(f"{ns}/routing")).body["cursor"]
-    return ns, f"{assigned}&after={cursor}", f"{ns}/routing?after={table}"
+    assignments_url = f"{ns}/executors/e1/assignments?incarnation=e1-a"
+    cursor = (await api.get(assignments_url)).body["cursor"]
+    routing_cursor = (await api.get(f"{ns}/routing")).body["cursor"]
+    return ns, f"{assignments_url}&after={cursor}", f"{ns}/routing?after={routing_cursor}"
 
 
 def via_ordinary_path(path: str) -> str:
+    """Return an equivalent URL with a percent-encoded letter, which the fast path declines."""
     raw_path, _, query = path.partition("?")
     return f"{escaped(raw_path)}?{query}"
 
@@ -45,16 +52,16 @@ def via_ordinary_path(path: str) -> str:
 async def test_both_paths_send_the_same_304(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool], which: str
 ):
-    _, assigned, table = await prepare_polls(api)
-    path = f"{assigned if which == 'assignments' else table}&wait=50ms"
+    _, assignments_url, routing_url = await prepare_polls(api)
+    path = f"{assignments_url if which == 'assignments' else routing_url}&wait=50ms"
     route = "/v1/namespaces/{namespace}/"
     route += "routing" if which == "routing" else "executors/{executor}/assignments"
-    answered = node.store.stats.responses
-    before = answered[route, 304]
+    response_counts = node.store.stats.responses
+    before = response_counts[route, 304]
     fast_path_counts.clear()
     fast = await api.get(path, **{"X-Request-Id": "mine"})
     assert fast_path_counts == {True: 1}
-    assert answered[route, 304] == before + 1
+    assert response_counts[route, 304] == before + 1
     ordinary = await api.get(via_ordinary_path(path), **{"X-Request-Id": "mine"})
     assert fast_path_counts == {True: 1, False: 1}
     assert fast.status == 304
@@ -67,16 +74,19 @@ async def test_both_paths_send_the_same_304(
 async def test_change_ends_the_poll_with_a_full_response(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
-    ns, assigned, table = await prepare_polls(api)
+    ns, assignments_url, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
-    polls = [asyncio.ensure_future(api.get(f"{path}&wait=60s")) for path in (assigned, table)]
+    polls = [
+        asyncio.ensure_future(api.get(f"{path}&wait=60s"))
+        for path in (assignments_url, routing_url)
+    ]
     await wait_for_polls(api, 2)
     assert fast_path_counts == {True: 2}
     await api.post(f"{ns}/shards", {"keys": ["a"]})
-    own, all_of_them = await asyncio.gather(*polls)
-    assert [line["key"] for line in own.body["assignments"]] == ["a"]
-    assert all_of_them.status == 200
-    assert all_of_them.body["cursor"] != table.partition("after=")[2]
+    assignments, routing = await asyncio.gather(*polls)
+    assert [line["key"] for line in assignments.body["assignments"]] == ["a"]
+    assert routing.status == 200
+    assert routing.body["cursor"] != routing_url.partition("after=")[2]
     assert node.app[APP_CONTEXT].polls.count == 0
 
 
@@ -95,25 +105,25 @@ async def test_change_ends_the_poll_with_a_full_response(
 async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
     api: ApiClient, fast_path_counts: Counter[bool], query: str
 ):
-    _, _, table = await prepare_polls(api)
+    _, _, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
-    response = await api.get(table + query)
+    response = await api.get(routing_url + query)
     assert fast_path_counts == {False: 1}
     assert (response.status, response.reason) in {(304, None), (422, "invalid")}
-    ordinary = await api.get(via_ordinary_path(table + query))
+    ordinary = await api.get(via_ordinary_path(routing_url + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
 
 
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
     api: ApiClient, fast_path_counts: Counter[bool]
 ):
-    ns, assigned, _ = await prepare_polls(api)
+    ns, assignments_url, _ = await prepare_polls(api)
     await api.heartbeat(ns, "e1", incarnation="e1-b", joining=True)
     fast_path_counts.clear()
-    assert (await api.get(f"{assigned}&wait=50ms")).reason == "incarnation_closed"
-    unknown = assigned.replace("e1-a", "e1-c")
+    assert (await api.get(f"{assignments_url}&wait=50ms")).reason == "incarnation_closed"
+    unknown = assignments_url.replace("e1-a", "e1-c")
     assert (await api.get(f"{unknown}&wait=50ms")).reason == "executor_not_found"
-    nameless = assigned.replace("incarnation=e1-a&", "")
+    nameless = assignments_url.replace("incarnation=e1-a&", "")
     assert (await api.get(f"{nameless}&wait=50ms")).reason == "invalid"
     assert fast_path_counts == {False: 3}
 
@@ -132,6 +142,7 @@ async def test_fast_path_bug_is_logged_and_falls_back(
         monkeypatch.setattr(node.app[FAST_PATH], name, broken)
     assert (await api.get(f"{ns}/routing?after={cursor}&wait=50ms")).status == 304
     assert (await api.get(f"{ns}/shards/7/owner", **{"X-Request-Id": "mine"})).status == 200
+    # `express_failed` is the log event for a fast path bug. Only the second request had this ID.
     records = [item for item in caplog.records if "express_failed" in item.getMessage()]
     assert ["request_id=mine" in item.getMessage() for item in records] == [False, True]
     assert all(item.exc_info for item in records)
@@ -139,12 +150,12 @@ async def test_fast_path_bug_is_logged_and_falls_back(
 
 
 async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
-    _, assigned, table = await prepare_polls(api)
+    _, assignments_url, routing_url = await prepare_polls(api)
     async with raw_connection(node) as (_, writer):
-        writer.write(raw_get(f"{assigned}&wait=60s", "a"))
+        writer.write(raw_get(f"{assignments_url}&wait=60s", "a"))
         await wait_for_polls(api, 1)
     await wait_for_polls(api, 0)
-    poll = asyncio.ensure_future(api.get(f"{table}&wait=60s"))
+    poll = asyncio.ensure_future(api.get(f"{routing_url}&wait=60s"))
     await wait_for_polls(api, 1)
     poll.cancel()
     await wait_for_polls(api, 0)
@@ -153,11 +164,11 @@ async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
-    ns, _, table = await prepare_polls(api)
+    ns, _, routing_url = await prepare_polls(api)
     await api.get(f"{ns}/routing", Host="127.0.0.1")  # the fast path needs a known Host
     fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
-        writer.write(raw_get(f"{table}&wait=60s", "a"))
+        writer.write(raw_get(f"{routing_url}&wait=60s", "a"))
         await wait_for_polls(api, 1)
         assert fast_path_counts == {True: 1}
         writer.write(raw_get(f"{ns}/routing", "b"))
@@ -181,18 +192,20 @@ async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.15)
     async with running(*settings_of()) as (node,), api_client(node) as api:
         await ready(api)
-        _, _, table = await prepare_polls(api)
+        _, _, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
-            writer.write(raw_get(f"{table}&wait=1s", "a").replace(b"127.0.0.1", host_of(node)))
+            writer.write(
+                raw_get(f"{routing_url}&wait=1s", "a").replace(b"127.0.0.1", host_of(node))
+            )
             assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 304 ")
             assert fast_path_counts == {True: 1}
             async with asyncio.timeout(20):
-                assert await reader.read() == b"", "and then it is idle"
+                assert await reader.read() == b"", "the connection closes once it is idle"
 
 
 def host_of(node: Node) -> bytes:
-    """Return the Host header that a `ApiClient` sends, which the node has already accepted."""
+    """Return the Host header that an `ApiClient` sends, which the node has already accepted."""
     host, port = node.settings.api_address
     return f"{host}:{port}".encode()
 
@@ -201,12 +214,12 @@ async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
     limits = "[limits]\nwatch_waiters = 1"
     async with running(*settings_of(extra=limits)) as (node,), api_client(node) as api:
         await ready(api)
-        _, assigned, table = await prepare_polls(api)
+        _, assignments_url, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
-        poll = asyncio.ensure_future(api.get(f"{assigned}&wait=60s"))
+        poll = asyncio.ensure_future(api.get(f"{assignments_url}&wait=60s"))
         await wait_for_polls(api, 1)
         assert fast_path_counts == {True: 1}
-        assert (await api.get(f"{table}&wait=60s")).reason == "too_many_waiters"
+        assert (await api.get(f"{routing_url}&wait=60s")).reason == "too_many_waiters"
         poll.cancel()
         await wait_for_polls(api, 0)
 
@@ -218,17 +231,19 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
     async with running(*settings_of(extra=keys.settings)) as (node,), api_client(node) as api:
         api.session.headers.update(keys.bearer("boss"))
         await ready(api)
-        ns, _, table = await prepare_polls(api)
+        ns, _, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
-        until_over = asyncio.ensure_future(api.get(f"{table}&wait=2s", **keys.bearer("router")))
+        poll_that_times_out = asyncio.ensure_future(
+            api.get(f"{routing_url}&wait=2s", **keys.bearer("router"))
+        )
         poll_for_change = asyncio.ensure_future(
-            api.get(f"{table}&wait=60s", **keys.bearer("router"))
+            api.get(f"{routing_url}&wait=60s", **keys.bearer("router"))
         )
         await wait_for_polls(api, 2)
         assert fast_path_counts == {True: 2}
         keys.revoke("router")
         node.reload()
-        assert (await until_over).status == 401
+        assert (await poll_that_times_out).status == 401
         await api.post(f"{ns}/shards", {"keys": ["a"]})
         assert (await poll_for_change).status == 401
 
@@ -236,8 +251,11 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
 async def test_shutdown_ends_polls_with_503():
     async with running(*settings_of()) as (node,), api_client(node) as api:
         await ready(api)
-        _, assigned, table = await prepare_polls(api)
-        polls = [asyncio.ensure_future(api.get(f"{path}&wait=60s")) for path in (assigned, table)]
+        _, assignments_url, routing_url = await prepare_polls(api)
+        polls = [
+            asyncio.ensure_future(api.get(f"{path}&wait=60s"))
+            for path in (assignments_url, routing_url)
+        ]
         await wait_for_polls(api, 2)
         await node.stop()
         responses = await asyncio.gather(*polls)
@@ -251,12 +269,12 @@ async def test_shutdown_ends_polls_with_503():
 async def test_both_paths_send_the_same_changes(
     api: ApiClient, fast_path_counts: Counter[bool], accept: str, coding: str
 ):
-    ns, assigned, table = await prepare_polls(api)
+    ns, assignments_url, routing_url = await prepare_polls(api)
     keys = [f"shard-{number}" for number in range(100)]
     await api.post(f"{ns}/shards", {"keys": keys})
     await api.owner(ns, keys[-1])
     headers = {"Accept": accept, "Accept-Encoding": coding}
-    for path in (assigned, table):
+    for path in (assignments_url, routing_url):
         fast_path_counts.clear()
         fast = await api.get(f"{path}&wait=5s", **headers)
         ordinary = await api.get(via_ordinary_path(f"{path}&wait=5s"), **headers)
@@ -268,13 +286,13 @@ async def test_both_paths_send_the_same_changes(
 async def test_pending_requests_are_freed_without_garbage_collection(
     api: ApiClient, fast_path_counts: Counter[bool]
 ):
-    ns, _, table = await prepare_polls(api)
+    ns, _, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
     gc.collect()
     gc.disable()
     try:
         await api.heartbeat(ns, "e1")
-        await api.get(f"{table}&wait=10ms")
+        await api.get(f"{routing_url}&wait=10ms")
         assert fast_path_counts == {True: 2}
         assert not [item for item in gc.get_objects(0) if type(item) is PendingRequest]
     finally:
@@ -292,18 +310,20 @@ async def test_idle_connection_does_not_keep_its_last_response(api: ApiClient):
 async def test_all_routers_are_answered_before_any_polls_again(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
+    """Polls are woken in batches, here of one. A router that polls again must not overtake them."""
     monkeypatch.setattr("coordinator.store.watches.WOKEN_MAX", 1)
-    ns, _, table = await prepare_polls(api)
+    ns, _, routing_url = await prepare_polls(api)
     order: list[str] = []
 
     async def router(*, stays: bool) -> None:
         async with raw_connection(node) as (reader, writer):
             for name in ("first", "again") if stays else ("first",):
                 writer.write(
-                    raw_get(f"{table}&wait=60s", name).replace(b"127.0.0.1", host_of(node))
+                    raw_get(f"{routing_url}&wait=60s", name).replace(b"127.0.0.1", host_of(node))
                 )
                 order.extend(await read_request_ids(reader, 1))
 
+    # One router disconnects after its first response. The other five poll again.
     routers = asyncio.gather(*[router(stays=number > 0) for number in range(6)])
     await wait_for_polls(api, 6)
     await api.post(f"{ns}/shards", {"keys": ["a"]})

@@ -1,4 +1,10 @@
-"""The fast path sends the same responses as the ordinary path, in order, or falls back to it."""
+"""The fast path sends the same responses as the ordinary path, in order, or falls back to it.
+
+`fast_path_counts` counts the requests that the fast path accepted (True) and declined (False). An
+accepted request can still fall back later, for example to commit a change. `escaped(path)` forces
+the ordinary path. A heartbeat is answered only after a quorum has confirmed the leader, which
+`DelayedConfirmations` lets a test postpone.
+"""
 
 import asyncio
 import json
@@ -30,6 +36,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def create_owned_shard(api: ApiClient) -> str:
+    """Create a namespace in which e1 owns the shard "7", and return its URL path."""
     ns = await api.namespace()
     await api.join(ns, "e1")
     await until(lambda: _is_owned(api, ns))
@@ -71,19 +78,20 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
         return await api.request("POST", path, data=encode(body), headers=headers)
 
     route = "/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
-    meters, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
-    before = meters.responses[route, 200], heartbeat_counts["ok"]
+    stats, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
+    before = stats.responses[route, 200], heartbeat_counts["ok"]
     fast_path_counts.clear()
     fast = await raw_heartbeat(2, path)
     assert fast_path_counts == {True: 1}
-    assert (meters.responses[route, 200], heartbeat_counts["ok"]) == (before[0] + 1, before[1] + 1)
+    assert (stats.responses[route, 200], heartbeat_counts["ok"]) == (before[0] + 1, before[1] + 1)
     ordinary = await raw_heartbeat(3, escaped(path))
     assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
     view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
     assert view is not None
-    assert view[1].loads.smoothed("7") == 0.5
+    _, soft_state = view
+    assert soft_state.loads.smoothed("7") == 0.5
 
 
 async def test_commits_and_errors_fall_back_with_their_body(
@@ -92,10 +100,10 @@ async def test_commits_and_errors_fall_back_with_their_body(
     ns = await api.namespace()
     joined = await api.heartbeat(ns, "e1")
     assert (joined.status, fast_path_counts[True]) == (200, 0), (
-        "a join waits for one confirmation round, not two"
+        "a join skips the fast path, which would cost it a second confirmation"
     )
     moved = await api.heartbeat(ns, "e1", 2, joining=False, address="elsewhere:1")
-    assert (moved.status, fast_path_counts[True]) == (200, 1), "it was taken, and then handed on"
+    assert (moved.status, fast_path_counts[True]) == (200, 1), "accepted, then fell back to commit"
     response = await api.get(f"{ns}/executors/e1")
     assert response.body["address"] == "elsewhere:1"
     assert (await api.heartbeat(ns, "e1", 1)).reason == "stale_sequence"
@@ -139,14 +147,17 @@ def raw_heartbeat(ns: str, sequence: int, name: str) -> bytes:
 
 
 class DelayedConfirmations:
-    """Delays the fast path's leadership confirmations until the test releases them."""
+    """Delays the fast path's leadership confirmations until the test releases them.
+
+    `forgotten` counts the confirmations that the node has cancelled.
+    """
 
     def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         self.pending: list[Callable[[], None]] = []
         self.forgotten = 0
         when_confirmed = node.consensus.when_confirmed
 
-        def held(callback: Any, **options: float) -> Confirmation:
+        def when_confirmed_delayed(callback: Any, **options: float) -> Confirmation:
             if "timeout_s" in options:  # the ordinary path
                 return when_confirmed(callback, **options)
             confirmation = when_confirmed(
@@ -161,13 +172,13 @@ class DelayedConfirmations:
 
             return Forgotten()  # type: ignore[return-value]
 
-        monkeypatch.setattr(node.consensus, "when_confirmed", held)
+        monkeypatch.setattr(node.consensus, "when_confirmed", when_confirmed_delayed)
 
     async def release(self) -> None:
-        await until(self._first)
+        await until(self._has_pending)
         self.pending.pop(0)()
 
-    async def _first(self) -> bool:
+    async def _has_pending(self) -> bool:
         return bool(self.pending)
 
 
@@ -211,7 +222,7 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(
 
 
 @pytest.mark.parametrize(
-    ("large", "interval_s", "patience_s"),
+    ("large_from", "interval_s", "delay_s"),
     [(2, 2.0, 0.02), (1, 0.32, 0.01), (1, 2.0, 0.0625), (1, 10.0, 0.064)],
 )
 async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
@@ -219,30 +230,35 @@ async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     node: Node,
     monkeypatch: pytest.MonkeyPatch,
     *,
-    large: int,
+    large_from: int,
     interval_s: float,
-    patience_s: float,
+    delay_s: float,
 ):
+    """Heartbeats wait briefly, so that several share one leadership confirmation.
+
+    The fleet has one executor, so it is large if `large_from` is 1. A small fleet waits 0.02 s; a
+    large one waits 1/32 of the heartbeat interval, up to 0.064 s.
+    """
     ns = await create_owned_shard(api)
     policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
     assert (await api.request("PATCH", ns, {"policy": policy})).status == 200
-    monkeypatch.setattr(executors, "LARGE_FLEET", large)
+    monkeypatch.setattr(executors, "LARGE_FLEET", large_from)
     path = {"namespace": ns.rpartition("/")[2], "executor": "e1"}
-    assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(patience_s)
+    assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(delay_s)
 
 
 async def test_request_behind_a_pending_one_waits_its_turn(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await create_owned_shard(api)
-    held = DelayedConfirmations(node, monkeypatch)
+    confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (reader, writer):
         writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(held._first)
+        await until(confirmations._has_pending)
         writer.write(raw_get(f"{ns}/shards/7/owner", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
-        await held.release()
+        await confirmations.release()
         assert await read_request_ids(reader, 2) == ["a", "b"]
 
 
@@ -252,31 +268,33 @@ async def test_lease_is_not_renewed_before_leadership_is_confirmed(
     ns = await create_owned_shard(api)
     view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
     assert view is not None
-    held = DelayedConfirmations(node, monkeypatch)
-    sequences = dict(view[1].reports.sequences)
+    _, soft_state = view
+    confirmations = DelayedConfirmations(node, monkeypatch)
+    # A heartbeat's sequence number is recorded when it renews the lease.
+    sequences = dict(soft_state.reports.sequences)
     async with raw_connection(node) as (reader, writer):
         writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(held._first)
-        assert dict(view[1].reports.sequences) == sequences
-        await held.release()
+        await until(confirmations._has_pending)
+        assert dict(soft_state.reports.sequences) == sequences
+        await confirmations.release()
         assert await read_request_ids(reader, 1) == ["a"]
-    assert view[1].reports.sequences["e1", "e1-a"] == 2
+    assert soft_state.reports.sequences["e1", "e1-a"] == 2
 
 
 async def test_disconnect_cancels_the_pending_confirmation(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns = await create_owned_shard(api)
-    held = DelayedConfirmations(node, monkeypatch)
+    confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (_, writer):
         writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(held._first)
+        await until(confirmations._has_pending)
 
     async def is_forgotten() -> bool:
-        return held.forgotten == 1
+        return confirmations.forgotten == 1
 
     await until(is_forgotten)
-    await held.release()  # must be harmless
+    await confirmations.release()  # must be harmless
 
 
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["usual", "has to be committed"])
@@ -285,16 +303,16 @@ async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyP
     async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
         ns = await create_owned_shard(caller)
-        held = DelayedConfirmations(node, monkeypatch)
+        confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))  # its Host is known from then on
             assert await read_request_ids(reader, 1) == ["first"]
             writer.write(raw_heartbeat(ns, 2, "a").replace(b"e1:1", address.encode()))
-            await until(held._first)
+            await until(confirmations._has_pending)
             stopping = asyncio.create_task(node._listener.stop())
             await asyncio.sleep(0.05)
             assert not stopping.done()
-            await held.release()
+            await confirmations.release()
             assert await read_request_ids(reader, 1) == ["a"]
             await asyncio.wait_for(stopping, 20)
 
@@ -306,15 +324,15 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
     async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
         await ready(caller)
         ns = await create_owned_shard(caller)
-        held = DelayedConfirmations(node, monkeypatch)
+        confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))
             assert await read_request_ids(reader, 1) == ["first"]
             writer.write(raw_heartbeat(ns, 2, "a") + raw_heartbeat(ns, 3, "b")[:20])
-            await until(held._first)
+            await until(confirmations._has_pending)
             stopping = asyncio.create_task(node.stop())
             await asyncio.sleep(0.05)
-            await held.release()
+            await confirmations.release()
             response = await asyncio.wait_for(reader.read(), 20)
             assert response.startswith(b"HTTP/1.1 503 ")
             assert response.count(b"HTTP/1.1") == 1
@@ -340,27 +358,29 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
         ns = await create_owned_shard(caller)
         path = f"{ns}/shards/7/owner"
         fast_path_counts = count_fast_path(node, monkeypatch)
-        turned_away = node.store.stats.rejected
+        rejections = node.store.stats.rejected
 
-        async def asked(**headers: str) -> tuple[int, bool]:
+        async def look_up(**headers: str) -> tuple[int, bool]:
+            """Return the status, and whether the fast path accepted the request."""
             fast_path_counts.clear()
             response = await caller.get(path, **headers)
             return response.status, fast_path_counts[True] == 1
 
-        assert await asked(**keys.bearer("router")) == (200, True)
-        assert await asked(**keys.bearer("slow")) == (200, False)
-        assert await asked(**keys.bearer("narrow")) == (403, False)
-        assert turned_away["forbidden"] == 1
-        assert await asked(Authorization="Bearer shc_unknown") == (401, False)
-        assert await asked(Authorization="Basic eA==") == (401, False)
-        assert turned_away["unknown_credential"] == 2
+        assert await look_up(**keys.bearer("router")) == (200, True)
+        # A token with a rate limit always takes the ordinary path.
+        assert await look_up(**keys.bearer("slow")) == (200, False)
+        assert await look_up(**keys.bearer("narrow")) == (403, False)
+        assert rejections["forbidden"] == 1
+        assert await look_up(Authorization="Bearer shc_unknown") == (401, False)
+        assert await look_up(Authorization="Basic eA==") == (401, False)
+        assert rejections["unknown_credential"] == 2
         response = await caller.get(path, **keys.bearer("router"))
         assert response.headers["X-Cluster-Id"]
         keys.revoke("router")
         node.reload()
 
         async def is_unknown() -> bool:
-            return await asked(**keys.bearer("router")) == (401, False)
+            return await look_up(**keys.bearer("router")) == (401, False)
 
         await until(is_unknown)
 

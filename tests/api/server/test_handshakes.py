@@ -1,4 +1,9 @@
-"""The TLS handshake queue, with simulated time."""
+"""`HandshakeQueue` limits concurrent TLS handshakes; strings stand in for connections.
+
+`admit` returns whether a handshake may start now, and otherwise queues it. `next` starts a queued
+one if a slot is free, and `overdue` lists the slow ones to abort. The numeric arguments are the
+current time in seconds, and `len` counts only queued handshakes.
+"""
 
 import pytest
 
@@ -7,9 +12,9 @@ from coordinator.api.server.throttle import HANDSHAKE_GRACE_S, HANDSHAKES_MAX, H
 
 @pytest.fixture
 def full_queue() -> HandshakeQueue[str]:
-    """A queue with the maximum number of running handshakes."""
+    """A queue whose slots are all taken, by handshakes that started 10 ms apart from time 0."""
     queue: HandshakeQueue[str] = HandshakeQueue()
-    assert all(queue.admit(f"first-{number}", number / 100) for number in range(HANDSHAKES_MAX))
+    assert all(queue.admit(f"running-{number}", number / 100) for number in range(HANDSHAKES_MAX))
     return queue
 
 
@@ -19,13 +24,13 @@ def test_newest_queued_handshake_starts_next(full_queue: HandshakeQueue[str]):
         assert not full_queue.admit(item, 0.5)
     assert len(full_queue) == 3
     assert full_queue.next(0.5) is None, "no slot is free"
-    full_queue.remove("first-3")
+    full_queue.remove("running-3")
     assert full_queue.next(0.6) == "newest"
     assert full_queue.next(0.6) is None
     full_queue.remove("older")
-    full_queue.remove("older")
+    full_queue.remove("older")  # removing twice is harmless
     for number in range(2):
-        full_queue.remove(f"first-{number}")
+        full_queue.remove(f"running-{number}")
     assert [full_queue.next(0.7), full_queue.next(0.7)] == ["newer", None]
     assert full_queue.admit("one more", 0.7)
     assert not full_queue.admit("one too many", 0.7)
@@ -37,8 +42,8 @@ def test_slow_handshake_is_overdue_only_while_others_wait(full_queue: HandshakeQ
     assert not full_queue.admit("waits", 0.5)
     assert full_queue.overdue_at == pytest.approx(HANDSHAKE_GRACE_S)
     assert full_queue.overdue(HANDSHAKE_GRACE_S - 0.01) == []
-    assert full_queue.overdue(9.0) == ["first-0"], "one for each that waits"
-    full_queue.remove("first-0")
+    assert full_queue.overdue(9.0) == ["running-0"], "one is aborted per queued handshake"
+    full_queue.remove("running-0")
     assert full_queue.next(9.0) == "waits"
     assert full_queue.overdue_at is None
 
@@ -46,6 +51,6 @@ def test_slow_handshake_is_overdue_only_while_others_wait(full_queue: HandshakeQ
 def test_removed_handshakes_leave_no_state(full_queue: HandshakeQueue[str]):
     assert not full_queue.admit("waits", 0.5)
     for number in range(HANDSHAKES_MAX):
-        full_queue.remove(f"first-{number}")
+        full_queue.remove(f"running-{number}")
     full_queue.remove("waits")
     assert (len(full_queue), full_queue.next(1.0), full_queue.overdue_at) == (0, None, None)

@@ -1,4 +1,9 @@
-"""The header cache yields exactly the requests that aiohttp's parser would."""
+"""The header cache yields exactly the requests that aiohttp's parser would.
+
+`InterceptingParser` skips parsing when a request's header repeats the previous one on its
+connection, apart from `Content-Length`. Each test feeds the same socket reads to it and to
+aiohttp's plain parser, and compares the results.
+"""
 
 import asyncio
 import random
@@ -21,22 +26,29 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 def post(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes:
+    """Return the bytes of a POST request. `length` overrides its true `Content-Length`."""
     length = length or b"%d" % len(body)
     header = b"POST /beat HTTP/1.1\r\nHost: h\r\nContent-Length: %s\r\nAuthorization: %s\r\n\r\n"
     return header % (length, token) + body
 
 
 def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], int]:
-    """Return the requests before the first error, and how many of them skipped the parser."""
+    """Return what was parsed from the reads, and how many requests skipped the parser.
+
+    The list has the index of the read that failed, if any, and then each request's path,
+    authorization headers and body.
+    """
     seen: list[tuple[Any, Payload]] = []
 
-    def takes(message: Any, payload: Payload) -> bool:
+    def take_if_complete(message: Any, payload: Payload) -> bool:
         if payload.is_eof():
             seen.append((message, payload))
         return payload.is_eof()
 
     handler = web.RequestHandler(web.Server(asyncio.sleep), loop=asyncio.get_running_loop())
-    parser = InterceptingParser(handler._parser, takes) if is_intercepted else handler._parser
+    parser = (
+        InterceptingParser(handler._parser, take_if_complete) if is_intercepted else handler._parser
+    )
     parsed: list[object] = []
     for number, data in enumerate(reads):
         try:
@@ -50,7 +62,7 @@ def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[objec
 
 
 @pytest.mark.parametrize(
-    ("reads", "unparsed"),
+    ("reads", "cache_hits"),
     [
         ([post(b"1"), post(b"2" * 10), post(b"3" * 100)], 2),
         ([post(b"1"), post(b"2", token=b"b"), post(b"3", token=b"b")], 1),
@@ -70,23 +82,24 @@ def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[objec
         "inside a body",
         "two in a read",
         "no body",
-        "no figure",
+        "signed length",
         "smuggled",
         "large body",
         "large header",
     ],
 )
-async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], unparsed: int):
+async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], cache_hits: int):
     assert parse_reads(reads, is_intercepted=True) == (
         parse_reads(reads, is_intercepted=False)[0],
-        unparsed,
+        cache_hits,
     )
 
 
 async def test_split_and_nested_requests_match_the_parser():
-    rng, unparsed = random.Random(1), 0
+    rng, cache_hits = random.Random(1), 0
     bodies = [b"1", b"22" * 9, b"\r\n\r\n", post(b"inner"), b"\r\nAuthorization: a\r\n\r\n"]
     for _ in range(2_000):
+        # Eight requests, a few with a false length. Most reads begin at the start of a request.
         lengths = rng.choices([b"", b"1", b"018", b"75"], [30, 1, 1, 1], k=8)
         stream = b"".join(post(rng.choice(bodies), length) for length in lengths)
         starts = [at for at in range(len(stream)) if stream.startswith(b"POST", at)]
@@ -94,5 +107,5 @@ async def test_split_and_nested_requests_match_the_parser():
         reads = [stream[first:last] for first, last in pairwise(sorted(cuts))]
         parsed, count = parse_reads(reads, is_intercepted=True)
         assert parsed == parse_reads(reads, is_intercepted=False)[0], reads
-        unparsed += count
-    assert unparsed > 500
+        cache_hits += count
+    assert cache_hits > 500  # the random streams did exercise the cache

@@ -1,4 +1,8 @@
-"""A node's header limits hold after either request path, and never count a body."""
+"""The time and size limits on request headers, on a connection that is reused.
+
+They apply again after a first request, whether that took the fast path or the ordinary path. The
+bytes of a body never count toward the size limit.
+"""
 
 import asyncio
 import contextlib
@@ -26,11 +30,12 @@ async def connected(header_timeout_s: float):
             yield ns, reader, writer
 
 
-@pytest.mark.parametrize("spelling", [str, escaped], ids=["fast", "ordinary"])
+@pytest.mark.parametrize("encode_path", [str, escaped], ids=["fast", "ordinary"])
 @pytest.mark.parametrize(("timeout_s", "fields"), [(0.5, 0), (30.0, 9)], ids=["slow", "large"])
-async def test_an_unfinished_second_header_closes_the_connection(spelling, timeout_s, fields):
+async def test_an_unfinished_second_header_closes_the_connection(encode_path, timeout_s, fields):
+    """It exceeds either the timeout of 0.5 s, or the size limit with nine fields of 4 KB."""
     async with connected(timeout_s) as (ns, reader, writer):
-        writer.write(raw_get(spelling(f"{ns}/shards/7/owner"), "first"))
+        writer.write(raw_get(encode_path(f"{ns}/shards/7/owner"), "first"))
         assert await read_request_ids(reader, 1) == ["first"]
         writer.write(b"GET / HTTP/1.1\r\n" + b"A: %s\r\n" % (b"a" * 4000) * fields)
         assert await reader.read() == b""
@@ -48,11 +53,12 @@ def test_large_bodies_are_not_counted_as_headers(run):
 
     async def scenario():
         async with connected(30.0) as (ns, reader, writer):
-            for n, size in ((10, 20 * HEADER_BYTES_MAX), (20, HEADER_BYTES_MAX + 1)):
-                writer.write(heartbeat(ns, n, size))
-                assert await read_request_ids(reader, 1) == [f"r{n}"]
-                writer.write(heartbeat(ns, n + 1, size) + heartbeat(ns, n + 2, size))
-                assert await read_request_ids(reader, 2) == [f"r{n + 1}", f"r{n + 2}"]
+            for first, size in ((10, 20 * HEADER_BYTES_MAX), (20, HEADER_BYTES_MAX + 1)):
+                writer.write(heartbeat(ns, first, size))
+                assert await read_request_ids(reader, 1) == [f"r{first}"]
+                # Pipelined, so that one read can hold the end of a body and the next header.
+                writer.write(heartbeat(ns, first + 1, size) + heartbeat(ns, first + 2, size))
+                assert await read_request_ids(reader, 2) == [f"r{first + 1}", f"r{first + 2}"]
 
     with ThreadPoolExecutor(1) as pool:  # leaves this thread's event loop to the other tests
         pool.submit(run, scenario()).result()

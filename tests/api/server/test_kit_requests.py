@@ -1,4 +1,7 @@
-"""The kit's most frequent requests take the fast path, as the kit itself encodes them."""
+"""The kit's long polls take the node's fast path, exactly as the kit encodes them.
+
+`calls` builds the kit's requests, and `Connection.once` sends one without retries.
+"""
 
 import pytest
 
@@ -9,7 +12,7 @@ from tests.api.raw_http import count_fast_path
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def test_long_polls(api, node, monkeypatch):
+async def test_routing_and_assignment_polls_take_the_fast_path(api, node, monkeypatch):
     path = await api.namespace()
     await api.join(path, "e1")
     name = path.rpartition("/")[2]
@@ -18,4 +21,4 @@ async def test_long_polls(api, node, monkeypatch):
     async with Connection(node.settings.api_url) as kit:
         await kit.once(calls.routing(name, **options), timeout_s=30)
         await kit.once(calls.assignments(name, "e1", "e1-a", **options), timeout_s=30)
-    assert fast_path_counts == {True: 2}
+    assert fast_path_counts == {True: 2}  # both accepted, none declined

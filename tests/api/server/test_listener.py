@@ -1,4 +1,8 @@
-"""Accepting and closing connections, including under load."""
+"""`Listener`, which accepts, limits and closes the API's TCP connections.
+
+The tests serve a trivial aiohttp application on loopback. A *caller* is a client socket, a *turn*
+is one iteration of the event loop, and a *slot* is the listener's record of one connection.
+"""
 
 import asyncio
 import contextlib
@@ -11,7 +15,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from coordinator.api.server import acceptor as ports
+from coordinator.api.server import acceptor
 from coordinator.api.server.acceptor import ACCEPTS_PER_TURN
 from coordinator.api.server.listener import Listener
 from coordinator.config.settings import LimitSettings
@@ -22,7 +26,7 @@ CALLERS = 8 * ACCEPTS_PER_TURN
 
 
 @contextlib.asynccontextmanager
-async def listening(limits: LimitSettings | None = None):
+async def run_listener(limits: LimitSettings | None = None):
     """Run a listener that responds with an empty 200, and yield its port."""
 
     async def respond(_request):
@@ -41,7 +45,7 @@ async def listening(limits: LimitSettings | None = None):
 
 def test_many_connections_are_accepted_in_few_loop_iterations():
     async def turns_until_all_are_answered():
-        async with listening() as port:
+        async with run_listener() as port:
             callers = [socket.create_connection(("127.0.0.1", port)) for _ in range(CALLERS)]
             waiting = set(callers)
             turns = 0
@@ -59,16 +63,20 @@ def test_many_connections_are_accepted_in_few_loop_iterations():
                 caller.close()
             return turns
 
+    # Accepting one connection per turn, as uvloop does, would take at least `CALLERS` turns.
     assert uvloop.run(turns_until_all_are_answered()) < CALLERS / 2
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_partial_header_does_not_count_as_a_request(run):
-    """uvloop reads buffered data before aiohttp's task has started."""
+    """Connections with half a header fill the limit, but are evicted or time out like idle ones.
 
-    async def served():
+    The partial header is already buffered on accept. uvloop reads it before aiohttp's task starts.
+    """
+
+    async def scenario():
         limits = LimitSettings(header_timeout_s=0.3, connections=CALLERS)
-        async with listening(limits) as port:
+        async with run_listener(limits) as port:
             callers = [socket.create_connection(("127.0.0.1", port)) for _ in range(CALLERS)]
             for caller in callers:
                 caller.sendall(b"GET / HT")
@@ -79,18 +87,18 @@ def test_partial_header_does_not_count_as_a_request(run):
                     "one connection was evicted"
                 )
                 for caller in callers:
-                    started_reader, its_writer = await asyncio.open_connection(sock=caller)
+                    caller_reader, caller_writer = await asyncio.open_connection(sock=caller)
                     with contextlib.suppress(ConnectionResetError):
-                        assert await started_reader.read() == b"", "it was cut off"
-                    its_writer.close()
+                        assert await caller_reader.read() == b"", "closed without a response"
+                    caller_writer.close()
             writer.close()
 
-    run(served())
+    run(scenario())
 
 
 def test_the_port_is_free_again_once_it_has_stopped():
-    async def use_again():
-        async with listening() as port:
+    async def rebind():
+        async with run_listener() as port:
             pass
         with socket.socket() as other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -98,16 +106,16 @@ def test_the_port_is_free_again_once_it_has_stopped():
         with pytest.raises(OSError, match="refused"):
             socket.create_connection(("127.0.0.1", port), timeout=1)
 
-    uvloop.run(use_again())
+    uvloop.run(rebind())
 
 
 def test_accepting_pauses_while_descriptors_are_exhausted(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    monkeypatch.setattr(ports, "PAUSE_S", 0.05)
+    monkeypatch.setattr(acceptor, "PAUSE_S", 0.05)
 
-    async def served():
-        async with listening() as port:
+    async def scenario():
+        async with run_listener() as port:
             (free,) = free_ports(1)
             assert free
             waiting = socket.socket()
@@ -126,14 +134,14 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
             async with asyncio.timeout(20):
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             writer.close()
-        assert 2 <= len(caplog.records) <= 6, "it rested in between"
+        assert 2 <= len(caplog.records) <= 6, "about one attempt per 0.05 s pause, for 0.2 s"
 
-    uvloop.run(served())
+    uvloop.run(scenario())
 
 
 def test_an_address_that_cannot_be_bound_is_named():
-    async def refused():
-        async with listening() as port:
+    async def bind_twice():
+        async with run_listener() as port:
             listener = Listener(web.Application(), LimitSettings())
             with pytest.raises(
                 OSError, match=f"cannot listen on 127.0.0.1:{port}: Address already"
@@ -141,7 +149,7 @@ def test_an_address_that_cannot_be_bound_is_named():
                 await listener.start("127.0.0.1", port)
             await listener.stop()
 
-    uvloop.run(refused())
+    uvloop.run(bind_twice())
 
 
 BOTH_LOOPS = pytest.mark.parametrize(
@@ -153,14 +161,14 @@ BOTH_LOOPS = pytest.mark.parametrize(
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 def test_connection_can_be_aborted_at_every_stage(new_loop, turns, has_tls):
-    """The stages: queued, before the handshake, during it, and serving."""
+    """`turns` varies the stage: queued, before the TLS handshake, during it, or serving."""
 
-    async def cut_off():
-        (number,) = free_ports(1)
+    async def abort_connection():
+        (port,) = free_ports(1)
         listener = Listener(web.Application(), LimitSettings())
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if has_tls else None
-        await listener.start("127.0.0.1", number, tls)
-        caller = socket.create_connection(("127.0.0.1", number))
+        await listener.start("127.0.0.1", port, tls)
+        caller = socket.create_connection(("127.0.0.1", port))
         caller.setblocking(False)
         await until(lambda: listener.count == 1)
         for _ in range(turns):
@@ -169,16 +177,16 @@ def test_connection_can_be_aborted_at_every_stage(new_loop, turns, has_tls):
         slot.abort()
         listener.on_closed(slot)
         assert listener.count == 0
-        assert await asyncio.wait_for(received(caller), 20) == b""
+        assert await asyncio.wait_for(receive(caller), 20) == b""
         caller.close()
         await listener.stop()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(cut_off())
+        runner.run(abort_connection())
     gc.collect()  # a leaked socket warns, which fails the test
 
 
-async def received(caller: socket.socket) -> bytes:
+async def receive(caller: socket.socket) -> bytes:
     try:
         return await asyncio.get_running_loop().sock_recv(caller, 1000)
     except ConnectionResetError:

@@ -1,4 +1,9 @@
-"""Address throttling, with simulated time."""
+"""`AddressThrottle` slows down new connections from addresses with many rejected requests.
+
+`AddressThrottle(10)` admits ten such connections per second, one every 0.1 s. `admit(address, now,
+connection)` returns whether the connection may start, and otherwise queues it until `due(now)`
+returns it. Strings stand in for connections.
+"""
 
 import pytest
 
@@ -9,6 +14,7 @@ from coordinator.api.server.throttle import STRIKES_MAX, AddressThrottle
 def add_strikes(
     throttle: AddressThrottle[str], address: str, times: int, now: float = 0.0
 ) -> list[bool]:
+    """Record rejections, and return for each whether it started the throttling."""
     return [throttle.strike(address, now) for _ in range(times)]
 
 
@@ -18,6 +24,7 @@ def test_address_is_throttled_only_above_the_limit():
     assert throttle.admit("a", 0.0, "one")
     assert throttle.admit("a", 0.0, "two")
     assert add_strikes(throttle, "a", 3) == [True, False, False]
+    # Throttled now: one connection uses up the current 0.1 s, and the next must wait.
     assert throttle.admit("a", 0.0, "three")
     assert not throttle.admit("a", 0.0, "four")
     assert throttle.admit("b", 0.0, "of another address")
@@ -35,7 +42,7 @@ def test_connections_are_paced_newest_first():
     assert throttle.due(0.1) == "newest"
     assert throttle.due(0.1) is None
     throttle.remove("older")
-    throttle.remove("older")
+    throttle.remove("older")  # removing twice is harmless
     assert throttle.due(0.3) == "oldest"
     assert (throttle.due(9.0), throttle.next_at, len(throttle)) == (None, None, 0)
 
@@ -63,5 +70,6 @@ def test_tracked_addresses_are_bounded():
     for number in range(ADDRESSES_MAX + 5):
         throttle.strike(f"x{number}", 0.0)
     assert len(throttle._strikes) == ADDRESSES_MAX
+    # "a" was evicted, so two connections at the same instant are admitted.
     assert throttle.admit("a", 0.0, "forgotten")
     assert throttle.admit("a", 0.0, "forgotten, too")
