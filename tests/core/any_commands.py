@@ -1,7 +1,9 @@
-"""Generates random commands, mostly with valid names.
+"""Generates random state machine commands for the property tests, mostly with valid names.
 
-Commands contain placeholders for `resolve_placeholders`: epochs 0 and 1 mean a shard's current and
-previous epoch, and the incarnations `now` and `old` mean the registered one and its predecessor.
+Each field is drawn from `_POOLS` by its name, and a value that is repeated there is more likely. A
+random epoch or incarnation would almost never be current, so commands contain placeholders, which
+`resolve_placeholders` replaces from the state: epochs 0 and 1 mean a shard's current and previous
+epoch, and the incarnations `now` and `old` mean the registered one and its predecessor.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,12 +35,13 @@ from tests.core.builders import NS
 
 EXECUTORS = ("a", "b", "c")
 NOW, OLD = "now", "old"
-FRESH = tuple(str(number) for number in range(1, 40))
-INCARNATIONS = (NOW,) * 20 + (OLD,) * 10 + FRESH[:10]
+NEW_INCARNATIONS = tuple(str(number) for number in range(1, 40))
+INCARNATIONS = (NOW,) * 20 + (OLD,) * 10 + NEW_INCARNATIONS[:10]
 KEYS = ("0", "1", "2", "x")
 HOSTS = ("h1", "h2")
 PRESENT, BEFORE = 0, 1
-NEWEST = 0
+"""Placeholders for a shard's current and previous epoch."""
+NEWEST_ACTION = 0
 """A placeholder for the latest operator action."""
 
 Pick = Callable[[Sequence[Any]], Any]
@@ -48,7 +51,7 @@ _POOLS: dict[str, Sequence[Any]] = {
     "namespace": (NS,) * 30 + ("other",),
     "executor": EXECUTORS,
     "incarnation": INCARNATIONS,
-    "predecessor": (OLD,) * 9 + FRESH[:1],
+    "predecessor": (OLD,) * 9 + NEW_INCARNATIONS[:1],
     "predecessor_dead": ("",) * 4 + (NOW, OLD),
     "at_ms": (0, 1, 2, -1),
     "expected_version": (None, None, 1, 2),
@@ -62,7 +65,7 @@ _POOLS: dict[str, Sequence[Any]] = {
     "stops": (
         (),
         (c.FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
-        tuple(c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in FRESH),
+        tuple(c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
     ),
     "is_idle": (False, True),
     "is_crash": (False, True, True),
@@ -86,7 +89,7 @@ _POOLS: dict[str, Sequence[Any]] = {
         tuple((TargetKind.EXECUTOR, name) for name in EXECUTORS),
         tuple((TargetKind.HOST, name) for name in HOSTS),
     ),
-    "event": (NEWEST, NEWEST, NEWEST, 1),
+    "event": (NEWEST_ACTION, NEWEST_ACTION, NEWEST_ACTION, 1),
     "claimed": (None,) * 6 + (0, 999, 2_000),
     "created_revision": (1, 1, 1, 2),
     "is_held": (True, True, False),
@@ -137,7 +140,7 @@ _EPOCHS = (PRESENT,) * 6 + (BEFORE, 7, 2**53)
 def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
     match name:
         case "incarnation" if kind is c.JoinExecutor:
-            return pick((pick(FRESH), pick(FRESH), pick(INCARNATIONS)))
+            return pick((pick(NEW_INCARNATIONS), pick(NEW_INCARNATIONS), pick(INCARNATIONS)))
         case "cause":
             return pick(tuple(CloseCause if kind is c.CloseIncarnation else Cause))
         case "kind":
@@ -231,7 +234,7 @@ def entries(draw: st.DrawFn) -> c.Entry:
 
 
 def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
-    """Replace the entry's placeholders with current epochs."""
+    """Replace the entry's placeholders with the state's epochs, incarnations and action ids."""
     if isinstance(entry, c.Once):
         command = resolve_placeholders(entry.command, state)
         assert not isinstance(command, c.Once)
@@ -259,7 +262,7 @@ def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
                 _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
             )
             return replace(entry, incarnations=incarnations)
-        case c.UndoAction(event=event) if event == NEWEST:
+        case c.UndoAction(event=event) if event == NEWEST_ACTION:
             return replace(entry, event=_newest_action(state))
         case c.Acknowledge():
             return replace(
@@ -279,8 +282,8 @@ def _resolve_incarnations(command: c.Command, state: ClusterState) -> c.Command:
         record = namespace.executors.get(getattr(command, "executor", ""))
     names = {NOW: "1", OLD: "2"}
     if namespace is not None and isinstance(command, c.EndReservation):
-        response = namespace.reservations.get(command.executor)
-        names[NOW] = "1" if response is None else response.incarnation
+        reservation = namespace.reservations.get(command.executor)
+        names[NOW] = "1" if reservation is None else reservation.incarnation
     elif record is not None:
         names = {NOW: record.incarnation, OLD: record.predecessor or "none"}
     fields = ("incarnation", "predecessor", "predecessor_dead")
@@ -300,7 +303,7 @@ def _resolve_incarnation(state: ClusterState, incarnation: Incarnation) -> Incar
 def _newest_action(state: ClusterState) -> int:
     namespace = state.namespaces.get(NS)
     events = () if namespace is None else namespace.events
-    return max((event.id for event in events if event.former is not None), default=NEWEST)
+    return max((event.id for event in events if event.former is not None), default=NEWEST_ACTION)
 
 
 def _resolve_claims(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim, ...]:

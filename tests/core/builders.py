@@ -29,6 +29,7 @@ NS = "ns"
 EPOCH_BASE = 1_000
 AT_MS = 1_700_000_000_000
 
+# The target prepares a shard before its owner stops it.
 WARM = Policy(handoff=HandoffPolicy(warmup=True))
 PLAIN = Policy()
 
@@ -103,7 +104,7 @@ def epoch(state: ClusterState, key: str = "0") -> int:
 
 
 def held(state: ClusterState, executor: str, incarnation: str = "") -> dict[str, str]:
-    """The incarnation's assignment states by shard key."""
+    """What the incarnation must do with each assigned shard, such as release it, by key."""
     rows = namespace_of(state).assignments(executor, incarnation or f"{executor}-1")
     return {key: duty for key, _, duty in rows}
 
@@ -112,7 +113,7 @@ def held(state: ClusterState, executor: str, incarnation: str = "") -> dict[str,
 
 
 def applied(state: ClusterState, entry: c.Entry) -> c.Applied:
-    """Apply an entry and assert that it succeeds and keeps the invariants."""
+    """Apply an entry, assert that it succeeds and keeps the invariants, and return the outcome."""
     outcome = state.apply(entry)
     assert isinstance(outcome, c.Applied), outcome
     assert check_invariants(state) == []
@@ -121,6 +122,7 @@ def applied(state: ClusterState, entry: c.Entry) -> c.Applied:
 
 def refused(state: ClusterState, entry: c.Entry) -> c.Refused:
     """Apply an entry and assert that it is refused and changes only the idempotency table."""
+    # `image()` is the whole state as plain data, and `once` is its idempotency table.
     before = replace(state.image(), once=())
     outcome = state.apply(entry)
     assert isinstance(outcome, c.Refused), outcome
@@ -280,7 +282,7 @@ def ack(
 
 
 def release(state: ClusterState, key: str = "0") -> int:
-    """The owner acknowledges that it stopped the shard."""
+    """Acknowledge, as its owner, that the shard has stopped. Return the number released."""
     owner = shard(state, key).executor or ""
     incarnation = namespace_of(state).executors[owner].incarnation
     return applied(state, ack(owner, incarnation, released=[(key, epoch(state, key))])).count

@@ -1,4 +1,7 @@
-"""Synthetic shards whose load and memory are skewed independently of each other."""
+"""A synthetic workload for the tests of memory ceilings (limits on an executor's shard memory).
+
+A `Case` holds each shard's load and memory, the executors and their ceiling.
+"""
 
 import random
 
@@ -6,10 +9,14 @@ from tests.rig.ceilings import Case
 
 
 def skewed_case(shards, executors, seed=0):
-    """The largest shard needs 0.8 of the mean memory of an executor."""
+    """Return a case whose loads and memory sizes are log-normal and independent.
+
+    One shard needs 0.8 of the mean memory per executor, which makes it hard to place.
+    """
     rng = random.Random(seed)
     keys = [f"shard-{number}" for number in range(shards)]
     sizes = [round(100 * rng.lognormvariate(0, 1)) for _ in keys[1:]]
+    # Solves size = 0.8 * (sum of the others + size) / executors.
     sizes.append(round(0.8 * sum(sizes) / (executors - 0.8)))
     rng.shuffle(sizes)
     loads = {key: rng.lognormvariate(0, 1.2) for key in keys}
@@ -17,5 +24,8 @@ def skewed_case(shards, executors, seed=0):
 
 
 def lower_bound(case):
-    """The lowest possible `Case.hottest`: the mean or the heaviest shard."""
+    """Return a lower bound on the hottest executor's load, as a multiple of the mean.
+
+    The hottest executor carries at least the mean, and at least the heaviest shard.
+    """
     return max(1.0, max(case.loads.values()) * len(case.executors) / sum(case.loads.values()))

@@ -1,4 +1,9 @@
-"""A large reservation takes several commands, and anything can happen between them."""
+"""A large reservation takes several commands, and anything can happen between them.
+
+A reservation keeps an executor's shards for its announced restart. With the limits patched below,
+one of more than 4 shards is made and returned 2 shards per command. `b.fleet(2, 24)` gives e1 the
+even keys and e2 the odd ones. `b.applied` and `b.refused` apply a command and assert that outcome.
+"""
 
 import pytest
 
@@ -11,7 +16,7 @@ from coordinator.core.rules import removal
 from coordinator.core.state_machine import ClusterState
 from tests.core import builders as b
 
-KEYS = {str(number) for number in range(0, 24, 2)}
+E1_KEYS = {str(number) for number in range(0, 24, 2)}
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +26,7 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(membership, "UNBATCHED_MAX", 4)
 
 
-def leave(state):
+def leave_for_restart(state):
     """Make e1 leave for an announced restart, with the command that the leader would plan."""
     b.applied(state, b.leaving("e1", 30))
     namespace = b.namespace_of(state)
@@ -34,7 +39,7 @@ def leave(state):
     return state
 
 
-def run(state, steps=20):
+def run_steps(state, steps=20):
     """Run steps, each under a new leader that starts from a snapshot."""
     for _ in range(steps):
         state = ClusterState.from_image(state.image())
@@ -44,51 +49,52 @@ def run(state, steps=20):
 
 
 def test_only_a_large_reservation_is_batched():
-    assert not b.namespace_of(leave(b.fleet(2, 8))).reservations["e1"].is_batched
-    state = leave(b.fleet(2, 24))
-    assert b.namespace_of(state).reserved_count == 2
-    state = run(state)
-    assert b.namespace_of(state).reserved("e1").keys() == KEYS
+    assert not b.namespace_of(leave_for_restart(b.fleet(2, 8))).reservations["e1"].is_batched
+    state = leave_for_restart(b.fleet(2, 24))
+    assert b.namespace_of(state).reserved_count == 2  # only the first batch
+    state = run_steps(state)
+    assert b.namespace_of(state).reserved("e1").keys() == E1_KEYS
     assert "e1" not in b.namespace_of(state).executors
+    # A late batch is refused once the reservation is complete.
     b.refused(state, c.SettleReserved(namespace=b.NS, executor="e1", keys=("0",), at_ms=0))
 
 
 @pytest.mark.parametrize("steps", range(4))
 def test_the_successor_gets_every_shard_whenever_it_joins(steps):
-    state = run(leave(b.fleet(2, 24)), steps)
-    floor = state.next_epoch
+    state = run_steps(leave_for_restart(b.fleet(2, 24)), steps)
+    first_new_epoch = state.next_epoch
     b.applied(state, b.join("e1", "e1-2"))
-    assert state.next_epoch <= floor + 2
-    state = run(state)
-    assert b.held(state, "e1", "e1-2").keys() == KEYS
-    assert min(b.namespace_of(state).owned("e1").values()) >= floor
+    assert state.next_epoch <= first_new_epoch + 2  # the join grants one batch at most
+    state = run_steps(state)
+    assert b.held(state, "e1", "e1-2").keys() == E1_KEYS
+    assert min(b.namespace_of(state).owned("e1").values()) >= first_new_epoch
 
 
 @pytest.mark.parametrize("steps", range(4))
 @pytest.mark.parametrize("command", [b.evict("e1"), b.drain("e1"), b.end_reservation("e1")])
 def test_cancelling_reassigns_every_shard(steps, command):
-    state = run(leave(b.fleet(2, 24)), steps)
+    state = run_steps(leave_for_restart(b.fleet(2, 24)), steps)
     b.applied(state, command)
-    assert not b.namespace_of(state).placeable
-    assert set(b.owners(run(state)).values()) == {"e2"}
+    assert not b.namespace_of(state).placeable  # no shard is released for placement yet
+    assert set(b.owners(run_steps(state)).values()) == {"e2"}
 
 
-def test_pinned_and_parked_shards_are_not_returned():
+def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
     state = b.fleet(2, 24)
     for command in (b.pin("8", "e2"), b.pin("6", "e1")):
         b.applied(state, command)
-    state = run(leave(state))
+    state = run_steps(leave_for_restart(state))
     b.applied(state, b.join("e1", "e1-2"))
     b.applied(state, b.park("4"))
     late = c.SettleReserved(namespace=b.NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
     assert b.applied(state, late).count == 0
-    assert b.held(run(state), "e1", "e1-2").keys() == KEYS - {"4", "8"}
+    assert b.held(run_steps(state), "e1", "e1-2").keys() == E1_KEYS - {"4", "8"}
 
 
 def test_nothing_is_returned_during_a_claim_window():
-    state = run(leave(b.fleet(2, 24)))
+    state = run_steps(leave_for_restart(b.fleet(2, 24)))
     b.applied(state, b.join("e1", "e1-2"))
     b.applied(
         state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)
     )
-    assert set(b.namespace_of(run(state)).placeable) == KEYS
+    assert set(b.namespace_of(run_steps(state)).placeable) == E1_KEYS  # all unassigned

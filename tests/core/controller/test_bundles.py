@@ -1,4 +1,9 @@
-"""Bundles reach few executors per step and still end in an even placement."""
+"""The controller places a large backlog of shards in bundles: groups that go to one executor.
+
+Each step then wakes only a few executors, and the final placement must still be even. The last
+argument of `place_bundles` is the most shards per bundle, and it adds what it places to the totals
+in `fleet`.
+"""
 
 import random
 from dataclasses import replace
@@ -13,10 +18,11 @@ from coordinator.core.state.table import Table
 from tests.core import builders as b
 from tests.core.invariants import check_invariants
 
-POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)
+POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)  # never delay placement or failover
 
 
-def targets_by_step(state, controller, now):
+def run_until_idle(state, controller, now):
+    """Step and apply until nothing is left. Return the executors that got shards in each step."""
     targets = []
     while commands := controller.step(state, now, b.AT_MS).commands:
         for command in commands:
@@ -28,7 +34,7 @@ def targets_by_step(state, controller, now):
     return targets
 
 
-def unplaced(capacities, shards, policy=POLICY):
+def state_with_unassigned_shards(capacities, shards, policy=POLICY):
     state = b.empty(shards, policy=policy)
     for number, capacity in enumerate(capacities):
         state.apply(b.join(f"e{number}", capacity=capacity))
@@ -36,50 +42,56 @@ def unplaced(capacities, shards, policy=POLICY):
 
 
 def test_first_placement_follows_capacities_and_pins():
-    state = unplaced([1.0, 3.0] * 25, 5_000)
+    state = state_with_unassigned_shards([1.0, 3.0] * 25, 5_000)
     pinned = next(iter(b.namespace_of(state).placeable))
     state.apply(b.pin(pinned, "e8"))
-    assert len(targets_by_step(state, Controller(state, 0.0), 0.0)[0]) <= 17
+    # The first step places 1,000 shards in bundles of 64: 16 executors, plus the pinned one.
+    assert len(run_until_idle(state, Controller(state, 0.0), 0.0)[0]) <= 17
     assert [len(b.namespace_of(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
     assert b.shard(state, pinned).executor == "e8"
 
 
 def test_ceilings_hold_with_a_backlog():
-    state = unplaced([1.0] * 10, 2_500, replace(POLICY, max_shards_per_executor=30))
+    state = state_with_unassigned_shards(
+        [1.0] * 10, 2_500, replace(POLICY, max_shards_per_executor=30)
+    )
     controller = Controller(state, 0.0)
     for _ in range(5):
-        targets_by_step(state, controller, 0.0)
+        run_until_idle(state, controller, 0.0)
     assert {len(b.namespace_of(state).owned(f"e{n}")) for n in range(10)} == {30}
 
 
 def test_a_large_failover_evens_out_loads():
-    state = unplaced([1.0] * 60, 12_000)
+    state = state_with_unassigned_shards([1.0] * 60, 12_000)
     controller, namespace, rng = Controller(state, 0.0), b.namespace_of(state), random.Random(1)
-    targets_by_step(state, controller, 0.0)
+    run_until_idle(state, controller, 0.0)
     soft = controller.soft_state(namespace, 0.0)
     loads = {key: rng.expovariate(1_000) for key in namespace.shards}
     for number in range(60):
         soft.loads.record_loads(f"e{number}", loads, namespace.owned(f"e{number}"), 1.0)
-    for number in range(40):
+    for number in range(40):  # e40 to e59 are not renewed, so their leases have expired at 10.2 s
         soft.leases.renew(f"e{number}", f"e{number}-1", 10.0, 9.0)
-    assert len(targets_by_step(state, controller, 10.2)[0]) <= 25
+    # The first step wakes well under the 40 survivors.
+    assert len(run_until_idle(state, controller, 10.2)[0]) <= 25
     totals = [sum(map(loads.get, namespace.owned(name))) for name in namespace.executors]
     assert totals == pytest.approx([sum(loads.values()) / 40] * 40, rel=0.02)
 
 
 def test_a_heavy_shard_is_placed_alone():
-    state = unplaced([1.0] * 3, 41)
+    state = state_with_unassigned_shards([1.0] * 3, 41)
     namespace = b.namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
+    # Each record is (key, load, weight of the measurement).
     soft.loads.restore([(key, 500.0 if key == "7" else 1.0, 1.0) for key in namespace.shards], 0.0)
     fleet = build_fleet(namespace, soft, 0.0)
     assert place_bundles(soft, fleet, [], 4) == []
     assert len(place_bundles(soft, fleet, [*namespace.shards.values()], 4)) == 41
+    # The 40 light shards are split between the other two.
     assert sorted(fleet.loads.values()) == [20.0, 20.0, 500.0]
 
 
 def test_a_batch_of_only_heavy_shards_is_spread():
-    state = unplaced([1.0] * 3, 100)
+    state = state_with_unassigned_shards([1.0] * 3, 100)
     namespace, heavy = b.namespace_of(state), ["0", "1", "2"]
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     soft.loads.restore([(key, 50.0 if key in heavy else 1.0, 1.0) for key in namespace.shards], 0.0)

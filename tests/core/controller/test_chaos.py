@@ -1,6 +1,8 @@
-"""The fleet converges after random faults of executors and leaders.
+"""The fleet converges after random faults of executors and leaders, and random operator actions.
 
-Every tick checks single ownership. A failing seed is printed, and `chaos(seed)` reproduces it.
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. A failure names its seed, and `run_chaos(seed)` reproduces
+it.
 """
 
 import random
@@ -32,7 +34,6 @@ from tests.core.controller_world import SimExecutor, World, quick_policy
 pytestmark = pytest.mark.long
 
 SEEDS = 24
-"""In every run; two thousand were run once."""
 FAULTS_S = 60
 KEYS = tuple(map(str, range(8)))
 
@@ -53,9 +54,9 @@ def inject_fault(world: World, rng: random.Random) -> None:
         case 3:
             member.is_cut_off = not member.is_cut_off
         case 4:
-            member.hangs_on ^= {key}
+            member.hangs_on ^= {key}  # toggle whether this shard's stop hangs
         case 5:
-            member.fails_on ^= {key}
+            member.fails_on ^= {key}  # toggle whether its start fails
         case 6:
             member.status = rng.choice(tuple(ExecutorStatus))
             member.back_within_s = rng.choice((0.0, 8.0))
@@ -78,7 +79,7 @@ def inject_fault(world: World, rng: random.Random) -> None:
         case 12:
             world.state.apply(rng.choice((park(key), unpark(key), retire(key), declare(*KEYS))))
         case 13 if world.acks:
-            world.apply_command(rng.choice(world.acks))
+            world.apply_command(rng.choice(world.acks))  # replay an old acknowledgement
         case 14:
             member.version = rng.choice(("", "v1", "v2"))
         case 15 | 16:
@@ -90,17 +91,17 @@ def inject_fault(world: World, rng: random.Random) -> None:
 
 
 def outage(world: World, rng: random.Random) -> None:
-    """Partition the executors for more than a lease, then heal some or proceed."""
+    """Partition all executors, then heal some. An operator may end the mass-failure hold."""
     for member in world.members.values():
         member.is_cut_off = True
     world.run(rng.choice((4, 8, 12)))
     for member in world.members.values():
         member.is_cut_off = rng.random() < 0.4
     if rng.random() < 0.5:
-        proceed(world)
+        proceed_with_failover(world)
 
 
-def proceed(world: World) -> None:
+def proceed_with_failover(world: World) -> None:
     """Fail over the silent executors, if the leader accepts the request."""
     if world.controller is None:
         return
@@ -170,8 +171,8 @@ def run_chaos(seed: int) -> World:
     policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3)))
     world = World(3 + seed % 4, len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
     world.run(7)
-    world.loss_rng = rng if seed % 3 == 0 else None
-    for _ in range(round(FAULTS_S / 1.5)):
+    world.loss_rng = rng if seed % 3 == 0 else None  # loses commands and outcomes
+    for _ in range(round(FAULTS_S / 1.5)):  # a fault is followed by 1.5 s on average
         inject_fault(world, rng)
         if world.controller is None and rng.random() < 0.5:
             world.elect()
@@ -181,20 +182,21 @@ def run_chaos(seed: int) -> World:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_the_fleet_converges_within_two_leases_after_any_faults(
-    part: int,
-) -> None:
+def test_the_fleet_converges_after_any_faults_and_then_stays_idle(part: int) -> None:
     for seed in range(part, SEEDS, 4):
         world = run_chaos(seed)
+        # Two of the longest leases with their 1 % clock margin, plus 15 s for handoff timeouts,
+        # retry delays and a heartbeat.
         bound_s = 2 * 10 * 1.01 + 3 + 5 + 5 + 2
         try:
             world.run_until(World.is_settled, bound_s)
             world.run(60)
             assert world.is_settled()
-            since, steps, written = world.now, world.steps, len(world.commands)
+            since, steps, command_count = world.now, world.steps, len(world.commands)
             world.run(20)
         except AssertionError as error:
-            raise AssertionError(f"chaos({seed})") from error
-        assert world.moved(since) == [], f"chaos({seed})"
-        assert len(world.commands) == written, f"chaos({seed})"
-        assert world.steps - steps <= 20 * 12, f"chaos({seed})"
+            raise AssertionError(f"run_chaos({seed})") from error
+        assert world.moved(since) == [], f"run_chaos({seed})"
+        assert len(world.commands) == command_count, f"run_chaos({seed})"
+        # About one step per 0.1 s tick at most: no busy loop.
+        assert world.steps - steps <= 20 * 12, f"run_chaos({seed})"

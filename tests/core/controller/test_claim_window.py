@@ -1,4 +1,13 @@
-"""Surviving executors keep their shards after the cluster loses its state."""
+"""The claim window: surviving executors keep their shards after the cluster loses its state.
+
+For one lease, heartbeats claim the shards that executors run, and the highest epoch wins.
+`last_held` claims are for shards that an executor stopped when its lease ended; they are granted as
+the window closes. `validate_heartbeat` returns None if the lease can be renewed, a refusal, or the
+`RequiredAction` that the leader must commit first.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. `applied` applies a command and asserts that it succeeds.
+"""
 
 import random
 from dataclasses import replace
@@ -52,7 +61,7 @@ from tests.core.controller_world import (
 )
 
 LEASE_S = Policy().lease_ttl_s
-WINDOW_S = LEASE_S * 1.01
+WINDOW_S = LEASE_S * 1.01  # one lease, plus 1 % for clock error
 OFF = quick_policy(mode=BalancerMode.OFF)
 NOW = 1000.0
 
@@ -83,6 +92,7 @@ def test_a_fleet_with_valid_leases_continues_without_a_stop(kind: NamespaceKind)
         assert all(world.runs(key) == [owner] for key, owner in before.items())
     assert world.owners == before
     assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
+    # Every executor is still in its first incarnation.
     assert {m.number for m in world.members.values()} == {1}
 
 
@@ -95,6 +105,7 @@ def test_a_fleet_with_expired_leases_gets_its_shards_back(kind: NamespaceKind) -
     took_s = world.run_until(is_recovered, 20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
     assert world.owners == before
+    # Each shard was assigned once, late in the window.
     assert world.moved(world.now - took_s + WINDOW_S / 2) == sorted(before)
     assert {m.number for m in world.members.values()} == {1}
 
@@ -120,6 +131,7 @@ def test_a_late_executor_loses_its_shards_and_rejoins() -> None:
     world.run_until(World.is_settled, 30)
     world.members["e1"].is_cut_off = False
     world.run(5)
+    # It rejoined as a second incarnation.
     assert (world.members["e1"].number, world.members["e1"].close_cause) == (2, "expired")
 
 
@@ -132,6 +144,7 @@ def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
     world.run(WINDOW_S - 0.5)
     assert [key for key, owner in world.owners.items() if owner == "e1"] == before
     world.run(2)
+    # Only the shard whose stop hangs remains.
     assert [key for key, owner in world.owners.items() if owner == "e1"] == before[:1]
 
 
@@ -188,7 +201,7 @@ def test_the_claim_window_and_initial_hold_overlap() -> None:
     world = World(2, 4, policy=replace(OFF, initial_hold_s=5.0), is_recovering=True)
     took_s = world.run_until(World.is_settled, 20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
-    assert world.max_steps_per_tick < 6
+    assert world.max_steps_per_tick < 6  # no busy loop
 
 
 # Heartbeats during the window.
@@ -209,6 +222,7 @@ def build_heartbeat(executor: str = "e1", **changes: object) -> Heartbeat:
 
 
 def shard_reports(**epochs: int) -> dict[str, ReportedShard]:
+    """Reports by key: `s0=7` is shard "0" at epoch 7. The key "nowhere" names no shard."""
     return {key.removeprefix("s"): ReportedShard(epoch, None) for key, epoch in epochs.items()}
 
 
@@ -236,7 +250,7 @@ def adopt(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> c.Appli
     return outcome
 
 
-def test_an_unknown_incarnation_joins_only_with_a_claim() -> None:
+def test_an_unknown_incarnation_joins_only_during_the_window_and_with_a_shard_list() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     assert (
@@ -248,9 +262,11 @@ def test_an_unknown_incarnation_joins_only_with_a_claim() -> None:
     assert (
         soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9")) is RequiredAction.JOIN
     )
-    silent = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9", shards=None))
-    assert isinstance(silent, c.Refused)
-    assert silent.cause == "expired"
+    without_shard_list = soft.validate_heartbeat(
+        namespace_of(state), build_heartbeat("e9", shards=None)
+    )
+    assert isinstance(without_shard_list, c.Refused)
+    assert without_shard_list.cause == "expired"
     close_window(state)
     late = soft.validate_heartbeat(
         namespace_of(state), build_heartbeat("e9", shards=shard_reports(s0=7))
@@ -262,12 +278,16 @@ def test_an_unknown_incarnation_joins_only_with_a_claim() -> None:
 def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
-    waits_s = window_s(state)
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(lease_s=waits_s)) is None
+    initial_window_s = window_s(state)
+    assert (
+        soft.validate_heartbeat(namespace_of(state), build_heartbeat(lease_s=initial_window_s))
+        is None
+    )
+    # A process that is joining never had a lease, so its value is ignored.
     assert (
         soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True, lease_s=60.0))
         is None
-    )  # never had one
+    )
     heartbeat = build_heartbeat(shards={}, lease_s=60.0)
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
     applied(state, replace(claim("e1"), lease_s=60.0))
@@ -287,6 +307,7 @@ def window_s(state: ClusterState) -> float:
 
 
 def test_a_join_claims_the_highest_reported_epoch() -> None:
+    # A new process claims nothing.
     assert highest_claim(build_heartbeat(joining=True, shards=shard_reports(s0=7))) is None
     assert highest_claim(build_heartbeat(shards=None)) == 0
     assert highest_claim(build_heartbeat(shards=shard_reports(s0=7, s1=9), last_held={"2": 8})) == 9
@@ -311,6 +332,7 @@ def test_a_rejected_claim_is_reported_once() -> None:
     assert uncommitted_keys(state, soft, heartbeat) == ["0", "nowhere"]
     assert adopt(state, soft, heartbeat).count == 0
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    # "0" lost to the higher epoch of e2, and "nowhere" does not exist.
     assert (soft.claims.totals[ClaimResult.LOST], soft.claims.totals[ClaimResult.REFUSED]) == (1, 1)
 
 
@@ -329,7 +351,9 @@ def test_rejected_claims_are_not_renewed_during_the_window() -> None:
     assert rejected_claims(namespace_of(state), heartbeat) == []
 
 
-def test_reports_of_rejected_claims_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_heartbeat_is_acknowledged_although_its_rejected_claims_exceed_the_report_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(claims_module, "REJECTIONS_MAX", 1)
     state = recovering_state()
     soft = new_soft_state(state)
@@ -348,7 +372,7 @@ def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
     assert list(namespace_of(state).shards) == ["a"]
 
 
-def test_an_impossible_epoch_is_refused() -> None:
+def test_an_impossibly_high_epoch_is_refused_only_during_the_window() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     verdict = soft.validate_heartbeat(
@@ -381,7 +405,8 @@ def test_a_waiting_successor_claims_nothing_and_gets_a_response() -> None:
 # Last held shards.
 
 
-def last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int) -> None:
+def record_last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int) -> None:
+    """Record a heartbeat with last held shards: `s0=7` is shard "0" at epoch 7."""
     keys = {key.removeprefix("s"): epoch for key, epoch in epochs.items()}
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, last_held=keys))
 
@@ -389,17 +414,17 @@ def last_held(state: ClusterState, soft: SoftState, executor: str, **epochs: int
 def test_the_highest_last_held_epoch_counts() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
-    last_held(state, soft, "e1", s0=7, s1=9)
-    last_held(state, soft, "e2", s0=8, s1=8, s2=2**52)
+    record_last_held(state, soft, "e1", s0=7, s1=9)
+    record_last_held(state, soft, "e2", s0=8, s1=8, s2=2**52)  # an impossible epoch is ignored
     waiting = soft.claims.waiting(namespace_of(state))
     assert waiting == {"e1": [Claim("1", 9)], "e2": [Claim("0", 8)]}
 
 
-def test_unusable_last_held_claims_are_skipped() -> None:
+def test_last_held_claims_are_skipped_for_owned_shards_and_ineligible_executors() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
-    last_held(state, soft, "e1", s0=7, s1=7)
-    last_held(state, soft, "e2", s2=7)
+    record_last_held(state, soft, "e1", s0=7, s1=7)
+    record_last_held(state, soft, "e2", s2=7)
     adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=8)))
     applied(state, leaving("e2"))
     assert soft.claims.waiting(namespace_of(state)) == {"e1": [Claim("1", 7)]}
@@ -411,7 +436,7 @@ def test_invalid_last_held_claims_are_not_stored() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=8)))
-    last_held(state, soft, "e1", s0=7, nowhere=7)
+    record_last_held(state, soft, "e1", s0=7, nowhere=7)
     assert soft.claims.last_held == {}
 
 
@@ -419,7 +444,7 @@ def test_last_held_claims_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims_module, "SHARDS_MAX", 1)
     state = recovering_state()
     soft = new_soft_state(state)
-    last_held(state, soft, "e1", s0=7, s1=7)
+    record_last_held(state, soft, "e1", s0=7, s1=7)
     assert list(soft.claims.last_held) == ["0"]
 
 
@@ -435,7 +460,7 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     end = NOW + WINDOW_S + 0.01
     (command,) = controller.step(state, end, AT_MS).commands
     assert isinstance(command, c.AdoptClaims)
-    controller.record_outcome(command, None, state, end)
+    controller.record_outcome(command, None, state, end)  # the outcome is unknown
     assert controller.step(state, end, AT_MS).commands == (command,)
     controller.record_outcome(command, state.apply(command), state, end)
     (last,) = controller.step(state, end, AT_MS).commands
@@ -444,18 +469,22 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     assert owners(state)["0"] == "e1"
     assert window_ends_at(namespace_of(state), soft, end) is None
     assert soft.claims.last_held == {}
-    assert soft.balancer.tuning_from > end + LEASE_S
+    assert soft.balancer.tuning_from > end + LEASE_S  # balancing waits for fresh loads
 
 
 def test_reopening_the_window_restarts_its_timer() -> None:
     state = fleet(1, 1)
     soft = new_soft_state(state)
     assert window_ends_at(namespace_of(state), soft, NOW) is None
-    twin = empty(1, is_recovering=True)
-    assert window_ends_at(namespace_of(twin), soft, NOW + 50) == pytest.approx(NOW + 50 + WINDOW_S)
+    reopened = empty(1, is_recovering=True)
+    assert window_ends_at(namespace_of(reopened), soft, NOW + 50) == pytest.approx(
+        NOW + 50 + WINDOW_S
+    )
     soft.claims.add_pause(2)
-    assert window_ends_at(namespace_of(twin), soft, NOW + 60) == pytest.approx(NOW + 52 + WINDOW_S)
-    soft.claims.close()
+    assert window_ends_at(namespace_of(reopened), soft, NOW + 60) == pytest.approx(
+        NOW + 52 + WINDOW_S
+    )
+    soft.claims.close()  # closing twice, or pausing while closed, must not raise
     soft.claims.add_pause(2)
     soft.claims.close()
 
@@ -475,8 +504,9 @@ def test_a_large_report_takes_commands_of_bounded_size() -> None:
     claims = [Claim(f"shard-{number:06}", 7) for number in range(5_000)]
     chunks = list(chunk_claims(claims))
     assert [claim for chunk in chunks for claim in chunk] == claims
-    assert len(chunks) == 10
+    assert len(chunks) == 10  # 512 claims of 64 bytes fit in 32 KiB
     assert (
+        # 4 bytes per character at most, and 16 per record.
         max(sum(4 * len(claim.key) + 16 for claim in chunk) for chunk in chunks) <= CLAIM_BYTES_MAX
     )
     assert list(chunk_claims([])) == []
@@ -487,7 +517,7 @@ def test_an_invalid_key_has_a_specific_error() -> None:
     assert key_error("é") == ""
 
 
-def test_a_claimed_epoch_is_adopted_only_for_the_recorded_owner() -> None:
+def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     assert uncommitted_keys(state, soft, build_heartbeat("e9", shards=shard_reports(s0=7))) == []
@@ -505,7 +535,7 @@ def test_a_shard_released_in_lost_log_entries_runs_again(
     world.apply_command(move(key, "e2"))
     world.run_until(lambda w: w.runs(key) == ["e2"], 5)
     world.members["e2"].die(world.now)
-    # The only member that is left knew nothing of the move.
+    # The only surviving node knew nothing of the move.
     world.state, world._owners = stale_state, {}
     base = EPOCH_BASE + EPOCHS_PER_CLUSTER
     world.apply_command(

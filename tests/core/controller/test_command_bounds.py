@@ -1,4 +1,10 @@
-"""The controller wakes at handoff deadlines and keeps its commands small."""
+"""The controller wakes at handoff deadlines and keeps its commands small.
+
+`fleet(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards
+"0" to "3" in turn. `applied` applies a command and asserts that it succeeds. A stop is *overdue*
+after the release timeout of 30 s, and the shard moves one lease (10.1 s with the clock margin)
+later. `wake_at` is when the controller wants its next step.
+"""
 
 import pytest
 
@@ -41,7 +47,7 @@ def test_late_stops_are_marked_in_commands_of_bounded_size() -> None:
         assert isinstance(command, c.MarkOverdue)
         sizes.append(len(command.claims))
         applied(state, command)
-    assert sizes == [CLAIMS_MAX, 10]
+    assert sizes == [CLAIMS_MAX, 10]  # e1 owns CLAIMS_MAX + 10 shards
 
 
 def test_the_next_wake_is_the_next_deadline_of_a_handoff() -> None:
@@ -50,15 +56,19 @@ def test_the_next_wake_is_the_next_deadline_of_a_handoff() -> None:
     start(state, "0", "e2")
     controller.step(state, NOW, AT_MS)
     soft = controller.soft_state(namespace_of(state), NOW)
+    # Leases of 100 s, which stay out of the way.
     soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
     soft.balancer.next_pass_at = NOW + 100
-    assert controller.step(state, NOW + 29.5, AT_MS).wake_at == NOW + 30
+    assert controller.step(state, NOW + 29.5, AT_MS).wake_at == NOW + 30  # the release timeout
     overdue(state)
     controller.step(state, NOW + 30, AT_MS)
+    # One lease after it became overdue.
     assert controller.step(state, NOW + 39.7, AT_MS).wake_at == pytest.approx(NOW + 40.1)
     release(state)
+    # While the shard starts on e2: 0.25 s later.
     assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.05)
     soft.starts.confirm(build_heartbeat("e2"))
+    # idle: one second later.
     assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.8)
     assert (soft.handoffs.open, soft.handoffs.overdue) == ({}, {})
 

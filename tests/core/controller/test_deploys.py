@@ -1,4 +1,10 @@
-"""Rolling deploys, restarts and ramp-up of newcomers, in virtual time."""
+"""Rolling deploys, restarts and ramp-up of newcomers, in virtual time.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. An executor that leaves with `back_within_s` gets its shards
+back; with 0, they are handed off. A newcomer's ramp-up lets it gain a quarter of its fair share per
+budget window (5 s here). A canary is a single executor of a newer version.
+"""
 
 import random
 from collections.abc import Callable
@@ -14,23 +20,27 @@ from tests.core.controller_world import TICK_S, World, quick_policy, settled
 
 pytestmark = pytest.mark.long
 
-BOUND_S = Policy().lease_ttl_s * 1.01
-OFF = quick_policy(mode=BalancerMode.OFF)
+LEASE_EXPIRY_S = Policy().lease_ttl_s * 1.01  # the leader allows 1 % for clock error
+NO_BALANCING = quick_policy(mode=BalancerMode.OFF)
 
 
-def fleet(executors: int, shards: int, *, policy: Policy | None = None, **loads: float) -> World:
-    """A settled fleet at version v1. Loads default to 1."""
+def settled_fleet(
+    executors: int, shards: int, *, policy: Policy | None = None, **loads: float
+) -> World:
+    """A settled fleet at version v1. Loads are 1, except that `k0=6.0` sets that of shard "0"."""
     heavy = {key.removeprefix("k"): load for key, load in loads.items()}
     world = World(
         executors, shards, policy=policy or quick_policy(), load=lambda key: heavy.get(key, 1.0)
     )
     for member in world.members.values():
         member.version = "v1"
-    # Until loads are known and a leader that may balance has done so.
-    return settled(world).run(1 if policy is OFF else 15)
+    # Run until loads are known and, if balancing is on, the first passes are done.
+    return settled(world).run(1 if policy is NO_BALANCING else 15)
 
 
-def restart(world: World, name: str, version: str, *, back_within_s: float, down_s: float) -> None:
+def restart_gracefully(
+    world: World, name: str, version: str, *, back_within_s: float, down_s: float
+) -> None:
     """Shut one executor down cleanly and start it again."""
     member = world.members[name]
     member.announce_leaving(back_within_s)
@@ -44,7 +54,7 @@ def restart(world: World, name: str, version: str, *, back_within_s: float, down
 
 
 def moves(world: World, since: float) -> list[tuple[float, str, str, str]]:
-    """Each change of owner since then as (when, shard, source, target), restarts left out."""
+    """Each change of owner after `since`, as (time, shard, source, target). Omits restarts."""
     last: dict[str, str] = {}
     result: list[tuple[float, str, str, str]] = []
     for at, key, owner in world.log:
@@ -64,11 +74,11 @@ def is_balanced(world: World, within: int = 1) -> bool:
 
 
 def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
-    world = fleet(8, 40)
+    world = settled_fleet(8, 40)
     before, since = world.owners, world.now
     epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
     for name in sorted(world.members):
-        restart(world, name, "v2", back_within_s=20, down_s=4)
+        restart_gracefully(world, name, "v2", back_within_s=20, down_s=4)
         world.run_until(World.is_settled, 3)
         world.run(3)
     world.run(60)
@@ -81,10 +91,10 @@ def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
 
 
 def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
-    world = fleet(4, 20)
+    world = settled_fleet(4, 20)
     since = world.now
     for name in sorted(world.members):
-        restart(world, name, "v2", back_within_s=20, down_s=4)
+        restart_gracefully(world, name, "v2", back_within_s=20, down_s=4)
         world.run(3)
     left_at: dict[str, float] = {}
     for at, key, owner in world.log:
@@ -96,7 +106,7 @@ def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
 
 
 def test_simultaneous_announced_restarts_keep_every_shard() -> None:
-    world = fleet(5, 20)
+    world = settled_fleet(5, 20)
     before = world.owners
     for member in world.members.values():
         member.announce_leaving(20)
@@ -116,11 +126,11 @@ def test_simultaneous_announced_restarts_keep_every_shard() -> None:
 def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executors(
     together: int, gap_s: float
 ) -> None:
-    world = fleet(8, 40)
+    world = settled_fleet(8, 40)
     names = sorted(world.members)
     for at in range(0, len(names), together):
         leaving, since = names[at : at + together], world.now
-        new = set(names[:at])
+        upgraded = set(names[:at])
         for name in leaving:
             world.members[name].announce_leaving()
         world.run_until(lambda w: not any(w.namespace.owned(name) for name in leaving), 30)  # noqa: B023
@@ -134,7 +144,7 @@ def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executor
             changes = moves(world, since)
             assert {source for _, _, source, _ in changes} <= set(leaving)
             assert len({key for _, key, _, _ in changes}) == len(changes)
-            assert {target for *_, target in changes} <= (new or set(names))
+            assert {target for *_, target in changes} <= (upgraded or set(names))
     world.run(60)
     assert is_balanced(world)
 
@@ -142,8 +152,10 @@ def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executor
 @pytest.mark.parametrize("seed", range(8))
 def test_leader_changes_during_a_deploy_add_no_moves(seed: int) -> None:
     rng = random.Random(seed)
-    world = fleet(6, 24, policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0))))
-    new: set[str] = set()
+    world = settled_fleet(
+        6, 24, policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0)))
+    )
+    upgraded: set[str] = set()
     for name in sorted(world.members):
         since, back_within_s = world.now, rng.choice((0.0, 25.0))
         world.members[name].announce_leaving(back_within_s)
@@ -159,12 +171,13 @@ def test_leader_changes_during_a_deploy_add_no_moves(seed: int) -> None:
         changes = moves(world, since)
         assert {source for _, _, source, _ in changes} <= {name}
         assert not changes or back_within_s == 0.0
-        if {target for *_, target in changes} - new:
-            # Only once the new version is full: 1.2 fair shares are 5 shards.
-            assert all(world.counts[name] >= 5 for name in new)
-        new.add(name)
-        if len(new) == len(world.members) - 1:
-            break  # with the last of them versions differ no more
+        if {target for *_, target in changes} - upgraded:
+            # The old version gets shards only once each upgraded executor holds 1.2 fair
+            # shares, which is 5 shards.
+            assert all(world.counts[name] >= 5 for name in upgraded)
+        upgraded.add(name)
+        if len(upgraded) == len(world.members) - 1:
+            break  # restarting the last one would end the mix of versions
 
 
 def run_with_elections(world: World, rng: random.Random) -> None:
@@ -178,12 +191,12 @@ def run_with_elections(world: World, rng: random.Random) -> None:
 
 
 def test_a_rollback_moves_shards_to_the_previous_version() -> None:
-    world = fleet(6, 30)
+    world = settled_fleet(6, 30)
     for name in ("e1", "e2"):
-        restart(world, name, "v2", back_within_s=0, down_s=2)
-    restart(world, "e1", "v1", back_within_s=0, down_s=2)
+        restart_gracefully(world, name, "v2", back_within_s=0, down_s=2)
+    restart_gracefully(world, "e1", "v1", back_within_s=0, down_s=2)
     since = world.now
-    restart(world, "e2", "v1", back_within_s=0, down_s=2)
+    restart_gracefully(world, "e2", "v1", back_within_s=0, down_s=2)
     assert "e2" not in {target for *_, target in moves(world, since)}
     assert moves(world, since) != []
     world.run(60)
@@ -191,8 +204,8 @@ def test_a_rollback_moves_shards_to_the_previous_version() -> None:
 
 
 def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
-    world = fleet(10, 100, policy=OFF)
-    restart(world, "e1", "v2", back_within_s=20, down_s=2)
+    world = settled_fleet(10, 100, policy=NO_BALANCING)
+    restart_gracefully(world, "e1", "v2", back_within_s=20, down_s=2)
     world.run(2)
     fair = 100 / 6
     for name in ("e7", "e8", "e9", "e10"):
@@ -205,7 +218,7 @@ def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
 
 
 def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
-    world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
+    world = settled_fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
     world.run(59)
@@ -215,7 +228,7 @@ def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
     assert moves(world, since) == []
     world.run(60)
     assert is_balanced(world)
-    # From then on a canary is an executor like any other: nothing is brought to it but its share.
+    # After the hold, the canary is no longer preferred: lost shards go to every executor.
     since = world.now
     world.members["e1"].is_alive = False
     world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
@@ -223,7 +236,7 @@ def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
 
 
 def test_changing_versions_do_not_pause_balancing_forever() -> None:
-    world = fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
+    world = settled_fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
     world.add("e5").version = "v2"
     since = world.now
     for number in range(12):
@@ -233,8 +246,9 @@ def test_changing_versions_do_not_pause_balancing_forever() -> None:
 
 
 def test_a_restarting_executor_counts_as_its_previous_version() -> None:
-    world = fleet(2, 12)
-    restart(world, "e1", "v2", back_within_s=20, down_s=2)
+    """While e2 (v1) is away, versions are still mixed, so the empty e3 is not filled."""
+    world = settled_fleet(2, 12)
+    restart_gracefully(world, "e1", "v2", back_within_s=20, down_s=2)
     world.add("e3").version = "v2"
     world.members["e2"].announce_leaving(20)
     world.run(1)
@@ -248,7 +262,7 @@ def test_a_restarting_executor_counts_as_its_previous_version() -> None:
 
 
 def test_shards_of_an_executor_that_returns_late_move_once() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     since = world.now
     world.members["e1"].announce_leaving(6)
     world.run(1)
@@ -263,7 +277,7 @@ def test_shards_of_an_executor_that_returns_late_move_once() -> None:
 
 
 def test_shards_kept_for_a_restart_are_not_moved() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     for key in world.owners:
         world.apply_command(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
     world.run(3 * TICK_S)
@@ -276,7 +290,7 @@ def test_shards_kept_for_a_restart_are_not_moved() -> None:
 
 
 def test_the_announced_return_time_is_capped_by_the_policy() -> None:
-    world = fleet(3, 12, policy=replace(quick_policy(), return_window_s=5))
+    world = settled_fleet(3, 12, policy=replace(quick_policy(), return_window_s=5))
     world.members["e1"].announce_leaving(600)
     world.run(1)
     world.leave("e1")
@@ -284,11 +298,12 @@ def test_the_announced_return_time_is_capped_by_the_policy() -> None:
     assert took_s == pytest.approx(5, abs=3 * TICK_S)
 
 
-@pytest.mark.parametrize(("back_within_s", "owned_after_s"), [(20.0, 20.0), (6.0, BOUND_S)])
+# The shards wait for the longer of the reservation and the lease.
+@pytest.mark.parametrize(("back_within_s", "owned_after_s"), [(20.0, 20.0), (6.0, LEASE_EXPIRY_S)])
 def test_a_reservation_after_a_crash_while_leaving_counts_from_the_last_heartbeat(
     back_within_s: float, owned_after_s: float
 ) -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     member = world.members["e1"]
     member.announce_leaving(back_within_s)
     world.tick()
@@ -300,7 +315,7 @@ def test_a_reservation_after_a_crash_while_leaving_counts_from_the_last_heartbea
 
 
 def test_an_executor_that_crashed_while_leaving_and_returns_in_time_keeps_its_shards() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     before = world.owners
     member = world.members["e1"]
     member.announce_leaving(25)
@@ -314,7 +329,7 @@ def test_an_executor_that_crashed_while_leaving_and_returns_in_time_keeps_its_sh
 
 
 def test_a_new_leader_restarts_the_reservation_window() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     world.members["e1"].announce_leaving(8)
     world.run(1)
     world.leave("e1")
@@ -325,7 +340,7 @@ def test_a_new_leader_restarts_the_reservation_window() -> None:
 
 
 def test_a_leader_stall_extends_reservations() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     world.members["e1"].announce_leaving(8)
     world.run(1)
     world.leave("e1")
@@ -333,23 +348,24 @@ def test_a_leader_stall_extends_reservations() -> None:
     assert world.controller is not None
     world.controller.record_stall(10)
     took_s = world.run_until(lambda w: not w.namespace.reservations, 20)
-    assert took_s == pytest.approx(13, abs=3 * TICK_S)
+    assert took_s == pytest.approx(13, abs=3 * TICK_S)  # the 3 s that were left, plus the stall
 
 
 @pytest.mark.parametrize("action", [drain("e1"), evict("e1")], ids=["drain", "evict"])
 def test_an_operator_action_places_reserved_shards_at_once(action: c.Command) -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     world.members["e1"].announce_leaving(20)
     world.run(1)
     world.leave("e1")
     world.run(1)
     world.apply_command(action)
     assert world.run_until(lambda w: None not in w.owners.values(), 5) <= 2 * TICK_S
+    # The reservation is already gone.
     assert isinstance(world.state.apply(end_reservation("e1")), c.Refused)
 
 
 def test_a_drain_moves_shards_kept_for_a_restart() -> None:
-    world = fleet(3, 12)
+    world = settled_fleet(3, 12)
     world.members["e1"].announce_leaving(20)
     world.run(5)
     assert world.status("e1") == "cordoned"
@@ -362,20 +378,20 @@ def test_a_drain_moves_shards_kept_for_a_restart() -> None:
 
 
 def test_load_is_balanced_within_a_minute_after_two_restarts() -> None:
-    world = fleet(2, 12)
-    restart(world, "e1", "v1", back_within_s=0, down_s=3)
+    world = settled_fleet(2, 12)
+    restart_gracefully(world, "e1", "v1", back_within_s=0, down_s=3)
     assert world.counts == {"e1": 0, "e2": 12}
     world.run(5)
-    restart(world, "e2", "v1", back_within_s=0, down_s=3)
+    restart_gracefully(world, "e2", "v1", back_within_s=0, down_s=3)
     assert world.counts["e1"] == 12
     world.run(60)
     assert world.counts == {"e1": 6, "e2": 6}
 
 
 def test_a_returning_executor_is_not_treated_as_empty() -> None:
-    world = fleet(3, 30)
+    world = settled_fleet(3, 30)
     before, since = world.owners, world.now
-    restart(world, "e2", "v1", back_within_s=20, down_s=8)
+    restart_gracefully(world, "e2", "v1", back_within_s=20, down_s=8)
     world.run(90)
     assert world.owners == before
     assert moves(world, since) == []
@@ -383,7 +399,7 @@ def test_a_returning_executor_is_not_treated_as_empty() -> None:
 
 def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
     policy = quick_policy(cooldown_s=0.0, move_budget_ratio=1.0)
-    world = fleet(3, 24, policy=policy, k0=6.0, k1=6.0, k2=5.0).run(60)
+    world = settled_fleet(3, 24, policy=policy, k0=6.0, k1=6.0, k2=5.0).run(60)
     since = world.now
     world.add("e4").version = "v1"
     world.run(120)
@@ -393,8 +409,8 @@ def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
     assert "e4" not in {source for *_, source, _ in changes}
 
 
-def test_every_shard_has_an_owner_and_a_target_during_its_handoff() -> None:
-    world = fleet(3, 12)
+def test_handoffs_leave_no_shard_unowned_and_the_last_executor_keeps_its_shards() -> None:
+    world = settled_fleet(3, 12)
     since = world.now
     world.members["e1"].announce_leaving()
     world.run_until(lambda w: w.status("e1") == "drained", 5)
@@ -418,35 +434,40 @@ def projected_load(world: World, name: str) -> float:
     return sum(world.load(key) or 0.0 for key in keys)
 
 
-WINDOW_S = quick_policy().balancer.budget_window_s
+BUDGET_WINDOW_S = quick_policy().balancer.budget_window_s
 
 
 def run_within_load_limit(
     world: World, name: str, seconds: float, allowed: Callable[[int], float]
 ) -> None:
-    """Let time pass; in window number n it may hold `allowed(n)` at most."""
+    """Run, and assert that the executor's load is at most `allowed(n)` in budget window n."""
     started_at = world.now
     while world.now - started_at < seconds:
         world.tick()
-        window = int((world.now - started_at) // WINDOW_S) + 1
+        window = int((world.now - started_at) // BUDGET_WINDOW_S) + 1
         assert projected_load(world, name) <= allowed(window) + 1e-6, f"in window {window}"
 
 
 def test_a_late_joiner_gains_a_quarter_of_its_share_per_window() -> None:
-    world = fleet(3, 60, policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60))
+    world = settled_fleet(
+        3, 60, policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60)
+    )
     world.add("e4").version = "v1"
-    run_within_load_limit(world, "e4", 4 * WINDOW_S, lambda window: min(1.0, window / 4) * 15)
-    assert projected_load(world, "e4") >= 11
+    # Its fair share is 60 / 4 = 15.
+    run_within_load_limit(
+        world, "e4", 4 * BUDGET_WINDOW_S, lambda window: min(1.0, window / 4) * 15
+    )
+    assert projected_load(world, "e4") >= 11  # about three quarters of it
     world.run(60)
     assert is_balanced(world)
 
 
-def test_a_newcomer_gets_one_heavy_shard_per_window() -> None:
-    world = fleet(2, 6, policy=quick_policy(move_budget_ratio=1.0))
+def test_a_newcomer_gets_one_shard_per_window_even_if_that_exceeds_a_quarter_of_its_share() -> None:
+    world = settled_fleet(2, 6, policy=quick_policy(move_budget_ratio=1.0))
     world.add("e3").version = "v1"
-    world.run(WINDOW_S - TICK_S)
+    world.run(BUDGET_WINDOW_S - TICK_S)
     assert world.counts["e3"] == 1
-    world.run(WINDOW_S)
+    world.run(BUDGET_WINDOW_S)
     assert world.counts["e3"] == 2
 
 
@@ -455,36 +476,37 @@ def test_idle_shards_ramp_up_too() -> None:
     world = World(1, 60, policy=policy, load=lambda _key: 0.0)
     settled(world).run(30)
     world.add("e2")
-    for most in (8, 15, 23):
-        world.run(WINDOW_S - TICK_S)
+    for most in (8, 15, 23):  # quarters of its fair share of 30, rounded up
+        world.run(BUDGET_WINDOW_S - TICK_S)
         assert most - 4 <= world.counts["e2"] <= most
         world.tick()
 
 
 def test_lost_shards_go_to_a_newcomer_once_the_others_are_full() -> None:
-    world = fleet(4, 40, policy=OFF)
+    world = settled_fleet(4, 40, policy=NO_BALANCING)
     world.members["e1"].is_alive = False
-    world.run(BOUND_S - 3)
+    world.run(LEASE_EXPIRY_S - 3)
     world.add("e5").version = "v1"
     world.run_until(lambda w: "e1" not in w.namespace.executors, 5)
     settled(world, 2)
+    # The others take up to 1.2 times their fair share of 10.
     assert world.counts == {"e2": 12, "e3": 12, "e4": 12, "e5": 4}
 
 
 def test_a_newcomer_gets_all_shards_if_no_other_executor_is_left() -> None:
-    world = fleet(1, 12, policy=OFF)
+    world = settled_fleet(1, 12, policy=NO_BALANCING)
     world.members["e1"].is_alive = False
-    world.run(BOUND_S - 3)
+    world.run(LEASE_EXPIRY_S - 3)
     world.add("e2")
     settled(world, 10)
     assert world.counts == {"e2": 12}
 
 
 def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> None:
-    world = fleet(4, 60, policy=OFF)
+    world = settled_fleet(4, 60, policy=NO_BALANCING)
     for name in ("e2", "e3"):
         world.members[name].is_alive = False
-    world.run(BOUND_S - 3)
+    world.run(LEASE_EXPIRY_S - 3)
     for number in range(5, 10):
         world.add(f"e{number}").version = "v1"
     world.run_until(lambda w: len(w.namespace.executors) == 7, 10)
@@ -495,7 +517,7 @@ def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> N
 
 
 def test_heavy_shards_are_placed_first_despite_ramps() -> None:
-    world = fleet(5, 30, policy=OFF, k0=80.0, k5=80.0)
+    world = settled_fleet(5, 30, policy=NO_BALANCING, k0=80.0, k5=80.0)
     assert (world.owners["0"], world.owners["5"]) == ("e1", "e1")
     world.add("e6").version = "v1"
     world.run(1)
@@ -509,7 +531,7 @@ def test_heavy_shards_are_placed_first_despite_ramps() -> None:
 
 
 def test_a_new_leader_treats_empty_executors_as_newcomers() -> None:
-    world = fleet(4, 40, policy=OFF)
+    world = settled_fleet(4, 40, policy=NO_BALANCING)
     world.add("e5").version = "v1"
     world.run(1)
     world.elect()
@@ -517,24 +539,26 @@ def test_a_new_leader_treats_empty_executors_as_newcomers() -> None:
     world.members["e1"].is_alive = False
     world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
     settled(world, 2)
-    # Two windows have begun by then: one of loss, which is two of five seconds.
+    # The lease took just over two windows to expire, so e5 is in its third window. Each allows
+    # a quarter of its fair share of 10.
     assert 0 < world.counts["e5"] <= 0.25 * 3 * 10
 
 
 def test_executors_present_at_the_first_placement_have_no_ramp() -> None:
-    world = World(2, 12, policy=OFF)
+    world = World(2, 12, policy=NO_BALANCING)
     settled(world)
     assert world.controller is not None
     arrivals = world.soft.rollout.arrivals
-    assert set(arrivals.values()) == {None}
+    assert set(arrivals.values()) == {None}  # None: no ramp-up
     world.members["e1"].is_alive = False
     world.run(20)
+    # The record of a lost executor is dropped.
     assert list(world.soft.rollout.arrivals) == [("e2", "e2-1")]
 
 
-def test_reserved_shards_do_not_speed_up_a_ramp() -> None:
-    world = fleet(3, 30)
-    restart(world, "e1", "v1", back_within_s=20, down_s=2)
+def test_an_executor_that_gets_its_reserved_shards_back_has_no_ramp() -> None:
+    world = settled_fleet(3, 30)
+    restart_gracefully(world, "e1", "v1", back_within_s=20, down_s=2)
     world.run_until(World.is_settled, 3)
     assert {shard.cause for shard in world.namespace.shards.values()} == {
         Cause.PLACED,
@@ -549,6 +573,10 @@ def test_reserved_shards_do_not_speed_up_a_ramp() -> None:
     ("load", "capacity", "count"), [(None, 1.0, 12), (1.0, 1.0, 12), (1.0, 11.0, 11)]
 )
 def test_a_canary_is_limited_by_its_share_and_its_declared_capacity(load, capacity, count):
+    """15 shards move, and the canary's fair share is 10. It is preferred up to 1.2 shares.
+
+    A capacity of 1.0 means that none was declared.
+    """
     world = World(4, 30, load=lambda _: load)
     for member in world.members.values():
         member.version, member.capacity = "v1", capacity

@@ -1,4 +1,14 @@
-"""Timeouts end although leadership changes faster than a lease."""
+"""Timeouts end although leadership changes faster than a lease.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. A new leader normally grants every executor a full lease, so
+short terms would prevent failover. After a short term, the leader therefore commits a *mark*
+(`MarkSilent`, stored as `silence`) on each executor that it has not heard from, and later leaders
+count the lease from that mark.
+
+`run_until` fails at its time limit and returns the elapsed time, so `run_until(..., latest) >
+earliest` checks both ends.
+"""
 
 import random
 
@@ -12,12 +22,13 @@ from coordinator.core.tracking.timers import ClusterTimers
 from tests.core.builders import NS, evict, move, set_policy
 from tests.core.controller_world import World, settled
 
-TERM_S, LEASE_S = 7.0, 10.1
-BOUND_S = TERM_S + LEASE_S + 0.5
+TERM_S = 7.0
+LEASE_S = 10.1  # with the 1 % margin for clock error
+TIMEOUT_MAX_S = TERM_S + LEASE_S + 0.5  # a timer may start only at the next election
 
 
 class FlappingWorld(World):
-    """A world that elects a new leader every `term_s`."""
+    """A world that elects a new leader every `term_s`. A term of 1,000 s means a stable leader."""
 
     def __init__(self, *args, term_s=TERM_S, **options):
         super().__init__(*args, **options)
@@ -41,7 +52,7 @@ class FlappingWorld(World):
 def test_a_partitioned_executor_is_failed_over_after_its_lease_and_within_the_bound(offset_s):
     world = settled(FlappingWorld()).run(offset_s)
     world.members["e1"].is_cut_off = True
-    world.run_until(lambda w: "e1" not in w.namespace.executors, BOUND_S)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, TIMEOUT_MAX_S)
     assert not world.members["e1"].has_lease(world.now)
     settled(world, 1.0)
 
@@ -57,7 +68,9 @@ def test_an_executor_that_returns_after_its_mark_gets_a_full_lease(seed):
         world.run(0.3)
         assert world.namespace.executors["e1"].silence is None
     member.is_cut_off = True
-    assert world.run_until(lambda w: "e1" not in w.namespace.executors, BOUND_S) > LEASE_S - 0.4
+    assert (
+        world.run_until(lambda w: "e1" not in w.namespace.executors, TIMEOUT_MAX_S) > LEASE_S - 0.4
+    )
 
 
 def test_a_stable_cluster_writes_no_marks():
@@ -79,7 +92,7 @@ def test_a_restarted_executor_inherits_and_an_evicted_one_is_removed():
     world = settled(FlappingWorld())
     world.members["e1"].restart()
     world.apply_command(evict("e2"))
-    assert world.run_until(World.is_settled, BOUND_S) > LEASE_S
+    assert world.run_until(World.is_settled, TIMEOUT_MAX_S) > LEASE_S
 
 
 def test_an_evicted_executor_gets_a_full_lease_from_the_next_election():
@@ -87,7 +100,9 @@ def test_an_evicted_executor_gets_a_full_lease_from_the_next_election():
     world = settled(FlappingWorld(term_s=1_000))
     world.apply_command(evict("e2"))
     world.run(LEASE_S / 2).elect()
-    assert world.run_until(lambda w: "e2" not in w.namespace.executors, BOUND_S) > LEASE_S - 0.2
+    assert (
+        world.run_until(lambda w: "e2" not in w.namespace.executors, TIMEOUT_MAX_S) > LEASE_S - 0.2
+    )
 
 
 def test_an_overdue_shard_gets_a_full_lease_from_the_next_election():
@@ -98,7 +113,8 @@ def test_an_overdue_shard_gets_a_full_lease_from_the_next_election():
     world.run_until(lambda w: w.namespace.shards[key].overdue, 120.0)
     world.run(LEASE_S / 2).elect()
     assert (
-        world.run_until(lambda w: w.namespace.shards[key].executor == "e2", BOUND_S) > LEASE_S - 0.2
+        world.run_until(lambda w: w.namespace.shards[key].executor == "e2", TIMEOUT_MAX_S)
+        > LEASE_S - 0.2
     )
 
 
@@ -107,7 +123,7 @@ def test_a_hung_stop_times_out():
     key = min(world.namespace.owned("e1"))
     world.members["e1"].hangs_on.add(key)
     world.apply_command(move(key, "e2"))
-    assert world.run_until(lambda w: w.runs(key) == ["e2"], 20.0 + BOUND_S) > 20.0 + LEASE_S
+    assert world.run_until(lambda w: w.runs(key) == ["e2"], 20.0 + TIMEOUT_MAX_S) > 20.0 + LEASE_S
 
 
 def test_a_reservation_ends():
@@ -119,21 +135,21 @@ def test_a_reservation_ends():
 
 def test_the_claim_window_and_the_initial_hold_end():
     world = FlappingWorld(is_recovering=True, policy=Policy(initial_hold_s=20.0))
-    assert world.run_until(lambda w: w.namespace.info.window is None, BOUND_S) > LEASE_S
-    settled(world, 11.0)
+    assert world.run_until(lambda w: w.namespace.info.window is None, TIMEOUT_MAX_S) > LEASE_S
+    settled(world, 11.0)  # the rest of the 20 s hold
 
 
 def test_a_shorter_lease_takes_effect():
     world = settled(FlappingWorld())
     world.apply_command(set_policy(Policy(lease_ttl_s=8.0)))
-    assert world.run_until(lambda w: w.namespace.info.lease_bound_s == 8.0, BOUND_S) > LEASE_S
+    assert world.run_until(lambda w: w.namespace.info.lease_bound_s == 8.0, TIMEOUT_MAX_S) > LEASE_S
 
 
 def test_a_mass_failure_is_held_and_then_failed_over():
     world = settled(FlappingWorld(5, policy=Policy(mass_failure_hold_s=30.0)))
     for name in ("e1", "e2", "e3"):
         world.members[name].die(world.now)
-    assert world.run_until(World.is_settled, 30.0 + 2 * BOUND_S) > 30.0
+    assert world.run_until(World.is_settled, 30.0 + 2 * TIMEOUT_MAX_S) > 30.0
 
 
 def test_a_parked_shard_is_retried():
@@ -142,4 +158,5 @@ def test_a_parked_shard_is_retried():
         member.fails_on.add("0")
     world.run_until(lambda w: w.namespace.strikes.auto_parked, 120.0)
     world.term_s = TERM_S
+    # The first retry is after 60 s.
     assert world.run_until(lambda w: w.sent(c.UnparkShard), 62.0) > 59.0

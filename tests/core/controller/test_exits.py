@@ -1,4 +1,9 @@
-"""A reported exit ends a lease early, and everything else follows as after an expiry."""
+"""A reported exit ends a lease early, and everything else follows as after an expiry.
+
+An executor that finds a sibling's process dead reports that to the leader. `World` runs the real
+controller against simulated executors (`members`) in virtual time, and checks at every tick that no
+shard runs twice. The lease is 10 s, so a failover within 0.3 s is due to the report.
+"""
 
 import pytest
 
@@ -16,7 +21,8 @@ def fleet(executors, shards=12):
     return settled(World(executors, shards, policy=quick_policy(mode=BalancerMode.OFF))).run(3)
 
 
-def report(world, name, incarnation=None):
+def report_exit(world, name, incarnation=None):
+    """Report the exit, and return whether that incarnation is still registered."""
     exited = Incarnation(name, incarnation or world.members[name].incarnation)
     world.wake_at = world.now
     return record_exit(
@@ -24,27 +30,28 @@ def report(world, name, incarnation=None):
     )
 
 
-def kill(world, *names):
+def kill_and_report(world, *names):
+    """Kill the executors, report their exits, and let the controller react."""
     for name in names:
         world.members[name].die(world.now)
     for name in names:
-        assert report(world, name)
+        assert report_exit(world, name)
     world.run(0.3)
 
 
-def test_one_of_two_fails_over_at_once_and_counts_as_a_crash():
+def test_a_reported_executor_fails_over_at_once_and_counts_as_a_crash():
     world = fleet(2)
     keys = set(world.namespace.owned("e1"))
-    kill(world, "e1")
+    kill_and_report(world, "e1")
     assert set(world.owners.values()) == {"e2"}
     assert set(world.namespace.strikes) == keys
-    assert not report(world, "e1")
+    assert not report_exit(world, "e1")
 
 
 def test_executors_that_exit_together_get_no_shards_from_each_other():
     world = fleet(6)
     started_at = world.now
-    kill(world, "e1", "e2")
+    kill_and_report(world, "e1", "e2")
     assert world.new_owners(started_at + 0.05) <= {"e3", "e4", "e5", "e6"}
     assert not {"e1", "e2", None} & set(world.owners.values())
 
@@ -52,29 +59,30 @@ def test_executors_that_exit_together_get_no_shards_from_each_other():
 def test_a_report_about_another_incarnation_changes_nothing():
     world = fleet(2)
     before = world.owners
-    assert not report(world, "e1", "earlier")
+    assert not report_exit(world, "e1", "earlier")
     assert world.run(1).owners == before
 
 
-def test_a_replacement_that_had_no_proof_inherits_after_the_report():
+def test_a_waiting_successor_inherits_once_its_predecessors_exit_is_reported():
     world = fleet(2)
     before, dead = world.owners, world.members["e1"].incarnation
     world.members["e1"].restart()
     assert world.run(1).namespace.executors["e1"].predecessor == dead
-    assert report(world, "e1", dead)
+    assert report_exit(world, "e1", dead)
+    # The report does not make the successor count as silent.
     assert not world.soft.leases.silent(LEASE_S, world.now)
     assert world.run(0.3).namespace.executors["e1"].predecessor is None
     assert world.owners == before
 
 
-def test_a_repeated_report_survives_an_election():
+def test_an_election_forgets_a_report_and_a_repeated_one_takes_effect():
     world = fleet(2)
     world.members["e1"].die(world.now)
-    assert report(world, "e1")
+    assert report_exit(world, "e1")
     world.elect()
     assert "e1" in world.run(1).owners.values()
-    assert report(world, "e1")
-    assert report(world, "e1")
+    assert report_exit(world, "e1")
+    assert report_exit(world, "e1")
     assert set(world.run(0.3).owners.values()) == {"e2"}
 
 
@@ -83,38 +91,40 @@ def test_the_reservation_of_an_executor_that_is_killed_while_leaving_stays():
     keys = set(world.namespace.owned("e1"))
     world.members["e1"].announce_leaving(back_within_s=20)
     world.run(0.1)
-    kill(world, "e1")
+    kill_and_report(world, "e1")
     assert set(world.run(15).namespace.reserved("e1")) == keys
     assert set(world.run(6).owners.values()) == {"e2"}
 
 
 def test_shards_of_a_recent_crash_move_at_most_once_per_lease():
+    """One of them may be the cause, and would kill executors faster than they restart."""
     world = fleet(6)
     key = min(world.namespace.owned("e1"))
-    kill(world, "e1")
-    second = world.owners[key]
+    kill_and_report(world, "e1")
+    second_owner = world.owners[key]
     world.run(LEASE_S / 2)
-    kill(world, second)
-    assert world.run(LEASE_S / 2 - 1).owners[key] == second
+    kill_and_report(world, second_owner)
+    assert world.run(LEASE_S / 2 - 1).owners[key] == second_owner
     world.run(0.6)
-    assert report(world, second)
-    assert world.run(0.3).owners[key] not in {second, None}
+    assert report_exit(world, second_owner)
+    assert world.run(0.3).owners[key] not in {second_owner, None}
 
 
-def test_reports_wait_during_a_crash_storm():
+def test_a_report_has_no_effect_during_a_crash_storm():
+    """In a crash storm, half of the executors have crashed within two leases."""
     world = fleet(4)
-    kill(world, "e1", "e2")
+    kill_and_report(world, "e1", "e2")
     world.run(LEASE_S + 1)
-    kill(world, "e3")
+    kill_and_report(world, "e3")
     assert "e3" in world.owners.values()
 
 
 def test_the_mass_failure_hold_applies_to_exits():
     world = fleet(4)
     before = world.owners
-    kill(world, "e1", "e2", "e3")
+    kill_and_report(world, "e1", "e2", "e3")
     assert world.sent(c.RaiseMassFailure)
-    assert report(world, "e1")
+    assert report_exit(world, "e1")
     assert world.run(LEASE_S).owners == before
 
 
@@ -124,15 +134,15 @@ def test_a_poison_shard_is_parked_and_stops_at_most_two_executors_at_a_time(exec
     world = fleet(executors, 24)
     for member in world.members.values():
         member.restarts_after_s, member.proves_death = restart_s, True
-    started_at, fewest = world.now, executors
+    started_at, fewest_alive = world.now, executors
     while world.namespace.shards["7"].state is not ShardState.PARKED:
         assert world.now - started_at < 300
         for member in world.members.values():
             if member.is_alive and "7" in member.running:
                 member.die(world.now)
             elif not member.is_alive and world.now - member.died_at >= 1.5:
-                report(world, member.name)
-        fewest = min(fewest, sum(member.is_alive for member in world.members.values()))
+                report_exit(world, member.name)
+        fewest_alive = min(fewest_alive, sum(member.is_alive for member in world.members.values()))
         world.tick()
-    assert fewest >= executors - 2
+    assert fewest_alive >= executors - 2
     assert world.namespace.strikes.parked == 1

@@ -1,4 +1,11 @@
-"""A mass-failure hold ends without an operator."""
+"""A mass-failure hold ends without an operator.
+
+When at least half of the executors go silent, the leader holds their failover, because a network
+fault is likely. It proceeds when replacements join, or after `mass_failure_hold_s` as far as the
+survivors have room. `World` runs the real controller against simulated executors (`members`) in
+virtual time, and checks at every tick that no shard runs twice. A capacity of 1.0 means that none
+was declared.
+"""
 
 import pytest
 
@@ -10,7 +17,7 @@ HOLD_S = Policy().mass_failure_hold_s
 
 
 def world_on_hold(silent, capacity=1.0, **policy):
-    """Six executors with two shards of load 1 each, just after the hold began."""
+    """Six executors with two shards of load 1 each. The first `silent` are cut off and on hold."""
     world = World(6, 12, policy=Policy(**policy))
     for member in world.members.values():
         member.capacity = capacity
@@ -35,7 +42,7 @@ def test_survivors_take_over_after_the_time_limit(capacity):
     assert world.namespace.info.mass_failure is None
 
 
-def test_each_replacement_releases_one_executor():
+def test_each_replacement_takes_over_the_shards_of_one_silent_executor():
     world = world_on_hold(6)
     world.add("n0")
     assert world.run(3).counts["n0"] == 2
@@ -51,6 +58,7 @@ def test_survivors_take_only_what_fits_until_capacity_joins(has_election):
     if has_election:
         world.elect()
     world.run(40)
+    # The survivors have room for 3 shards, so only e1's 2 were failed over.
     assert list(world.counts) == ["e2", "e3", "e4", "e5", "e6"]
     assert max(world.counts.values()) == 3
     assert world.soft.mass_failure.hold.lacks_room

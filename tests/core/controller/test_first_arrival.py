@@ -1,4 +1,11 @@
-"""A namespace that another cluster may serve waits one lease from its first executor."""
+"""A namespace that another cluster may serve waits one lease from its first executor.
+
+During a switch to a standby cluster, the old cluster may renew leases until executors start to
+arrive here. The claim window (`WINDOW_S`, one lease) therefore counts from the first arrival if the
+namespace was restored from a backup, or if a *survivor* arrives: an executor with shards or a lease
+from another cluster. Epochs are then raised to `clock_epoch`, a value derived from the wall clock
+that the other cluster has not reached.
+"""
 
 import pytest
 
@@ -18,18 +25,18 @@ from tests.core.controller.test_claim_window import (
 )
 from tests.core.controller_world import WALL_MS, World
 
-RESTORED = c.EndRestore(namespace=NS, by="ops", at_ms=0)
+END_RESTORE = c.EndRestore(namespace=NS, by="ops", at_ms=0)
 
 
-def is_closed(world):
+def is_window_closed(world):
     return world.namespace.info.window is None
 
 
 def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
     world = World(0, 2, policy=OFF, is_recovering=True)
-    world.apply_command(RESTORED)
+    world.apply_command(END_RESTORE)
     world.run(3 * LEASE_S).add("e1")
-    assert world.run_until(is_closed, 2 * LEASE_S) == pytest.approx(WINDOW_S, abs=0.3)
+    assert world.run_until(is_window_closed, 2 * LEASE_S) == pytest.approx(WINDOW_S, abs=0.3)
     assert world.state.next_epoch > clock_epoch(WALL_MS + round(world.now * 1000) - 1_000)
 
 
@@ -37,13 +44,13 @@ def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
 def test_only_a_survivor_prolongs_the_window_of_a_new_namespace(last_held, waits_s):
     world = World(0, 2, policy=OFF, is_recovering=True)
     world.run(8.0).add("e1").last_held = last_held
-    assert world.run_until(is_closed, 2 * LEASE_S) == pytest.approx(waits_s, abs=0.3)
+    assert world.run_until(is_window_closed, 2 * LEASE_S) == pytest.approx(waits_s, abs=0.3)
 
 
 def test_a_new_leader_counts_from_the_first_arrival():
     state, timers = empty(2, is_recovering=True), ClusterTimers()
-    applied(state, RESTORED)
-    timers.observe(state, 1, 0.0)
+    applied(state, END_RESTORE)
+    timers.observe(state, 1, 0.0)  # the arguments are the state, the term and the time
     applied(state, join("e1"))
     timers.observe(state, 1, NOW)
     timers.observe(state, 2, NOW + 1.0)
@@ -54,6 +61,7 @@ def test_a_new_leader_counts_from_the_first_arrival():
 
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(is_restored):
+    """The window closed before any executor came, so the leader refuses joins for one lease."""
     state = empty(2)
     soft = new_soft_state(state)
 
@@ -62,12 +70,13 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
             namespace_of(state), build_heartbeat(received_at=NOW + after_s, **fields)
         )
 
+    # A new process suggests no other cluster.
     assert verdict(0.0, joining=True) is RequiredAction.JOIN
     if is_restored:
-        applied(state, RESTORED)
-    first = {"joining": True} if is_restored else {"lease_s": LEASE_S}
-    for began_s in (0.0, 100.0):  # the first executor went away again
-        assert verdict(began_s, **first).reason is c.Reason.RECOVERING
+        applied(state, END_RESTORE)
+    first_arrival_fields = {"joining": True} if is_restored else {"lease_s": LEASE_S}
+    for began_s in (0.0, 100.0):  # by 100 s the first executor has gone, so the wait starts again
+        assert verdict(began_s, **first_arrival_fields).reason is c.Reason.RECOVERING
         assert verdict(began_s + WINDOW_S - 0.1, joining=True).reason is c.Reason.RECOVERING
         assert verdict(began_s + WINDOW_S + 0.1, joining=True) is RequiredAction.JOIN
 
@@ -78,4 +87,4 @@ def test_a_late_survivor_raises_the_epochs_once():
         world.namespace, build_heartbeat(lease_s=LEASE_S, received_at=world.now)
     )
     (floor,) = world.run(3.0).sent(c.RaiseEpochFloor)
-    assert floor.above == clock_epoch(WALL_MS + 100_000)
+    assert floor.above == clock_epoch(WALL_MS + 100_000)  # the world's clock starts at 100 s

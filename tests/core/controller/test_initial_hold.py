@@ -1,4 +1,8 @@
-"""The first placement waits for the fleet, in whatever order its executors join."""
+"""The first placement waits for the fleet, in whatever order its executors join.
+
+The initial hold delays it until no executor has joined for `initial_hold_s`. The hold must count
+from the joins, even if the namespace has been empty for long: 1,000 s here.
+"""
 
 import pytest
 
@@ -7,20 +11,22 @@ from coordinator.core.controller.controller import Controller
 from tests.core.builders import applied, fleet, join, namespace_of
 
 
-@pytest.mark.parametrize("together", [1, 12])
-def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(together: int) -> None:
+@pytest.mark.parametrize("first_joiners", [1, 12])
+def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(
+    first_joiners: int,
+) -> None:
     state = fleet(0, 24)
     hold_s = namespace_of(state).info.policy.initial_hold_s
     controller = Controller(state, 0.0)
     assert not controller.step(state, 1_000.0, 0).commands
-    for number in range(together):
+    for number in range(first_joiners):
         applied(state, join(f"e{number}"))
     assert not controller.step(state, 1_000.0, 0).commands
-    applied(state, join("late"))
+    applied(state, join("late"))  # seen at 1,001 s, which restarts the hold
     assert not controller.step(state, 1_001.0, 0).commands
     assert not controller.step(state, 1_000.5 + hold_s, 0).commands
     soft = controller.soft_state(namespace_of(state), 0.0)
-    for executor in namespace_of(state).executors.values():
+    for executor in namespace_of(state).executors.values():  # keep every executor live
         soft.leases.renew(executor.id, executor.incarnation, 60.0, 1_001.0 + hold_s)
     (command,) = controller.step(state, 1_001.0 + hold_s, 0).commands
     assert isinstance(command, AssignShards)

@@ -1,4 +1,12 @@
-"""How long the controller waits for incarnations and shards that it has not heard from."""
+"""How long the controller waits for incarnations and shards that it has not heard from.
+
+`fleet(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards
+"0" to "3" in turn. `applied` applies a command and asserts that it succeeds.
+
+An incarnation is *unseen* if this leader has had no heartbeat from it. The default lease of 10 s
+expires at the leader after 10.1 s. That remains the longest possible lease just after the policy
+shortens it. A shard is *overdue* if its stop timed out, and moves one lease later.
+"""
 
 from dataclasses import replace
 
@@ -69,6 +77,7 @@ def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
     overdue(state)
     controller.step(state, NOW, AT_MS)
     applied(state, set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
+    # The executors' own leases last 100 s.
     soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
     assert controller.step(state, NOW + 10, AT_MS).commands == ()
     (command,) = controller.step(state, NOW + 10.1, AT_MS).commands
@@ -80,6 +89,7 @@ def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> No
     applied(state, join("e1", "e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
+    # The predecessor expires at 15.1 s, and its successor at 10.1 s.
     soft.leases.renew("e1", "e1-1", 10, NOW + 5)
     step = controller.step(state, NOW + 11, AT_MS)
     assert step.commands == ()

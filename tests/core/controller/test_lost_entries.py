@@ -1,4 +1,11 @@
-"""A recovery from a state that lacks the latest entries, as on a member that was far behind."""
+"""Recovery from a state that lacks the latest log entries, as on a node that was far behind.
+
+Most tests copy the state, let the fleet move on, and then recover from the stale copy. A recovery
+raises the epochs to `NEW_EPOCH_BASE` and opens a claim window. It is forced by an operator, follows
+the loss of most nodes' state, or follows the detection of old journals. `World` runs the real
+controller against simulated executors (`members`) in virtual time, and checks at every tick that no
+shard runs twice.
+"""
 
 from dataclasses import replace
 
@@ -37,14 +44,14 @@ from tests.core.controller.test_claim_window import (
 )
 from tests.core.controller_world import EPOCHS_PER_CLUSTER, settled
 
-FLOOR = EPOCH_BASE + EPOCHS_PER_CLUSTER
-FORCE = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=FLOOR, at_ms=0)
-RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=FLOOR, at_ms=0)
+NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
+FORCE = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=0)
+RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=NEW_EPOCH_BASE, at_ms=0)
 OLD_JOURNALS = replace(RECOVER, outdated_id="cluster")
 every_recovery = pytest.mark.parametrize("recovery", [FORCE, RECOVER, OLD_JOURNALS])
 
 
-def copy(world):
+def copy_state(world):
     return ClusterState.from_image(world.state.image())
 
 
@@ -60,7 +67,7 @@ def restart(world, name):
     world.run(0.2)
 
 
-def take_from(world, source, target):
+def move_one_shard(world, source, target):
     key = min(world.namespace.owned(source))
     world.apply_command(move(key, target))
     world.run_until(lambda w: w.runs(key) == [target], 5)
@@ -68,6 +75,7 @@ def take_from(world, source, target):
 
 
 def assert_nothing_stops(world):
+    """Run for 2.5 leases. Assert that no running shard stops, and that the recovery completes."""
     before = {key: world.runs(key) for key in world.namespace.shards}
     for _ in range(round(25 * LEASE_S)):
         world.tick()
@@ -79,15 +87,16 @@ def assert_nothing_stops(world):
 def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
     world = running_world(2, 6)
     restart(world, "e1")
-    stale_state = copy(world)
+    stale_state = copy_state(world)
     settled(world)
-    key = take_from(world, "e2", "e1")
+    key = move_one_shard(world, "e2", "e1")
     recover(world, stale_state, recovery)
     assert_nothing_stops(world)
     assert world.owners[key] == "e1"
 
 
 def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
+    """The 250 shards of e1 pass to its new incarnation in batches of 200."""
     state = fleet(2, 500)
     applied(state, FORCE)
     soft, survivor = (
@@ -95,7 +104,7 @@ def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
         build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999)),
     )
     applied(state, join_command(namespace_of(state), soft, survivor, AT_MS))
-    assert namespace_of(state).executors["e1"].ending
+    assert namespace_of(state).executors["e1"].ending  # more batches are pending
     assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
 
 
@@ -110,11 +119,12 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     assert soft.validate_heartbeat(namespace_of(state), waiting) is None
     assert rejected_claims(namespace_of(state), waiting) == ["0"]
     soft.record_heartbeat(namespace_of(state), waiting)
+    # The reported lease, plus 1 %.
     assert claim_window.window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
 
 
 @pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")])
-def test_the_window_hides_an_old_handoff_whose_owner_has_ended(ending):
+def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evicted_owner(ending):
     state = fleet(2, 2)
     applied(state, move("0", "e2"))
     applied(state, FORCE)
@@ -124,10 +134,12 @@ def test_the_window_hides_an_old_handoff_whose_owner_has_ended(ending):
     applied(state, ending)
     assert claim_window.plan_window(namespace_of(state), soft, ends_at, AT_MS) == []
     assert (
+        # It is extended by two leases.
         ends_at < claim_window.window_ends_at(namespace_of(state), soft, ends_at) < NOW + 4 * 10.1
     )
 
 
+# What the stale state knows about an executor. Each function returns its name.
 def owned_nothing(world):
     world.add("e3")
     world.run(0.2)
@@ -146,14 +158,18 @@ def was_evicted(world):
 
 @every_recovery
 @pytest.mark.parametrize("has_started", [True, False])
-@pytest.mark.parametrize("stored", [owned_nothing, was_waiting, was_evicted, lambda _: "e1"])
-def test_an_executor_whose_restart_was_lost_keeps_running(stored, has_started, recovery):
+@pytest.mark.parametrize(
+    "prepare_stored_state", [owned_nothing, was_waiting, was_evicted, lambda _: "e1"]
+)
+def test_an_executor_whose_restart_was_lost_keeps_running(
+    prepare_stored_state, has_started, recovery
+):
     world = running_world(2, 6)
-    name = stored(world)
-    stale_state = copy(world)
+    name = prepare_stored_state(world)
+    stale_state = copy_state(world)
     restart(world, name)
     if has_started:
-        take_from(settled(world), "e2", name)
+        move_one_shard(settled(world), "e2", name)
     incarnation = world.members[name].incarnation
     recover(world, stale_state, recovery)
     assert_nothing_stops(world)
@@ -161,21 +177,22 @@ def test_an_executor_whose_restart_was_lost_keeps_running(stored, has_started, r
 
 
 @pytest.mark.parametrize("has_reported", [True, False])
-def test_an_earlier_twin_is_still_superseded(has_reported):
+def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_superseded(has_reported):
     state = fleet(2, 2)
     applied(state, FORCE)
     soft = new_soft_state(state)
     if has_reported:
         soft.record_heartbeat(namespace_of(state), build_heartbeat())
-    twin = build_heartbeat(
+    older_incarnation = build_heartbeat(
         incarnation="e1-0", shards={} if has_reported else shard_reports(s1=epoch(state) - 1)
     )
     assert (
-        refused(state, join_command(namespace_of(state), soft, twin, AT_MS)).cause == "superseded"
+        refused(state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)).cause
+        == "superseded"
     )
 
 
-def unchanged(world):
+def unchanged(world):  # what happens to e1 before the recovery or during its claim window
     pass
 
 
@@ -208,23 +225,23 @@ def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypat
     monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)
     world = running_world(2, 6)
     before(world)
-    recover(world, copy(world))
+    recover(world, copy_state(world))
     started_at = world.now
     during(world)
     world.run_until(lambda w: w.namespace.info.window is None, 2 * LEASE_S)
     assert world.now - started_at < 1.1 * LEASE_S
-    assert min(shard.epoch for shard in world.namespace.shards.values()) >= FLOOR
+    assert min(shard.epoch for shard in world.namespace.shards.values()) >= NEW_EPOCH_BASE
 
 
 @pytest.mark.parametrize("is_deleted_before", [True, False])
 @pytest.mark.parametrize("is_stopping", [True, False])
 def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
     state = fleet(2, 2, kind=NamespaceKind.OPEN)
-    was = epoch(state)
-    late = (
-        build_heartbeat(shards=shard_reports(s0=was))
+    retired_epoch = epoch(state)
+    late_heartbeat = (
+        build_heartbeat(shards=shard_reports(s0=retired_epoch))
         if is_stopping
-        else build_heartbeat(last_held={"0": was})
+        else build_heartbeat(last_held={"0": retired_epoch})
     )
     applied(state, retire("0"))
     if is_deleted_before:
@@ -234,16 +251,16 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2"))
     if not is_deleted_before:
         release(state)
-    assert soft.validate_heartbeat(namespace_of(state), late) is None
-    soft.record_heartbeat(namespace_of(state), late)
-    assert rejected_claims(namespace_of(state), late) == ["0"] * is_stopping
+    assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
+    soft.record_heartbeat(namespace_of(state), late_heartbeat)
+    assert rejected_claims(namespace_of(state), late_heartbeat) == ["0"] * is_stopping
     assert soft.claims.waiting(namespace_of(state)) == {}
 
 
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
     world = running_world(2, 6, kind=NamespaceKind.OPEN)
     world.apply_command(retire("0"))
-    stale_state = copy(world.run(1.0))
+    stale_state = copy_state(world.run(1.0))
     assert "0" not in owners(stale_state)
     world.apply_command(c.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
     owner = settled(world).owners["0"]

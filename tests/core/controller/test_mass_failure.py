@@ -1,4 +1,11 @@
-"""What a mass-failure hold blocks, what it allows, and how it ends."""
+"""What a mass-failure hold blocks, what it allows, and how it ends.
+
+When at least half of the executors, and at least three, go silent, the leader raises an *alarm* and
+holds their failover. The alarm ends when all return, or one *extra lease* after the silent fall
+below half. An operator can *proceed*, which *gives up* the silent executors. `World` runs the real
+controller against simulated executors (`members`) in virtual time, and checks at every tick that no
+shard runs twice.
+"""
 
 from dataclasses import replace
 
@@ -14,20 +21,21 @@ from coordinator.core.model.types import ExecutorStatus
 from tests.core.builders import NS, drain, evict, move, pin, set_policy
 from tests.core.controller_world import WALL_MS, World, balance_status, quick_policy, settled
 
-OFF = quick_policy(mode=BalancerMode.OFF)
+NO_BALANCING = quick_policy(mode=BalancerMode.OFF)
 LEASE_S = Policy().lease_ttl_s
-BOUND_S = LEASE_S * 1.01
-LATE_S = 5 * LEASE_S
+LEASE_EXPIRY_S = LEASE_S * 1.01  # the leader allows 1 % for clock error
+LONG_OUTAGE_S = 5 * LEASE_S  # within the default hold limit of 60 s
 
 
-def fleet(executors: int = 12, shards: int = 36, policy: Policy = OFF) -> World:
-    """A settled fleet. The hash baseline is off, because its slices would count in `busiest`."""
+def settled_fleet(executors: int = 12, shards: int = 36, policy: Policy = NO_BALANCING) -> World:
+    """A settled fleet. The hash baseline is off, as its slices would add to the step counts."""
     world = World(executors, shards, policy=policy)
     world.soft.samples.baseline_at = float("inf")
     return settled(world).run(3)
 
 
-def names(first: int, last: int) -> list[str]:
+def executor_range(first: int, last: int) -> list[str]:
+    """The names from e`first` to e`last`, inclusive."""
     return [f"e{number}" for number in range(first, last + 1)]
 
 
@@ -50,7 +58,7 @@ def proceed(world: World) -> c.Outcome:
     return command if isinstance(command, c.Refused) else world.apply_command(command)
 
 
-def kinds(world: World) -> list[EventKind]:
+def alarm_and_loss_events(world: World) -> list[EventKind]:
     return [
         e.kind for e in world.namespace.events if e.kind.name.startswith(("MASS", "EXECUTOR_LOST"))
     ]
@@ -65,44 +73,47 @@ def is_holding(world: World) -> bool:
 
 
 def test_half_a_fleet_going_silent_loses_no_shard() -> None:
-    world = fleet()
+    world = settled_fleet()
     owners, started_at = world.owners, world.now
-    cut_off(world, *names(1, 6))
-    world.run(LATE_S)
+    cut_off(world, *executor_range(1, 6))
+    world.run(LONG_OUTAGE_S)
     assert world.owners == owners
     assert world.moved(started_at) == []
     assert world.sent(c.CloseIncarnation, started_at) == []
     (raised,) = world.sent(c.RaiseMassFailure)
-    assert (raised.silent, raised.total, raised.executors) == (6, 12, tuple(names(1, 6)))
+    assert (raised.silent, raised.total, raised.executors) == (6, 12, tuple(executor_range(1, 6)))
     assert is_holding(world)
-    assert kinds(world) == [EventKind.MASS_FAILURE_RAISED]
-    assert world.max_steps_per_tick <= 4
+    assert alarm_and_loss_events(world) == [EventKind.MASS_FAILURE_RAISED]
+    assert world.max_steps_per_tick <= 4  # no busy loop
 
 
 def test_returning_executors_keep_their_shards_and_normal_failover_resumes() -> None:
-    world = fleet()
+    world = settled_fleet()
     owners, started_at = world.owners, world.now
     epochs = {key: shard.epoch for key, shard in world.namespace.shards.items()}
-    cut_off(world, *names(1, 6))
-    world.run(LATE_S)
-    heal(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
+    world.run(LONG_OUTAGE_S)
+    heal(world, *executor_range(1, 6))
     world.run(5)
     assert world.namespace.info.mass_failure is None
     assert world.is_settled()
     assert (world.owners, world.moved(started_at)) == (owners, [])
     assert {key: shard.epoch for key, shard in world.namespace.shards.items()} == epochs
-    assert kinds(world) == [EventKind.MASS_FAILURE_RAISED, EventKind.MASS_FAILURE_OVER]
+    assert alarm_and_loss_events(world) == [
+        EventKind.MASS_FAILURE_RAISED,
+        EventKind.MASS_FAILURE_OVER,
+    ]
     cut_off(world, "e1")
-    world.run(BOUND_S + 1)
+    world.run(LEASE_EXPIRY_S + 1)
     assert "e1" not in world.namespace.executors
 
 
 def test_executors_that_return_one_by_one_keep_their_shards() -> None:
-    world = fleet()
+    world = settled_fleet()
     owners, started_at = world.owners, world.now
-    cut_off(world, *names(1, 6))
-    world.run(LATE_S)
-    for name in names(1, 6):
+    cut_off(world, *executor_range(1, 6))
+    world.run(LONG_OUTAGE_S)
+    for name in executor_range(1, 6):
         assert is_holding(world)
         heal(world, name)
         world.run(2)
@@ -112,23 +123,28 @@ def test_executors_that_return_one_by_one_keep_their_shards() -> None:
 
 
 def test_once_enough_return_the_rest_expire_after_one_more_lease() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
-    world.run(LATE_S)
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
+    world.run(LONG_OUTAGE_S)
     heal(world, "e1")
     world.run(LEASE_S)
     assert is_holding(world)
     assert len(world.namespace.executors) == 12
     world.run(2.5)
-    assert sorted(set(names(1, 12)) - set(world.namespace.executors)) == sorted(names(2, 6))
+    assert sorted(set(executor_range(1, 12)) - set(world.namespace.executors)) == sorted(
+        executor_range(2, 6)
+    )
     settled(world)
-    assert kinds(world)[:2] == [EventKind.MASS_FAILURE_RAISED, EventKind.MASS_FAILURE_OVER]
+    assert alarm_and_loss_events(world)[:2] == [
+        EventKind.MASS_FAILURE_RAISED,
+        EventKind.MASS_FAILURE_OVER,
+    ]
     assert world.max_steps_per_tick <= 5
 
 
 def test_the_extra_lease_restarts_on_new_silence_and_on_a_new_leader() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     heal(world, "e1")
     world.run(4)
@@ -142,12 +158,12 @@ def test_the_extra_lease_restarts_on_new_silence_and_on_a_new_leader() -> None:
     assert is_holding(world)
     assert len(world.namespace.executors) == 12
     world.run(4.5)
-    assert sorted(world.namespace.executors) == sorted(["e1", *names(7, 12)])
+    assert sorted(world.namespace.executors) == sorted(["e1", *executor_range(7, 12)])
 
 
 def test_a_leader_stall_extends_the_extra_lease() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     heal(world, "e1")
     world.run(5)
@@ -162,19 +178,19 @@ def test_a_leader_stall_extends_the_extra_lease() -> None:
 
 
 def test_newcomers_can_bring_the_silent_below_the_ratio() -> None:
-    world = fleet(6, 12)
-    cut_off(world, *names(1, 3))
+    world = settled_fleet(6, 12)
+    cut_off(world, *executor_range(1, 3))
     world.run(2 * LEASE_S)
     assert is_holding(world)
     world.add("e7")
-    world.run(BOUND_S + 2)
+    world.run(LEASE_EXPIRY_S + 2)
     assert not {"e1", "e2", "e3"} & set(world.namespace.executors)
     settled(world)
 
 
 def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
-    world = fleet(6, 12, policy=quick_policy(Policy(mass_failure_hold_s=None)))
-    cut_off(world, *names(1, 3))
+    world = settled_fleet(6, 12, policy=quick_policy(Policy(mass_failure_hold_s=None)))
+    cut_off(world, *executor_range(1, 3))
     world.run(2 * LEASE_S)
     started_at = world.now
     world.load = lambda key: 50.0 if key in {"3", "9"} else 0.1
@@ -190,43 +206,43 @@ def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
     ids=["two of three", "two of four", "five of twelve"],
 )
 def test_losses_below_the_minimum_count_or_ratio_fail_over_normally(executors, silent) -> None:
-    world = fleet(executors, 24)
-    cut_off(world, *names(1, silent))
-    world.run(BOUND_S + 2.5)
+    world = settled_fleet(executors, 24)
+    cut_off(world, *executor_range(1, silent))
+    world.run(LEASE_EXPIRY_S + 2.5)
     assert len(world.namespace.executors) == executors - silent
     assert world.sent(c.RaiseMassFailure) == []
     settled(world)
 
 
 def test_the_ratio_is_set_per_namespace() -> None:
-    world = fleet(policy=replace(OFF, mass_failure_ratio=1.0))
-    cut_off(world, *names(1, 11))
-    world.run(BOUND_S + 2.5)
+    world = settled_fleet(policy=replace(NO_BALANCING, mass_failure_ratio=1.0))
+    cut_off(world, *executor_range(1, 11))
+    world.run(LEASE_EXPIRY_S + 2.5)
     assert list(world.namespace.executors) == ["e12"]
 
 
 def test_losing_all_three_executors_moves_nothing() -> None:
-    world = fleet(3, 9)
+    world = settled_fleet(3, 9)
     owners = world.owners
-    cut_off(world, *names(1, 3))
-    world.run(LATE_S)
+    cut_off(world, *executor_range(1, 3))
+    world.run(LONG_OUTAGE_S)
     assert (world.owners, is_holding(world)) == (owners, True)
-    heal(world, *names(1, 3))
+    heal(world, *executor_range(1, 3))
     world.run(4)
     assert (world.owners, world.namespace.info.mass_failure) == (owners, None)
 
 
 def test_silence_shorter_than_a_lease_raises_no_alarm() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 12))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 12))
     world.run(LEASE_S - 3)
-    heal(world, *names(1, 12))
+    heal(world, *executor_range(1, 12))
     world.run(20)
     assert world.sent(c.RaiseMassFailure) == []
 
 
 def test_a_leader_stall_raises_no_alarm() -> None:
-    world = fleet()
+    world = settled_fleet()
     assert world.controller is not None
     world.now += 3 * LEASE_S
     for member in world.members.values():
@@ -240,8 +256,8 @@ def test_a_leader_stall_raises_no_alarm() -> None:
 
 
 def test_an_eviction_proceeds_during_an_alarm() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 7))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 7))
     world.run(2 * LEASE_S)
     world.apply_command(evict("e1"))
     world.run(2)
@@ -251,20 +267,20 @@ def test_an_eviction_proceeds_during_an_alarm() -> None:
 
 
 def test_leaving_executors_do_not_count_toward_an_alarm() -> None:
-    world = fleet()
-    for name in names(1, 6):
+    world = settled_fleet()
+    for name in executor_range(1, 6):
         world.members[name].status = ExecutorStatus.LEAVING
     world.run(2.5)
-    cut_off(world, *names(1, 6))
-    world.run(BOUND_S + 2)
-    assert sorted(world.namespace.executors) == sorted(names(7, 12))
+    cut_off(world, *executor_range(1, 6))
+    world.run(LEASE_EXPIRY_S + 2)
+    assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert world.sent(c.RaiseMassFailure) == []
 
 
 def test_a_restart_gets_its_shards_back_while_the_alarm_holds() -> None:
-    world = fleet()
+    world = settled_fleet()
     owners, started_at = world.owners, world.now
-    cut_off(world, *names(1, 7))
+    cut_off(world, *executor_range(1, 7))
     world.run(2 * LEASE_S)
     world.members["e1"].restart()
     heal(world, "e1")
@@ -275,8 +291,8 @@ def test_a_restart_gets_its_shards_back_while_the_alarm_holds() -> None:
 
 
 def test_a_drain_during_an_alarm_moves_only_shards_of_live_executors() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     silent = {key for key, owner in world.owners.items() if owner == "e1"}
     world.apply_command(drain("e1"))
@@ -291,16 +307,16 @@ def test_a_drain_during_an_alarm_moves_only_shards_of_live_executors() -> None:
 
 
 def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
-    policy = replace(OFF, handoff=HandoffPolicy(release_timeout_s=4.0))
-    world = fleet(policy=policy)
+    policy = replace(NO_BALANCING, handoff=HandoffPolicy(release_timeout_s=4.0))
+    world = settled_fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     hung = next(key for key, owner in world.owners.items() if owner == "e12")
-    cut_off(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
     world.members["e12"].hangs_on.add(hung)
     world.run(9)
     world.apply_command(move(key, "e7"))
     world.apply_command(move(hung, "e8"))
-    world.run(LATE_S)
+    world.run(LONG_OUTAGE_S)
     assert is_holding(world)
     assert world.owners[key] == "e1"
     assert world.owners[hung] == "e8"
@@ -309,24 +325,24 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     assert world.max_steps_per_tick <= 4
     steps = world.steps
     world.run(20)
-    assert world.steps - steps <= 4 * 20
-    heal(world, *names(1, 6))
+    assert world.steps - steps <= 4 * 20  # no busy loop
+    heal(world, *executor_range(1, 6))
     world.run(4)
     assert world.owners[key] == "e7"
 
 
 def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
-    policy = replace(OFF, handoff=HandoffPolicy(release_timeout_s=4.0))
-    world = fleet(policy=policy)
+    policy = replace(NO_BALANCING, handoff=HandoffPolicy(release_timeout_s=4.0))
+    world = settled_fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on.add(key)
     world.apply_command(move(key, "e7"))
     world.run_until(lambda w: w.namespace.shards[key].overdue, 6)
-    cut_off(world, *names(1, 6))
-    world.run(LATE_S)
+    cut_off(world, *executor_range(1, 6))
+    world.run(LONG_OUTAGE_S)
     assert is_holding(world)
     assert world.owners[key] == "e1"
-    heal(world, *names(1, 6))
+    heal(world, *executor_range(1, 6))
     world.run(4)
     assert world.owners[key] == "e7"
 
@@ -335,30 +351,32 @@ def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
 
 
 def test_proceeding_fails_over_the_silent_executors_and_ends_the_alarm() -> None:
-    world = fleet()
-    unmoved = {key: owner for key, owner in world.owners.items() if owner not in names(1, 6)}
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    unmoved = {
+        key: owner for key, owner in world.owners.items() if owner not in executor_range(1, 6)
+    }
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     outcome = proceed(world)
     assert isinstance(outcome, c.Applied)
     assert outcome.count == 6
     world.run(1)
-    assert sorted(world.namespace.executors) == sorted(names(7, 12))
+    assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert {key: world.owners[key] for key in unmoved} == unmoved
     assert world.is_settled()
     assert world.namespace.info.mass_failure is None
     events = {e.kind: e for e in world.namespace.events}
-    ordered = events[EventKind.MASS_FAILURE_PROCEEDED]
-    assert (ordered.by, ordered.reason) == ("ops", "rack 4")
-    assert kinds(world)[-1] is EventKind.MASS_FAILURE_OVER
+    proceeded = events[EventKind.MASS_FAILURE_PROCEEDED]
+    assert (proceeded.by, proceeded.reason) == ("ops", "rack 4")
+    assert alarm_and_loss_events(world)[-1] is EventKind.MASS_FAILURE_OVER
 
 
 def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
-    world = fleet()
+    world = settled_fleet()
     before = world.state.image()
     assert proceed(world) == c.Applied(resource=NS)
     assert world.state.image() == before
-    cut_off(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
     image = world.state.image()
@@ -367,43 +385,43 @@ def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
 
 
 def test_a_second_outage_is_held_again() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
     world.run(5)
     owners = world.owners
-    cut_off(world, *names(7, 9))
-    world.run(LATE_S)
+    cut_off(world, *executor_range(7, 9))
+    world.run(LONG_OUTAGE_S)
     assert is_holding(world)
     assert world.owners == owners
 
 
 def test_new_silent_executors_raise_the_alarm_again() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
     world.elect()  # the new leader grants full leases, also to given-up executors
     world.run(1)
-    cut_off(world, *names(7, 9))
-    world.run(LATE_S)
-    assert sorted(world.namespace.executors) == sorted(names(7, 12))
+    cut_off(world, *executor_range(7, 9))
+    world.run(LONG_OUTAGE_S)
+    assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert is_holding(world)
     assert len(world.sent(c.RaiseMassFailure)) == 2
 
 
 def test_silence_after_a_finished_alarm_is_judged_separately() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
     world.elect()
     world.run(3.5)
     cut_off(world, "e7")
-    world.run_until(lambda w: len(w.namespace.executors) <= 7, BOUND_S)
+    world.run_until(lambda w: len(w.namespace.executors) <= 7, LEASE_EXPIRY_S)
     world.run(0.5)
-    assert sorted(world.namespace.executors) == sorted(names(7, 12))
+    assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert world.namespace.info.mass_failure is None
 
 
@@ -411,59 +429,62 @@ def test_silence_after_a_finished_alarm_is_judged_separately() -> None:
 
 
 def test_a_new_leader_keeps_the_alarm_until_enough_executors_report() -> None:
-    world = fleet(policy=replace(OFF, mass_failure_hold_s=None))
+    world = settled_fleet(policy=replace(NO_BALANCING, mass_failure_hold_s=None))
     owners = world.owners
-    cut_off(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     for _ in range(3):
         world.elect()
         world.run(LEASE_S / 3)
         assert is_holding(world)
-    world.run(LATE_S)
+    world.run(LONG_OUTAGE_S)
     assert (world.owners, is_holding(world)) == (owners, True)
     world.elect()
-    heal(world, *names(1, 6))
+    heal(world, *executor_range(1, 6))
     world.run(4)
     assert (world.owners, world.namespace.info.mass_failure) == (owners, None)
-    assert kinds(world) == [EventKind.MASS_FAILURE_RAISED, EventKind.MASS_FAILURE_OVER]
+    assert alarm_and_loss_events(world) == [
+        EventKind.MASS_FAILURE_RAISED,
+        EventKind.MASS_FAILURE_OVER,
+    ]
 
 
 def test_an_outage_that_begins_with_a_leader_change_is_held() -> None:
-    world = fleet()
+    world = settled_fleet()
     owners = world.owners
     world.lose_leader()
-    cut_off(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
     world.run(2)
     world.elect()
-    world.run(LATE_S)
+    world.run(LONG_OUTAGE_S)
     assert (world.owners, is_holding(world)) == (owners, True)
 
 
 def test_a_proceed_command_outlives_its_leader() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     proceed(world)
     world.elect()
     world.run(LEASE_S - 1)
     assert len(world.namespace.executors) == 12  # full leases again
     world.run(2.5)
-    assert sorted(world.namespace.executors) == sorted(names(7, 12))
+    assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert world.namespace.info.mass_failure is None
 
 
-def test_a_given_up_executor_that_responds_again_keeps_its_shards() -> None:
-    world = fleet()
+def test_a_given_up_executor_that_responds_again_keeps_its_shards_in_the_next_outage() -> None:
+    world = settled_fleet()
     owned = {key for key, owner in world.owners.items() if owner == "e1"}
-    cut_off(world, *names(1, 9))
+    cut_off(world, *executor_range(1, 9))
     world.run(2 * LEASE_S)
     proceed(world)
     world.elect()
     heal(world, "e1")
     world.run(4)
     cut_off(world, "e1", "e10", "e11")
-    world.run(LATE_S)
-    assert sorted(world.namespace.executors) == sorted(["e1", *names(10, 12)])
+    world.run(LONG_OUTAGE_S)
+    assert sorted(world.namespace.executors) == sorted(["e1", *executor_range(10, 12)])
     assert {key for key, owner in world.owners.items() if owner == "e1"} >= owned
     assert is_holding(world)
     heal(world, "e1", "e10", "e11")
@@ -473,8 +494,8 @@ def test_a_given_up_executor_that_responds_again_keeps_its_shards() -> None:
 
 
 def test_a_new_leader_needs_time_to_identify_silent_executors() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
     world.elect()
     rejection = proceed(world)
@@ -486,41 +507,42 @@ def test_a_new_leader_needs_time_to_identify_silent_executors() -> None:
     assert outcome.count == 6
 
 
-# Bounds and troubles.
+# Limits and edge cases.
 
 
 def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = fleet()
+    world = settled_fleet()
+    # Room for three records: name, incarnation and overhead.
     monkeypatch.setattr(guard, "GIVEN_UP_BYTES_MAX", 3 * (2 + 4 + 32))
-    cut_off(world, *names(1, 9))
+    cut_off(world, *executor_range(1, 9))
     world.run(2 * LEASE_S)
-    for left in (6, 3, 0):
+    for still_silent in (6, 3, 0):
         assert is_holding(world)
         outcome = proceed(world)
         assert isinstance(outcome, c.Applied)
         assert outcome.count == 3
         world.run(1)
-        assert len(world.namespace.executors) == left + 3
+        assert len(world.namespace.executors) == still_silent + 3  # three were never cut off
     assert world.namespace.info.mass_failure is None
 
 
 def test_a_loss_proposed_before_the_alarm_still_completes() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 7))
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 7))
     world.run(LEASE_S - 2)
     soft = world.soft
     soft.leases.close("e1", "e1-1")  # proposed, and its outcome never learned
-    world.run(LATE_S)
+    world.run(LONG_OUTAGE_S)
     assert is_holding(world)
-    assert sorted(world.namespace.executors) == sorted(names(2, 12))
+    assert sorted(world.namespace.executors) == sorted(executor_range(2, 12))
 
 
 def test_the_same_outage_gives_the_same_commands() -> None:
     def commands() -> list[c.Command]:
-        world = fleet()
-        cut_off(world, *names(1, 6))
+        world = settled_fleet()
+        cut_off(world, *executor_range(1, 6))
         world.run(2 * LEASE_S)
         proceed(world)
         world.run(5)
@@ -536,24 +558,25 @@ def test_a_namespace_without_executors_has_no_outage() -> None:
 
 
 def test_an_outage_right_after_a_lease_increase_is_held() -> None:
-    world = fleet(policy=replace(OFF, mass_failure_hold_s=None))
+    world = settled_fleet(policy=replace(NO_BALANCING, mass_failure_hold_s=None))
     world.apply_command(set_policy(replace(world.namespace.info.policy, lease_ttl_s=6 * LEASE_S)))
-    cut_off(world, *names(1, 6))
+    cut_off(world, *executor_range(1, 6))
     since = world.now
-    world.run(BOUND_S + 1)
+    world.run(LEASE_EXPIRY_S + 1)
     assert is_holding(world)
     world.run(12 * LEASE_S)
     assert world.moved(since) == []
 
 
-def test_silence_is_not_counted_as_a_crash_and_hides_no_later_storm() -> None:
-    world = fleet()
-    cut_off(world, *names(1, 6))
-    world.run(2 * BOUND_S)
+def test_neither_silence_nor_a_later_crash_storm_leaves_strikes() -> None:
+    """In a crash storm, half of the executors crash together, so no shard is to blame."""
+    world = settled_fleet()
+    cut_off(world, *executor_range(1, 6))
+    world.run(2 * LEASE_EXPIRY_S)
     assert is_holding(world)
-    heal(world, *names(1, 6))
-    world.run(BOUND_S)
-    for name in names(1, 6):
+    heal(world, *executor_range(1, 6))
+    world.run(LEASE_EXPIRY_S)
+    for name in executor_range(1, 6):
         world.members[name].die(world.now)
         world.members[name].restart(is_proven_dead=True)
     world.run(5)

@@ -1,4 +1,10 @@
-"""How the controller handles commands that were applied, refused or have an unknown outcome."""
+"""How the controller handles commands that were applied, refused or have an unknown outcome.
+
+The leader reports each outcome with `record_outcome`, where None means unknown. `fleet(2, 4)`
+builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards "0" to "3" in
+turn. `applied` applies a command and asserts that it succeeds. A lease expires at the leader after
+10.1 s.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.commands import Reason
@@ -23,6 +29,7 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
 def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, c.CloseIncarnation]:
+    """Renew only e2, and return the proposed, not yet applied command that closes e1."""
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
@@ -37,7 +44,7 @@ def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
     controller.record_outcome(command, None, state, NOW + 10.2)
     assert (
         soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
-        is RequiredAction.WAIT
+        is RequiredAction.WAIT  # no renewal while the close may still commit
     )
     assert controller.step(state, NOW + 10.3, AT_MS).commands == (command,)
     applied(state, command)
@@ -119,7 +126,7 @@ def test_a_manual_move_starts_a_cooldown() -> None:
     assert soft.balancer.cooldown_until == {"0": NOW + cooldown_s}
     soft.track_handoffs(namespace_of(state), NOW + 1.0)
     assert soft.balancer.cooldown_until == {"0": NOW + cooldown_s}, (
-        "since it began, not as long as it lasts"
+        "the cooldown counts from the start of the handoff"
     )
 
 

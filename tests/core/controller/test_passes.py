@@ -1,4 +1,10 @@
-"""Incremental balancing passes: slice sizes, and state changes between slices."""
+"""Incremental balancing passes: slice sizes, and state changes between slices.
+
+A pass first collects the planner's input, then plans, one slice per controller step. While slices
+remain, a step returns no commands and asks to be woken at once. The pass is due at `PASS_AT`. The
+input's `holdings` lists each executor's shards, `holds` those that may not move, and `bans` the
+executors that a shard must avoid.
+"""
 
 from dataclasses import dataclass, field, replace
 
@@ -47,6 +53,7 @@ from tests.core.controller_world import ReportedShard
 pytestmark = pytest.mark.long
 
 NOW = 1000.0
+PASS_AT = NOW + 20
 SHARDS = 6_000
 """Enough shards for a pass of several slices, and few enough to create quickly."""
 
@@ -65,7 +72,7 @@ class LargeNamespace:
         self.state = empty(self.shards, policy=policy)
         for number in range(1, self.executors + 1):
             applied(self.state, join(f"e{number}"))
-        # The first one has twice as many.
+        # e1 gets twice as many shards as each other executor.
         owner_names = [f"e{max(1, n % (self.executors + 1))}" for n in range(self.shards)]
         for first in range(0, self.shards, 1000):
             chunk = range(first, min(self.shards, first + 1000))
@@ -78,7 +85,7 @@ class LargeNamespace:
             )
         self.controller = Controller(self.state, NOW)
         self.controller.step(self.state, NOW, AT_MS)
-        self.soft.balancer.next_pass_at = self.soft.balancer.tuning_from = NOW + 20
+        self.soft.balancer.next_pass_at = self.soft.balancer.tuning_from = PASS_AT
         self.record_heartbeats(NOW + 18, 1)
 
     @property
@@ -106,18 +113,19 @@ class LargeNamespace:
             )
             assert self.soft.record_heartbeat(self.namespace, heartbeat)
 
-    def step(self, now: float = NOW + 20) -> Step:
+    def step(self, now: float = PASS_AT) -> Step:
         return self.controller.step(self.state, now, AT_MS)
 
     def until_commands(self) -> tuple[int, Step]:
+        """Step until there are commands or the pass ends. Return the step count and last step."""
         for steps in range(1, 1000):
             step = self.step()
-            if step.commands or step.wake_at > NOW + 20:
+            if step.commands or step.wake_at > PASS_AT:
                 return steps, step
         raise AssertionError("a pass that never ends")
 
 
-def end(state: ClusterState, executor: str) -> None:
+def expire_and_remove(state: ClusterState, executor: str) -> None:
     """Expire an executor and complete its removal."""
     applied(state, close(executor))
     while executor in namespace_of(state).executors:
@@ -145,11 +153,11 @@ def moves_of(step: Step) -> list[tuple[str, str]]:
 def test_a_large_pass_takes_several_steps_with_immediate_wakeups() -> None:
     large = LargeNamespace()
     first = large.step()
-    assert (first.commands, first.wake_at) == ((), NOW + 20)
+    assert (first.commands, first.wake_at) == ((), PASS_AT)
     assert large.soft.balancer.running_pass is not None
     steps, last = large.until_commands()
     assert steps > 1
-    assert len(moves_of(last)) == 8
+    assert len(moves_of(last)) == 8  # the policy's `max_in_flight`
     assert large.soft.balancer.running_pass is None
     assert large.soft.balancer.last_pass is not None
 
@@ -157,7 +165,7 @@ def test_a_large_pass_takes_several_steps_with_immediate_wakeups() -> None:
 def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
     first, other = LargeNamespace(), LargeNamespace()
     _, step = first.until_commands()
-    snapshot = run_to_completion(build_planner_input(other.namespace, other.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(other.namespace, other.soft, PASS_AT))
     options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=8, per_executor=8)
     plan = plan_pass(snapshot.executors, snapshot.holdings, options)
     assert moves_of(step) == [(move.key, move.target) for move in plan.moves]
@@ -165,23 +173,28 @@ def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
 
 def test_slice_size_is_bounded() -> None:
     large = LargeNamespace()
-    slices: list[Incremental[object]] = [build_planner_input(large.namespace, large.soft, NOW + 20)]
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
+    computations: list[Incremental[object]] = [
+        build_planner_input(large.namespace, large.soft, PASS_AT)
+    ]
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     for budget in (0, 8, 200):
         options = PlanOptions(start_gap=0.01, stop_gap=0.005, budget=budget)
-        slices.append(plan_incrementally(snapshot.executors, snapshot.holdings, options))
-    for chunk in slices:
-        assert max(chunk) <= 5 * SLICE_WORK  # the list of an executor with half of the shards
+        computations.append(plan_incrementally(snapshot.executors, snapshot.holdings, options))
+    for work_per_slice in computations:
+        # The largest slice handles all shards of e1, which has half of them.
+        assert max(work_per_slice) <= 5 * SLICE_WORK
 
 
-@pytest.mark.parametrize("after", [0, 1, 2, 3, 4])
-def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(after: int) -> None:
+@pytest.mark.parametrize("steps_before_loss", [0, 1, 2, 3, 4])
+def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(
+    steps_before_loss: int,
+) -> None:
     large = LargeNamespace()
-    for _ in range(after):
+    for _ in range(steps_before_loss):
         large.step()
     lost_keys = set(large.namespace.owned("e1"))
-    end(large.state, "e1")
-    # A pass that had already planned to move them has nothing left of it.
+    expire_and_remove(large.state, "e1")
+    # Moves that the pass had already planned for these shards must be dropped.
     for _ in range(200):
         step = large.step()
         assert not {key for key, _ in moves_of(step)} & lost_keys
@@ -219,12 +232,12 @@ def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
 
 def test_an_executor_that_changes_during_collection_is_reread() -> None:
     large = LargeNamespace()
-    collecting = build_planner_input(large.namespace, large.soft, NOW + 20)
+    collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
     for _ in range(3):
         next(collecting)
     start(large.state, "1", "e3")
     applied(large.state, join("e4"))
-    end(large.state, "e2")
+    expire_and_remove(large.state, "e2")
     snapshot = run_to_completion(collecting)
     keys = [key for stack in snapshot.holdings.by_executor.values() for key in stack.keys]
     owned = [
@@ -244,32 +257,33 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     key, target = moves_of(step)[0]
     second = LargeNamespace()
     record = second.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
-    second.soft.failures.record_failure(record, ["e1", "e2", "e3"], NOW + 20)
+    second.soft.failures.record_failure(record, ["e1", "e2", "e3"], PASS_AT)
+    # It runs again on e1, and only the ban remains.
     second.soft.failures.record_running("e1", {key: record.epoch + 1})
     _, other = second.until_commands()
     assert moves_of(other)
     assert (key, target) not in moves_of(other)
-    snapshot = run_to_completion(build_planner_input(second.namespace, second.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(second.namespace, second.soft, PASS_AT))
     assert snapshot.holdings.bans == {key: frozenset({target})}
     assert snapshot.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
 
 def test_changed_executors_are_recounted() -> None:
     large = LargeNamespace()
-    before = build_fleet(large.namespace, large.soft, NOW + 20)
-    assert build_fleet(large.namespace, large.soft, NOW + 20) == before
+    before = build_fleet(large.namespace, large.soft, PASS_AT)
+    assert build_fleet(large.namespace, large.soft, PASS_AT) == before
     moving = next(iter(large.namespace.owned("e1")))
     load = large.soft.loads.smoothed(moving)
     assert load is not None
     start(large.state, moving, "e2")
-    during = build_fleet(large.namespace, large.soft, NOW + 20)
+    during = build_fleet(large.namespace, large.soft, PASS_AT)
     assert during.counts["e1"] == before.counts["e1"] - 1
     assert during.loads["e2"] == pytest.approx(before.loads["e2"] + load)
     assert [s.in_flight for s in during.executors] == [1, 1, 0]
     large.record_heartbeats(NOW + 21, 2)
     large.soft.loads.restore([("new", 5.0, 0.5)], NOW + 21)
     assert build_fleet(large.namespace, large.soft, NOW + 21).loads == pytest.approx(during.loads)
-    end(large.state, "e3")
+    expire_and_remove(large.state, "e3")
     assert build_fleet(large.namespace, large.soft, NOW + 21).counts.keys() == {"e1", "e2"}
 
 
@@ -289,7 +303,7 @@ def test_a_claim_window_ends_the_pass_without_an_immediate_wakeup() -> None:
     large.namespace.info = replace(large.namespace.info, window=namespace_of(window).info.window)
     large.namespace.revision += 1
     assert large.namespace.info.window is not None
-    assert large.step().wake_at > NOW + 20
+    assert large.step().wake_at > PASS_AT
     assert large.soft.balancer.running_pass is None
 
 
@@ -297,7 +311,7 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
     large = LargeNamespace()
     for executor in large.namespace.executors:
         large.soft.leases.renew(executor, f"{executor}-1", 60.0, NOW + 40)
-    long_after_joins_ms = AT_MS + 3_600_000
+    long_after_joins_ms = AT_MS + 3_600_000  # at NOW + 40, the last loads are 22 s old
     steps = [large.controller.step(large.state, NOW + 40, long_after_joins_ms) for _ in range(50)]
     assert all(step.commands == () for step in steps)
     assert large.soft.balancer.last_pass is not None
@@ -306,11 +320,11 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
 
 def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
     large = LargeNamespace()
-    for key in ("1", "2"):
+    for key in ("1", "2"):  # "1" is on e1, which is removed below, and "2" on e2
         large.soft.loads.forget(key)
-    collecting = build_planner_input(large.namespace, large.soft, NOW + 20)
+    collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
     next(collecting)
-    end(large.state, "e1")
+    expire_and_remove(large.state, "e1")
     snapshot = run_to_completion(collecting)
     assert "e1" not in snapshot.holdings.by_executor
     assert [executor.name for executor in snapshot.executors] == ["e2", "e3"]
@@ -327,31 +341,31 @@ def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
 
 
 def test_incremental_totals_match_a_recount() -> None:
-    """With a million shards to count them again takes 0.2 s, in each step of a large loss."""
+    """Totals are kept incrementally, because a recount of a million shards takes 0.2 s."""
     large = LargeNamespace()
-    build_fleet(large.namespace, large.soft, NOW + 20)
+    build_fleet(large.namespace, large.soft, PASS_AT)
     start(large.state, "1", "e2")  # under way
     start(large.state, "2", "e3", Cause.OPERATOR)
     release(large.state, "2")
     applied(large.state, park("3"))
-    end(large.state, "e3")
+    expire_and_remove(large.state, "e3")
     assign(large.state, ("6", "e1"), ("7", "e2"))
-    followed = build_fleet(large.namespace, large.soft, NOW + 20)
+    incremental = build_fleet(large.namespace, large.soft, PASS_AT)
     large.soft.totals = ExecutorTotals(large.soft.loads, large.soft.reports.steady)
-    counted = build_fleet(large.namespace, large.soft, NOW + 20)
-    assert followed.counts == counted.counts
-    assert followed.loads == pytest.approx(counted.loads)
+    recounted = build_fleet(large.namespace, large.soft, PASS_AT)
+    assert incremental.counts == recounted.counts
+    assert incremental.loads == pytest.approx(recounted.loads)
 
 
-def test_a_complete_report_is_not_looked_up_again() -> None:
+def test_the_planner_input_reuses_an_executors_report_until_its_shards_change() -> None:
     large = LargeNamespace()
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     report = large.soft.loads.last_report("e1")
     assert report is not None
     assert snapshot.holdings.by_executor["e1"].keys is report.keys
     assert sorted(report.keys) == sorted(large.namespace.owned("e1"))
     assert list(report.means) == large.soft.loads.loads_of(report.keys)
     start(large.state, "1", "e2")
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, NOW + 20))
+    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     assert snapshot.holdings.by_executor["e1"].keys is not report.keys
     assert "1" in snapshot.holdings.by_executor["e2"].keys

@@ -1,4 +1,9 @@
-"""Each controller step places a bounded number of shards."""
+"""Each controller step places a bounded number of shards.
+
+The bound is `PLANNED_MAX`. A lost executor's shards are reassigned `BATCH_SHARDS` per command:
+first by `CloseIncarnation`, then by `ContinueRemoval`. Leases that are not renewed have expired at
+10.2 s. `placeable` holds the shards that wait for an owner.
+"""
 
 import pytest
 
@@ -21,7 +26,7 @@ KEYS = [f"k{number}" for number in range(6 * SHARDS_PER_EXECUTOR)]
 
 
 def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
-    """Many shards, either unassigned or spread evenly after the first executor's fixed share."""
+    """A state with all `KEYS`. If `placed`, e0 gets the `first` keys and the rest are spread."""
     state = bootstrapped()
     policy = Policy(lease_ttl_s=LEASE_S, mass_failure_ratio=1.0, initial_hold_s=0.0)
     applied(
@@ -62,15 +67,15 @@ def test_many_expiries_are_spread_over_steps() -> None:
     soft = controller.soft_state(namespace_of(state), 0.0)
     soft.leases.renew("e5", namespace_of(state).executors["e5"].incarnation, LEASE_S, 9.0)
     closed_count = 0
-    passed_on: list[int] = []
+    changes_per_step: list[int] = []
     revision = namespace_of(state).revision
     while commands := run_step(state, controller, 10.2):
         closed_count += sum(isinstance(command, c.CloseIncarnation) for command in commands)
         changed = changes_after(namespace_of(state), revision)
-        passed_on.append(len(changed.owners) + len(changed.removed))
+        changes_per_step.append(len(changed.owners) + len(changed.removed))
         revision = namespace_of(state).revision
     assert closed_count == 5
-    assert max(passed_on) <= PLANNED_MAX
+    assert max(changes_per_step) <= PLANNED_MAX
     assert not namespace_of(state).placeable
     assert [*namespace_of(state).executors] == ["e5"]
     assert len(namespace_of(state).owned("e5")) == len(KEYS)
@@ -82,14 +87,14 @@ def test_a_large_executor_is_closed_in_its_own_step() -> None:
     controller = Controller(state, 0.0)
     soft = controller.soft_state(namespace_of(state), 0.0)
     soft.leases.renew("e1", namespace_of(state).executors["e1"].incarnation, LEASE_S, 9.0)
-    rest = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
+    further_batches = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
     assert [type(command) for command in run_step(state, controller, 10.2)] == [
         c.CloseIncarnation,
-        *rest,
+        *further_batches,
     ]
     assert [type(command) for command in run_step(state, controller, 10.2)] == [
         c.ContinueRemoval,
-        *rest,
+        *further_batches,
     ]
     while run_step(state, controller, 10.2):
         pass
@@ -99,25 +104,25 @@ def test_a_large_executor_is_closed_in_its_own_step() -> None:
 def test_unassigned_shards_are_placed_evenly_in_batches() -> None:
     state = large_state(4, placed=False)
     controller = Controller(state, 0.0)
-    shares: list[int] = []
+    placed_per_step: list[int] = []
     while commands := run_step(state, controller, 1.0):
         assert all(isinstance(command, c.AssignShards) for command in commands)
-        shares.append(
+        placed_per_step.append(
             sum(
                 len(command.placements)
                 for command in commands
                 if isinstance(command, c.AssignShards)
             )
         )
-    assert sum(shares) == len(KEYS)
-    assert max(shares) == PLANNED_MAX
+    assert sum(placed_per_step) == len(KEYS)
+    assert max(placed_per_step) == PLANNED_MAX
     assert {len(namespace_of(state).owned(e)) for e in namespace_of(state).executors} == {
         len(KEYS) // 4
     }
 
 
-def assigned_and_failed(state: ClusterState, keys: list[str]) -> None:
-    """The only executor was given these and could start none of them."""
+def assign_and_fail(state: ClusterState, keys: list[str]) -> None:
+    """Assign the shards to e0 and fail their starts, so that they wait for a retry delay."""
     placements = tuple(Placement(key, "e0") for key in keys)
     applied(
         state,
@@ -140,17 +145,19 @@ def assigned_and_failed(state: ClusterState, keys: list[str]) -> None:
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
     state = large_state(1, placed=False)
     controller = Controller(state, 0.0)
-    resting = [key for part in namespace_of(state).placeable.parts[:8] for key in part]
-    assert PLANNED_MAX < len(resting) < 2 * PLANNED_MAX
-    assigned_and_failed(state, resting)
+    # The shards that the controller reads first.
+    failed_keys = [key for part in namespace_of(state).placeable.parts[:8] for key in part]
+    assert PLANNED_MAX < len(failed_keys) < 2 * PLANNED_MAX
+    assign_and_fail(state, failed_keys)
     run_step(state, controller, 1.0)
-    assert len(namespace_of(state).owned("e0")) == 2 * PLANNED_MAX - len(resting)
-    assert not set(resting) & set(namespace_of(state).owned("e0"))
+    # The step skips the first batch, and places what has not failed of the second.
+    assert len(namespace_of(state).owned("e0")) == 2 * PLANNED_MAX - len(failed_keys)
+    assert not set(failed_keys) & set(namespace_of(state).owned("e0"))
 
 
 def test_nothing_is_placed_during_retry_delays() -> None:
     state = large_state(1, placed=False)
     controller = Controller(state, 0.0)
-    assigned_and_failed(state, KEYS)
+    assign_and_fail(state, KEYS)
     assert run_step(state, controller, 1.0) == []
     assert len(namespace_of(state).placeable) == len(KEYS)

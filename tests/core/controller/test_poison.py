@@ -1,6 +1,10 @@
-"""The controller distinguishes poison shards from other causes of crashes.
+"""The controller tells poison shards from other causes of crashes, and parks only the former.
 
-A simulated supervisor restarts each crashed process, with or without its lock file.
+A crash adds a strike to every shard of the executor. The suspects are then spread over the fleet,
+so each further crash narrows them down. `World` runs the real controller against simulated
+executors (`members`) in virtual time, and checks at every tick that no shard runs twice. A
+simulated supervisor restarts each crashed process after `after_s`. With `proves_death`, the new
+process holds the old one's lock file, and need not wait for its lease.
 """
 
 from dataclasses import replace
@@ -34,8 +38,8 @@ from tests.core.controller_world import World, quick_policy, settled
 
 pytestmark = pytest.mark.long
 
-SHORT = quick_policy(Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0))
-OFF = replace(SHORT, balancer=replace(SHORT.balancer, mode=BalancerMode.OFF))
+SHORT_LEASE = quick_policy(Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0))
+NO_BALANCING = replace(SHORT_LEASE, balancer=replace(SHORT_LEASE.balancer, mode=BalancerMode.OFF))
 
 
 def supervised_world(
@@ -44,7 +48,7 @@ def supervised_world(
     *,
     after_s: float = 0.5,
     proves_death: bool = True,
-    policy: Policy = OFF,
+    policy: Policy = NO_BALANCING,
 ) -> World:
     world = World(executors, shards, policy=policy)
     for member in world.members.values():
@@ -71,12 +75,16 @@ def parked_keys(world: World) -> list[str]:
 
 
 def crashes_max(executors: int, shards: int, threshold: int = 3) -> int:
-    """The most crashes that identifying one poison shard may take."""
+    """The most crashes that identifying one poison shard may take.
+
+    After the first crash, each one divides the suspects by `executors`, until at most 0.1 healthy
+    shards are expected to match by chance.
+    """
     return max(threshold, ceil(log(10 * shards, executors)) + 1)
 
 
 FLEETS = [(2, 64, True), (2, 64, False), (3, 90, True), (5, 150, False), (12, 144, True)]
-LARGE = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 1000)]
+LARGE_FLEETS = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 1000)]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +93,7 @@ LARGE = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 1000)]
         *FLEETS,
         *(
             pytest.param(*fleet, proves, marks=pytest.mark.slow)
-            for fleet in LARGE
+            for fleet in LARGE_FLEETS
             for proves in (True, False)
         ),
     ],
@@ -137,7 +145,7 @@ def crash(world: World, name: str) -> None:
 
 @pytest.mark.parametrize("executors", [2, 3, 8, pytest.param(20, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("proves_death", [True, False])
-def test_a_deploy_that_crashes_everywhere_parks_nothing_and_moves_nothing_in_place(
+def test_a_deploy_that_crashes_everywhere_parks_and_moves_nothing(
     executors: int,
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
@@ -145,6 +153,7 @@ def test_a_deploy_that_crashes_everywhere_parks_nothing_and_moves_nothing_in_pla
     before, started_at = world.owners, world.now
     while world.now - started_at < 60:
         for at, name in enumerate(sorted(world.members)):
+            # Each executor crashes every 3 s (30 ticks), all within the same second.
             if world.members[name].is_alive and round(world.now * 10) % 30 == at % 10:
                 crash(world, name)
         world.tick()
@@ -175,7 +184,7 @@ def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothi
     assert world.new_owners(since) <= {"e1"}
 
 
-def test_a_second_crash_in_place_scatters_the_suspects() -> None:
+def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
     world = supervised_world(4, 40)
     owned = [key for key, owner in world.owners.items() if owner == "e1"]
     for _ in range(2):
@@ -207,26 +216,26 @@ def test_a_new_strike_restarts_the_forgetting_period() -> None:
     def forget() -> None:
         applied(state, c.ForgetStrikes(namespace=NS, keys=("0",), reason="ran well", at_ms=0))
 
-    def due(now: float) -> list[str]:
+    def keys_due_to_be_forgotten(now: float) -> list[str]:
         return tracker.scan_expired(namespace_of(state), now)
 
     state = fleet(1, 1)
     tracker = CrashTracker()
     for number in range(STRIKES_MAX):
         crash(2 + number)
-    assert due(0.0) == []
-    crash(STRIKES_MAX + 2)  # the oldest is given up: there are as many as before
-    assert due(300.0) == []
-    assert due(STRIKE_TTL_S) == []
-    assert due(300.0 + STRIKE_TTL_S) == ["0"]
+    assert keys_due_to_be_forgotten(0.0) == []
+    crash(STRIKES_MAX + 2)  # replaces the oldest strike, so the count is unchanged
+    assert keys_due_to_be_forgotten(300.0) == []
+    assert keys_due_to_be_forgotten(STRIKE_TTL_S) == []
+    assert keys_due_to_be_forgotten(300.0 + STRIKE_TTL_S) == ["0"]
     forget()
     crash(STRIKES_MAX + 3)
-    assert due(310.0 + STRIKE_TTL_S) == []
+    assert keys_due_to_be_forgotten(310.0 + STRIKE_TTL_S) == []
     forget()
     crash(STRIKES_MAX + 4)  # one strike, as at the last scan
-    assert due(320.0 + STRIKE_TTL_S) == []
-    assert due(310.0 + 2 * STRIKE_TTL_S) == []
-    assert due(320.0 + 2 * STRIKE_TTL_S) == ["0"]
+    assert keys_due_to_be_forgotten(320.0 + STRIKE_TTL_S) == []
+    assert keys_due_to_be_forgotten(310.0 + 2 * STRIKE_TTL_S) == []
+    assert keys_due_to_be_forgotten(320.0 + 2 * STRIKE_TTL_S) == ["0"]
 
 
 def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
@@ -260,16 +269,16 @@ def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> No
 @pytest.mark.parametrize(
     ("executors", "crashing"), [(2, 1), (5, 1), (6, 2), pytest.param(12, 3, marks=pytest.mark.slow)]
 )
-@pytest.mark.parametrize("every", [17, 40])
+@pytest.mark.parametrize("every_ticks", [17, 40])
 def test_executors_that_always_crash_park_no_shard(
-    executors: int, crashing: int, every: int
+    executors: int, crashing: int, every_ticks: int
 ) -> None:
     world = supervised_world(executors, 12 * executors)
     started_at = world.now
     while world.now - started_at < 85:
         for at in range(crashing):
             name = f"e{at + 1}"
-            if world.members[name].is_alive and round(world.now * 10) % every == 5 * at:
+            if world.members[name].is_alive and round(world.now * 10) % every_ticks == 5 * at:
                 crash(world, name)
         world.tick()
     assert world.members["e1"].deaths >= 20
@@ -277,7 +286,7 @@ def test_executors_that_always_crash_park_no_shard(
 
 
 def test_a_leaving_executor_does_not_count_as_crashed() -> None:
-    world = settled(World(3, 9, policy=OFF))
+    world = settled(World(3, 9, policy=NO_BALANCING))
     for name in ("e1", "e2"):
         member = world.members[name]
         member.status = ExecutorStatus.LEAVING
@@ -308,7 +317,7 @@ def test_a_new_leader_continues_from_the_stored_strikes() -> None:
     world.elect()
     world.run_until(lambda w: bool(parked_keys(w)), 60)
     assert parked_keys(world) == ["7"]
-    assert deaths(world) <= crashes_max(5, 150) + 1
+    assert deaths(world) <= crashes_max(5, 150) + 1  # the election may cost one crash
 
 
 def test_an_unparked_poison_shard_is_found_again() -> None:
@@ -328,7 +337,7 @@ def test_an_unparked_poison_shard_is_found_again() -> None:
 
 
 def test_without_a_threshold_nothing_is_counted() -> None:
-    world = supervised_world(3, 9, policy=replace(OFF, poison_threshold=None))
+    world = supervised_world(3, 9, policy=replace(NO_BALANCING, poison_threshold=None))
     poison(world, "7")
     world.run(30)
     assert parked_keys(world) == []
@@ -336,7 +345,7 @@ def test_without_a_threshold_nothing_is_counted() -> None:
 
 
 def test_a_shard_that_no_executor_can_start_is_parked() -> None:
-    world = World(3, 12, policy=OFF)
+    world = World(3, 12, policy=NO_BALANCING)
     for member in world.members.values():
         member.fails_on = {"7"}
     world.run_until(lambda w: bool(parked_keys(w)), 30)
@@ -346,7 +355,7 @@ def test_a_shard_that_no_executor_can_start_is_parked() -> None:
 
 
 def test_shards_that_all_fail_to_start_are_not_parked() -> None:
-    world = World(3, 12, policy=OFF)
+    world = World(3, 12, policy=NO_BALANCING)
     for member in world.members.values():
         member.fails_on = set(map(str, range(12)))
     world.run(60)
@@ -357,7 +366,7 @@ def test_shards_that_all_fail_to_start_are_not_parked() -> None:
 
 
 def test_the_balancer_does_not_hide_poison() -> None:
-    world = supervised_world(5, 150, policy=SHORT)
+    world = supervised_world(5, 150, policy=SHORT_LEASE)
     world.run(30)
     poison(world, "7")
     world.run_until(lambda w: bool(parked_keys(w)), 120)
@@ -372,10 +381,10 @@ def test_remembered_crashes_are_bounded_and_unique() -> None:
             tracker.record_crash(namespace_of(state), "e1", f"e1-{number}", float(number) / 100)
     assert len(tracker) == CRASHES_MAX
     tracker.record_crash(namespace_of(state), "e1", "e1-x", STRIKE_TTL_S * 3)
-    assert len(tracker) == 1
+    assert len(tracker) == 1  # the old ones have expired
 
 
-def test_a_mass_failure_strikes_no_executor() -> None:
+def test_a_crash_during_a_mass_failure_is_not_counted() -> None:
     state = fleet(6, 12)
     raised = c.RaiseMassFailure(namespace=NS, silent=3, total=6, executors=(), at_ms=0)
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0).is_crash
@@ -387,18 +396,18 @@ def test_only_executors_that_may_have_acted_count_as_crashed() -> None:
     state = fleet(3, 6)
     soft = SoftState(namespace_of(state), 0.0)
 
-    def counts(executor: str, incarnation: str) -> bool:
+    def counts_as_crash(executor: str, incarnation: str) -> bool:
         return assess_crash(namespace_of(state), soft, executor, incarnation, 10.0).is_crash
 
-    assert not counts("nobody", "1")
-    assert not counts("e1", "e1-7")
+    assert not counts_as_crash("nobody", "1")
+    assert not counts_as_crash("e1", "e1-7")
     applied(state, evict("e1"))
-    assert not counts("e1", "e1-1")
+    assert not counts_as_crash("e1", "e1-1")
     applied(state, join("e2", "e2-2"))
-    assert not counts("e2", "e2-2")
+    assert not counts_as_crash("e2", "e2-2")  # still waits for its predecessor
     soft.reports.leaving.add(("e2", "e2-1"))
-    assert not counts("e2", "e2-1")
-    assert counts("e3", "e3-1")
+    assert not counts_as_crash("e2", "e2-1")
+    assert counts_as_crash("e3", "e3-1")
 
 
 def test_suspects_are_counted_until_they_are_parked() -> None:
@@ -410,5 +419,5 @@ def test_suspects_are_counted_until_they_are_parked() -> None:
     world.run_until(lambda w: bool(parked_keys(w)), 60)
     assert "7" in parked_keys(world)
     assert count_parked(world.namespace) == 1
-    world.apply_command(set_policy(replace(OFF, poison_threshold=None)))
+    world.apply_command(set_policy(replace(NO_BALANCING, poison_threshold=None)))
     assert count_suspected(world.namespace) == 0

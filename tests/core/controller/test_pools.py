@@ -1,4 +1,12 @@
-"""The controller under pools and ceilings. Every commit is checked against them."""
+"""The controller keeps shards within their pools and within the executors' ceilings.
+
+A pool ties shards to the executors of some zones, and a ceiling limits an executor's shard count or
+memory. `World` runs the real controller against simulated executors (`members`) in virtual time,
+and checks at every tick that no shard runs twice. A fixture also checks every assignment against
+these limits. `needed` is the number of executors that a pool requires. A shard whose recorded
+memory fits nowhere is tried again (*reset*), one shard per `RESET_INTERVAL_S`, because it may have
+shrunk.
+"""
 
 from dataclasses import replace
 from unittest.mock import patch
@@ -23,7 +31,7 @@ from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 from tests.core.limit_checks import checked_assignments, needless_wait
 
 EU = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
-ROAMING = replace(EU, when_empty=WhenEmpty.ANYWHERE)
+ROAMING = replace(EU, when_empty=WhenEmpty.ANYWHERE)  # runs anywhere while its zone is empty
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +48,7 @@ def pooled_world(names, shards=8, **policy):
     return world.run(10)
 
 
-def change(world, **fields):
+def change_policy(world, **fields):
     b.applied(world.state, b.set_policy(replace(world.namespace.info.policy, **fields)))
 
 
@@ -50,7 +58,8 @@ def statuses(world):
     )
 
 
-def holds(world):
+def hold_messages(world):
+    """Return the message of each hold by its reason, and assert that each has a remedy."""
     fleet = build_fleet(world.namespace, world.soft, world.now)
     holds = list_holds(world.namespace, world.soft, fleet, world.now, WALL_MS)
     assert all(remedy(b.NS, hold.reason) for hold in holds)
@@ -58,6 +67,7 @@ def holds(world):
 
 
 def explain_shard(world, key):
+    """Return the explanation of why the shard stays where it is."""
     return explain(
         world.namespace, world.soft, world.namespace.shards[key], world.now, WALL_MS
     ).stays
@@ -72,28 +82,31 @@ def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
     world.elect()
     assert world.run(15).counts == {"e3": 3}
     (status,) = statuses(world)
-    assert (status.waiting, total_needed([status])) == (6, 3)
+    assert (status.waiting, total_needed([status])) == (6, 3)  # 9 shards at 3 per executor
     assert "at its shard ceiling" in explain_shard(world, status.example)
-    assert "6 shard(s) wait" in holds(world)["max_shards"]
+    assert "6 shard(s) wait" in hold_messages(world)["max_shards"]
     world.add("e4").max_shards = 1
     world.add("e5").max_shards = 9
     assert world.run(3).counts == {"e3": 3, "e4": 1, "e5": 3}
-    change(world, max_shards_per_executor=None)
-    assert settled(world).counts["e4"] == 1
+    change_policy(world, max_shards_per_executor=None)
+    assert settled(world).counts["e4"] == 1  # its own ceiling still applies
 
 
-@pytest.mark.parametrize(("pool", "zones"), [(EU, {None}), (ROAMING, {"us1"})])
-def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, zones):
+@pytest.mark.parametrize(("pool", "expected_owners"), [(EU, {None}), (ROAMING, {"us1"})])
+def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners):
     other = Pool(name="asia", keys=("7",), zones=("as",))
     world = pooled_world("eu1 us1 as1", pools=(pool, other))
     b.applied(world.state, b.pin("0", "eu1"))
+    # Losing eu1 is an overload only if its shards cannot run elsewhere.
     assert bool(headroom_without(world.namespace, world.soft, {"eu1"}, world.now).overload) == (
         pool is EU
     )
     world.members["eu1"].die(world.now)
     world.run(15)
-    assert {world.owners[key] for key in EU.keys} == zones
-    assert holds(world).keys() & {"pool", "misplaced"} == ({"pool"} if pool is EU else set())
+    assert {world.owners[key] for key in EU.keys} == expected_owners
+    assert hold_messages(world).keys() & {"pool", "misplaced"} == (
+        {"pool"} if pool is EU else set()
+    )
     assert total_needed(statuses(world)) is None
     world.add("eu2").zone = "eu"
     assert world.run(5).counts == {"as1": 1, "eu2": 4, "us1": 3}
@@ -101,11 +114,11 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, zones):
 
 def test_a_new_rule_moves_shards_by_handoff_once_there_is_room():
     world = pooled_world("us1 us2")
-    assert world.soft.limits.index is None
+    assert world.soft.limits.index is None  # nothing is indexed without limits
     since = world.now
-    change(world, pools=(EU,), drain_in_flight=1)
+    change_policy(world, pools=(EU,), drain_in_flight=1)
     assert not world.run(5).moved(since)
-    assert "4 shard(s) run outside" in holds(world)["misplaced"]
+    assert "4 shard(s) run outside" in hold_messages(world)["misplaced"]
     assert "but no executor of pool 'eu' accepts shards" in explain_shard(world, "0")
     world.members["us2"].zone = "eu"
     assert set(world.run(10).namespace.owned("us2")) == set(EU.keys)
@@ -121,7 +134,7 @@ def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
     world.members["e1"].max_shards = 1
     world.run(5).members["e1"].hangs_on = set()
     assert list(world.run(30).namespace.owned("e1")) == [pinned]
-    assert sum(len(sent.moves) for sent in world.sent(c.StartHandoffs)) == 3
+    assert sum(len(sent.moves) for sent in world.sent(c.StartHandoffs)) == 3  # from 4 shards to 1
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
@@ -129,7 +142,7 @@ def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     large = [min(world.namespace.owned(name)) for name in ("e1", "e2")]
     world.memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
     since = world.run(5).now
-    world.memory[large[0]] = 61
+    world.memory[large[0]] = 61  # under 5 % more, so it is not replicated
     assert not world.run(5).sent(c.RecordMemory, since)
     world.members["e1"].die(world.now)
     world.elect()
@@ -152,9 +165,9 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
     steps = world.run(2).steps
     with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
         world.run(5)
-    assert of_key.call_count < 100
+    assert of_key.call_count < 100  # far fewer lookups than waiting shards
     assert world.steps - steps < 25
-    assert statuses(world)[1].waiting == 499
+    assert statuses(world)[1].waiting == 499  # the pool "eu"
 
 
 def test_a_drain_stops_at_the_ceiling_and_resumes():
@@ -171,12 +184,14 @@ def test_a_pools_only_executor_is_retried_with_backoff():
     broken = world.add("eu1")
     broken.zone, broken.fails_on = "eu", set(EU.keys)
     since = world.now
+    # The start is retried, but not in every step.
     assert 2 <= len(world.run(30).sent(c.AssignShards, since)) <= 8
     broken.fails_on = set()
     assert settled(world, 40).counts["eu1"] == 4
 
 
 def test_crash_suspects_are_spread_within_the_limits():
+    """The poison shard is found, and the fixture sees no assignment above the ceiling."""
     world = pooled_world("e1 e2 e3", max_shards_per_executor=3)
     for member in world.members.values():
         member.dies_of, member.restarts_after_s, member.proves_death = {"0"}, 1.0, True
@@ -184,7 +199,7 @@ def test_crash_suspects_are_spread_within_the_limits():
     world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, 300)
 
 
-def test_an_imported_owner_is_only_a_preference():
+def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override():
     world = pooled_world("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
     expected = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
     shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in expected.items())
@@ -193,6 +208,7 @@ def test_an_imported_owner_is_only_a_preference():
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
     )
     assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
+    # "d" is placed once the wait for "late" is over.
     assert needless_wait(world.run(6).namespace) is None
 
 
@@ -212,34 +228,39 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
         max_shards_per_executor=4,
         balancer=b.balancer(high_mark=3.0).balancer,
     )
+    # Each pool has a load of 4, and an executor may carry 3.
     assert [status.needed for status in statuses(world)] == [2, 2]
     world.members["eu1"].announce_leaving(30.0)
     world.run(1).leave("eu1")
-    assert [status.needed for status in statuses(world)] == [2, 2]
+    assert [status.needed for status in statuses(world)] == [2, 2]  # reserved shards still count
 
 
 @pytest.mark.parametrize(("sizes", "needed"), [((60, 60, 60), 3), ((110, 1, 1), 2)])
 def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
+    """A third executor helps three shards of 60, but not a shard above the ceiling."""
     world = pooled_world("e1 e2", 3, max_memory_per_executor=100)
     world.memory = dict(zip(world.owners, sizes, strict=True))
     (status,) = statuses(world.run(10))
     assert (status.over_ceiling, status.needed) == (1, needed)
-    assert holds(world)["misplaced"] == "1 executor(s) exceed a ceiling."
+    assert hold_messages(world)["misplaced"] == "1 executor(s) exceed a ceiling."
 
 
 def test_a_drain_is_judged_by_its_own_pool():
-    marked = b.balancer(high_mark=3.0).balancer
+    with_high_mark = b.balancer(high_mark=3.0).balancer
     world = World(
-        0, 8, policy=quick_policy(Policy(pools=(EU,), balancer=marked)), kind=NamespaceKind.OPEN
+        0,
+        8,
+        policy=quick_policy(Policy(pools=(EU,), balancer=with_high_mark)),
+        kind=NamespaceKind.OPEN,
     )
     world.load = lambda key: 9.0 if key in EU.keys else 0.1
     for name in ("eu1", "us1", "us2"):
         world.add(name).zone = name[:2]
     world.run(10)
-    refusals = [
+    headrooms = [
         headroom_without(world.namespace, world.soft, {n}, world.now) for n in ("us1", "eu1")
     ]
-    assert [rejection.overload for rejection in refusals] == [
+    assert [headroom.overload for headroom in headrooms] == [
         "",
         "in pool 'eu', no other executor can take its 4 shards",
     ]
@@ -265,9 +286,10 @@ def test_suspects_skip_full_executors():
 
 
 def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
+    # With 4 stuck shards, the next search is after 4 s.
     monkeypatch.setattr("coordinator.core.controller.required_moves.SEARCHED_SHARDS_PER_S", 1)
     world = pooled_world("e1 e2", max_shards_per_executor=4)
-    change(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
+    change_policy(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
     world.apply_command(b.drain("e1"))
     world.run(0.1).add("e3")
     assert world.run(2).counts["e1"] > 0
@@ -279,7 +301,7 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
 def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
     world = pooled_world("e1", 2, max_memory_per_executor=100)
     world.memory = {"0": 150, "1": 10}
-    assert "misplaced" in holds(world.run(5))
+    assert "misplaced" in hold_messages(world.run(5))
     world.memory = {"0": 5, "1": 10}
     if mode == "restart":
         world.members["e1"].restart(is_proven_dead=True)
@@ -288,14 +310,14 @@ def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
         world.add("e2")
     assert world.run(10).runs("0")
     assert world.namespace.memory.by_key == world.memory
-    assert not holds(world).keys() & {"max_memory", "misplaced"}
+    assert not hold_messages(world).keys() & {"max_memory", "misplaced"}
 
 
 def test_shards_whose_large_executor_is_gone_are_tried_slowly():
     world = pooled_world("large", 2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
     world.memory = {"0": 400, "1": 400}
     world.run(5).members["large"].die(world.now)
-    change(world, max_memory_per_executor=100)
+    change_policy(world, max_memory_per_executor=100)
     world.add("small")
     assert world.run(RESET_INTERVAL_S - 10).counts == {"small": 0}
     world.memory = {"0": 5, "1": 5}
@@ -339,11 +361,11 @@ def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
     rollout, full = world.soft.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
     rollout.record_join("e2", full, world.now)
     rollout.record_join("e1", c.Applied(), world.now)
-    assert holds(world)["join_refused"] == "Executor e2 cannot join: too many."
-    assert "join_refused" not in holds(world.run(REFUSED_JOIN_S + 1))
+    assert hold_messages(world)["join_refused"] == "Executor e2 cannot join: too many."
+    assert "join_refused" not in hold_messages(world.run(REFUSED_JOIN_S + 1))
     rollout.record_join("e2", full, world.now)
     rollout.record_join("e2", c.Applied(), world.now)
-    assert "join_refused" not in holds(world)
+    assert "join_refused" not in hold_messages(world)
 
 
 def test_a_drained_executor_has_no_load_left():

@@ -1,4 +1,13 @@
-"""Moves must be worth it: light load stays, connections are spared, and idle shards spread."""
+"""The balancer makes only moves that are worth their cost.
+
+It takes no load off a *quiet* executor: one at or below `quiet_mark`, by default 25 % of its
+declared capacity. It prefers to move shards without open connections, and spreads idle shards by
+count. `World` runs the real controller against simulated executors (`members`) in virtual time, and
+checks at every tick that no shard runs twice.
+
+Most tests add an empty e2 to an e1 with 24 shards and a capacity of 100. A load of 1.0 per shard is
+thus just quiet, and 12 moved shards are an even split.
+"""
 
 import pytest
 
@@ -15,7 +24,7 @@ CAPACITY = 100.0
 KEYS = [str(number) for number in range(24)]
 
 
-def one_executor(loads, **policy):
+def world_with_one_executor(loads, **policy):
     """e1 owns 24 shards. Tests may change `loads` later."""
     world = World(1, 24, policy=balancer(**policy), load=loads.get)
     world.members["e1"].capacity = CAPACITY
@@ -32,24 +41,25 @@ def add_executor(world, name="e2"):
 
 
 def holds(world):
+    """Return, by reason, whether each hold on balancing needs an operator's attention."""
     fleet = build_fleet(world.namespace, world.soft, world.now)
     at_ms = WALL_MS + round(world.now * 1000)
     holds = list_holds(world.namespace, world.soft, fleet, world.now, at_ms)
     return {hold.reason: hold.needs_attention for hold in holds}
 
 
-def why_it_stays(world, key):
+def rule_against_moving(world, key):
     shard = world.namespace.shards[key]
     return explain(world.namespace, world.soft, shard, world.now, WALL_MS).elsewhere[0].rule
 
 
 def test_light_load_stays_uneven_and_needs_no_attention():
-    world = add_executor(one_executor(uniform_loads(1.0))).run(HOT_S + 40)
+    world = add_executor(world_with_one_executor(uniform_loads(1.0))).run(HOT_S + 40)
     assert world.counts == {"e1": 24, "e2": 0}
-    assert (holds(world), why_it_stays(world, "0")) == ({"quiet": False}, "quiet")
+    assert (holds(world), rule_against_moving(world, "0")) == ({"quiet": False}, "quiet")
     world.elect()
     assert world.run(80).counts["e2"] == 0
-    assert holds(world) == {"listening": False}
+    assert holds(world) == {"listening": False}  # a new leader first collects load samples
 
 
 @pytest.mark.parametrize(
@@ -57,40 +67,44 @@ def test_light_load_stays_uneven_and_needs_no_attention():
     [
         (1.1, {}, 12),  # once begun, levelling continues below the mark
         (1.0, {"quiet_mark": 0.001}, 12),
-        (1.0, {"quiet_mark": 0.2}, 4),
+        (1.0, {"quiet_mark": 0.2}, 4),  # down to an explicit mark: 20 shards remain
         (2.0, {"quiet_mark": 0.5}, 0),
-        (1.0, {"high_mark": 0.2}, 12),
+        (1.0, {"high_mark": 0.2}, 12),  # the default mark is a quarter of this
         (1.0, {"by": BalanceBy.COUNT}, 12),
     ],
 )
 def test_real_load_and_explicit_settings_decide_a_scale_out(load, policy, moved):
-    assert add_executor(one_executor(uniform_loads(load), **policy)).run(20).counts["e2"] == moved
+    assert (
+        add_executor(world_with_one_executor(uniform_loads(load), **policy)).run(20).counts["e2"]
+        == moved
+    )
 
 
 @pytest.mark.parametrize(("mark", "moved"), [(None, 12), (0.25, 0)])
 def test_a_requested_rebalance_overrides_only_the_default_mark(mark, moved):
-    world = add_executor(one_executor(uniform_loads(1.0), quiet_mark=mark)).run(10)
+    world = add_executor(world_with_one_executor(uniform_loads(1.0), quiet_mark=mark)).run(10)
     world.soft.balancer.request_rebalance(world.now)
     assert world.run(20).counts["e2"] == moved
 
 
-def test_a_scale_out_follows_a_rise_that_the_means_do_not_show_yet():
+def test_a_scale_out_follows_a_rise_that_the_smoothed_loads_do_not_show_yet():
     loads = uniform_loads(0.1)
-    world = one_executor(loads).run(60)
+    world = world_with_one_executor(loads).run(60)
     loads.update(uniform_loads(3.0))
     assert add_executor(world.run(10)).run(20).counts["e2"] == 12
 
 
 @pytest.mark.long
 def test_a_spike_moves_nothing_but_a_lasting_rise_does():
+    """A rise counts after HOT_S, unless the fleet changed within CHANGE_WINDOW_S."""
     loads = uniform_loads(0.1)
-    world = add_executor(one_executor(loads)).run(CHANGE_WINDOW_S + 200)
+    world = add_executor(world_with_one_executor(loads)).run(CHANGE_WINDOW_S + 200)
     loads.update(uniform_loads(2.0))
     assert world.run(20).counts["e2"] == 0
     assert world.run(HOT_S + 30).counts["e2"] == 12
 
 
-def test_no_load_is_light_without_a_known_capacity():
+def test_without_a_declared_capacity_even_a_tiny_load_is_balanced():
     world = settled(World(1, 24, load=lambda _: 0.001)).run(30)
     world.add("e2")
     assert not is_quiet(
@@ -99,8 +113,10 @@ def test_no_load_is_light_without_a_known_capacity():
     assert world.run(20).counts["e2"] == 12
 
 
-def test_a_dominant_shard_does_not_hide_that_the_rest_is_quiet():
-    world = add_executor(add_executor(one_executor(uniform_loads(0.5) | {"0": 40.0})), "e3")
+def test_a_fleet_is_quiet_once_only_a_single_heavy_shard_exceeds_the_mark():
+    world = add_executor(
+        add_executor(world_with_one_executor(uniform_loads(0.5) | {"0": 40.0})), "e3"
+    )
     assert not is_quiet(
         world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
     )
@@ -114,33 +130,34 @@ def test_a_dominant_shard_does_not_hide_that_the_rest_is_quiet():
 @pytest.mark.parametrize("connected", [KEYS[:12], KEYS[12:]])
 def test_shards_without_connections_move_first(connected, per_executor):
     loads = uniform_loads(2.0) | dict.fromkeys(connected, 2.1)
-    world = one_executor(loads, max_in_flight_per_executor=per_executor)
+    world = world_with_one_executor(loads, max_in_flight_per_executor=per_executor)
     world.members["e1"].connected = set(connected)
     assert set(add_executor(world.run(3)).run(40).namespace.owned("e2")) == set(KEYS) - set(
         connected
     )
 
 
-def test_connections_do_not_prevent_relief():
-    world = one_executor(uniform_loads(4.0) | {"0": 0.1})
+def test_connected_shards_still_move_off_a_hot_executor():
+    world = world_with_one_executor(uniform_loads(4.0) | {"0": 0.1})
     world.members["e1"].connected = set(KEYS[1:])
     assert 11 <= add_executor(world.run(3)).run(20).counts["e2"] <= 13
 
 
 def test_an_explanation_names_open_connections():
-    world = one_executor(uniform_loads(2.0), move_budget_ratio=0.0)
+    world = world_with_one_executor(uniform_loads(2.0), move_budget_ratio=0.0)
     world.members["e1"].connected = {"0"}
     add_executor(world).run(20)
-    assert [why_it_stays(world, key) for key in "01"] == ["connected", "outscored"]
+    # "1" could move, but other moves score higher.
+    assert [rule_against_moving(world, key) for key in "01"] == ["connected", "outscored"]
 
 
 @pytest.mark.parametrize("load", [0.5, 20.0])
 def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
-    world = one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
+    world = world_with_one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
     world.members["e1"].connected = {"2", "3"}
     world.apply_command(pin("4", "e1"))
     assert add_executor(world).run(20).counts == {"e1": 12, "e2": 12}
-    assert world.namespace.owned("e1").keys() >= set("234")
+    assert world.namespace.owned("e1").keys() >= set("234")  # the connected and pinned shards stay
     started_at = world.now
     assert world.run(CHANGE_WINDOW_S + 30).moved(started_at) == []
 
@@ -148,7 +165,7 @@ def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
 @pytest.mark.parametrize(("by", "moved"), [(BalanceBy.AUTO, 12), (BalanceBy.LOAD, 0)])
 def test_shards_that_were_used_earlier_count_as_idle_on_a_quiet_executor(by, moved):
     loads = uniform_loads(0.5)
-    world = one_executor(loads, by=by)
+    world = world_with_one_executor(loads, by=by)
     loads.update(dict.fromkeys(KEYS[12:], 0.0))
     assert set(add_executor(world.run(5)).run(20).namespace.owned("e2")) == set(
         KEYS[12 : 12 + moved]

@@ -1,4 +1,9 @@
-"""Smaller shards move aside for a large one that waits. Every commit is checked against limits."""
+"""Repacking: small shards move aside so that a large, unassigned one fits under a memory ceiling.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. A fixture also checks every assignment against the ceilings.
+`placeable` holds the shards that wait for an owner.
+"""
 
 import pytest
 
@@ -18,7 +23,10 @@ def _checked():
 
 
 def fragmented_world(large, small, *, ceiling=100, mode=BalancerMode.OFF, **policy):
-    """Two executors share the small shards evenly. The large one's owner is about to die."""
+    """e1 and e2 share the small shards evenly, and e3, the large shard's owner, has just died.
+
+    `large`, `small` and `ceiling` are memory sizes.
+    """
     limits = Policy(max_memory_per_executor=ceiling, **policy)
     world = World(0, 0, policy=quick_policy(limits, mode=mode), kind=NamespaceKind.OPEN)
     world.memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
@@ -41,6 +49,7 @@ def repacked_keys(world):
 def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
     world = fragmented_world(80, [10] * 8, drain_in_flight=drain_in_flight).run(30)
     assert None not in world.owners.values()
+    # Each had 40 of 100 in use, so two shards of 10 move to make room for 80.
     assert sorted(world.counts.values()) == [3, 6]
     assert len(repacked_keys(world)) == 2
 
@@ -59,7 +68,7 @@ def test_pinned_shards_stay():
     assert world.run(30).owners["large"] == "e2"
 
 
-def test_a_full_fleet_is_not_repacked():
+def test_a_fleet_at_its_shard_count_ceiling_is_not_repacked():
     world = fragmented_world(80, [10] * 8, max_shards_per_executor=4).run(30)
     assert (list(world.namespace.placeable), repacked_keys(world)) == (["large"], [])
 
@@ -67,6 +76,7 @@ def test_a_full_fleet_is_not_repacked():
 def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     world = fragmented_world(900, [10] * 80, ceiling=1000, mode=BalancerMode.ON)
     world.run_until(lambda w: w.namespace.shards["large"].executor is None, 30)
+    # Likely candidates for a move; the assertion below checks that one is chosen.
     slow = {min(world.namespace.owned(name)) for name in ("e1", "e2")} | {"9", "79", "78", "8"}
     for name in ("e1", "e2"):
         world.members[name].hangs_on = slow
@@ -79,7 +89,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     assert world.run(3).owners["large"] is not None
 
 
-@pytest.mark.parametrize("seed", [0, 5])  # the second needs shards to move aside
+@pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     case = skewed_case(53, 4, seed)
     policy = quick_policy(
@@ -91,4 +101,5 @@ def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
         world.add(name)
     world.run(10).apply_command(b.declare(*case.loads))
     assert None not in world.run(30).owners.values()
+    # The load is also balanced to within 5 % of the best possible.
     assert case.hottest(world.owners) < 1.05 * lower_bound(case)

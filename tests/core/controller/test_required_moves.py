@@ -1,4 +1,10 @@
-"""Where shards go when their executor is lost, leaves or is drained."""
+"""Where shards go when their executor is lost, leaves or is drained.
+
+`fleet(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards
+"0" to "3" in turn. `applied` applies a command and asserts that it succeeds. Each test runs single
+controller steps. A lease expires at the leader after 10.1 s, and an executor is silent after half a
+lease.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.controller.controller import Controller
@@ -37,17 +43,19 @@ def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     loads = {
-        "heavy": ReportedShard(1, 9.0),
+        "heavy": ReportedShard(1, 9.0),  # (epoch, load)
         "light": ReportedShard(1, 1.0),
         "mine": ReportedShard(1, 1.0),
     }
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", shards={**loads, "leads": ReportedShard(1, 1.0)})
+        namespace_of(state),
+        build_heartbeat("e1", shards={**loads, "leads": ReportedShard(1, 1.0)}),
     )
     for executor in ("e2", "e3"):
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, received_at=NOW + 10))
     (command,) = controller.step(state, NOW + 10.2, AT_MS).commands
     assert isinstance(command, c.CloseIncarnation)
+    # "gone" is parked and needs no owner, and "leads" goes to the target of its handoff.
     assert {pair.key for pair in command.placements} == {"heavy", "light", "mine"}
     applied(state, command)
     assert owners(state) == {
@@ -102,7 +110,7 @@ def test_a_silent_executor_is_neither_source_nor_target() -> None:
 
 def test_waiting_and_evicted_executors_start_no_handoffs() -> None:
     state = fleet(3, 3)
-    applied(state, join("e1", "e1-2"))
+    applied(state, join("e1", "e1-2"))  # e1-2 waits for its predecessor's lease
     applied(state, evict("e2"))
     for executor in ("e1", "e2"):
         applied(state, drain(executor))

@@ -1,4 +1,10 @@
-"""Sampling the fleet's balance, and keeping the history across leaders."""
+"""The balance history behind the dashboard's charts: sampling it, and keeping it across leaders.
+
+The leader takes a `BalancePoint` every 5 s and keeps the *recent* ones in memory. One point per
+minute is replicated with the load checkpoint, as the *past*. `merged_with(past, since_ms)` joins
+both series. A point's *bound* is the best possible utilisation of the hottest executor. `World`
+runs the real controller against simulated executors in virtual time.
+"""
 
 from dataclasses import replace
 
@@ -25,17 +31,17 @@ def point(at_ms: int) -> BalancePoint:
     return BalancePoint(at_ms, 2.0, 1.0, 0.5, 0.3, executors=4)
 
 
-def uneven(key: str) -> float:
+def uneven_load(key: str) -> float:
     return 1.0 + int(key) % 5
 
 
 def build_world(shards: int = 40, **fields: object) -> World:
     policy = quick_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
-    return World(4, shards, policy=changed, load=uneven)
+    return World(4, shards, policy=changed, load=uneven_load)
 
 
-# Keeping.
+# The recent and past series.
 
 
 def test_history_keeps_its_newest_points_in_order() -> None:
@@ -62,6 +68,7 @@ def test_recent_points_are_bounded_and_merge_with_history() -> None:
         recent.add(point(at_ms))
     assert recent.newest == point(14 + RECENT_MAX)
     result = [record.at_ms for record in recent.merged_with((point(1), point(14), point(15)), -1)]
+    # The recent series now starts at 15, and the past supplies only older points.
     assert result == [1, 14, *range(15, 15 + RECENT_MAX)]
     assert [record.at_ms for record in recent.merged_with((point(1),), 13 + RECENT_MAX)] == [
         14 + RECENT_MAX
@@ -71,7 +78,9 @@ def test_recent_points_are_bounded_and_merge_with_history() -> None:
 # Replicated history.
 
 
-def record(number: int, at: BalancePoint | None, *, is_last: bool = True) -> c.RecordLoads:
+def checkpoint_chunk(
+    number: int, at: BalancePoint | None, *, is_last: bool = True
+) -> c.RecordLoads:
     return c.RecordLoads(
         namespace=NS, sweep_ms=7, number=number, chunk=b"x", is_last=is_last, point=at
     )
@@ -79,10 +88,10 @@ def record(number: int, at: BalancePoint | None, *, is_last: bool = True) -> c.R
 
 def test_history_survives_checkpoints_without_a_point() -> None:
     state = fleet()
-    applied(state, record(0, point(1)))
-    applied(state, record(0, None, is_last=False))
+    applied(state, checkpoint_chunk(0, point(1)))
+    applied(state, checkpoint_chunk(0, None, is_last=False))
     assert namespace_of(state).saved_loads.past == (point(1),)
-    applied(state, record(1, point(2)))
+    applied(state, checkpoint_chunk(1, point(2)))
     assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
     )
@@ -92,30 +101,33 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
-    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
-    result = quiet.soft.samples.recent.merged_with((), 0)
+    world = build_world(mode=BalancerMode.OFF).run(30.0)
+    result = world.soft.samples.recent.merged_with((), 0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
-    quiet.run(SAMPLE_S)
-    newest = quiet.soft.samples.recent.newest
+    world.run(SAMPLE_S)
+    newest = world.soft.samples.recent.newest
     assert newest is not None
-    status = balance_status(quiet.namespace, quiet.soft, quiet.now, 0)
+    status = balance_status(world.namespace, world.soft, world.now, 0)
     assert newest.hottest == pytest.approx(status.figures.hottest_utilisation)
     assert newest.mean == pytest.approx(status.figures.mean)
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
     assert newest.best_possible == pytest.approx(status.bound.max)
     assert newest.executors == 4
+    # What placement by key hash would give.
     assert newest.static_hash == status.hashed.modulo.hottest_utilisation
 
 
 def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
-    busy = build_world().run(2 * PERIOD_S + 5)
-    past = busy.namespace.saved_loads.past
+    balanced = build_world().run(2 * PERIOD_S + 5)
+    past = balanced.namespace.saved_loads.past
     assert len(past) == 2
-    recent = busy.soft.samples.recent.merged_with((), 0)
+    recent = balanced.soft.samples.recent.merged_with((), 0)
     assert set(past) <= set(recent)
-    busy.elect()
-    assert busy.soft.samples.recent.newest is None
-    assert busy.soft.samples.recent.merged_with(busy.namespace.saved_loads.past, 0) == list(past)
+    balanced.elect()
+    assert balanced.soft.samples.recent.newest is None
+    assert balanced.soft.samples.recent.merged_with(balanced.namespace.saved_loads.past, 0) == list(
+        past
+    )
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:
@@ -124,39 +136,41 @@ def test_an_empty_fleet_is_not_sampled() -> None:
 
 
 def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With both limits at 10, the 40 shards are too many to recount or to compute a bound for."""
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
-    assert quiet.soft.samples.recent.newest.mean == pytest.approx(30.0)  # from totals
-    busy = build_world().run(60.0)
-    result = busy.soft
-    assert result.balancer.last_pass is not None
-    assert result.balancer.last_pass.plan is not None
-    newest = result.samples.recent.newest
+    world = build_world(mode=BalancerMode.OFF).run(30.0)
+    # Without a pass, from the totals: a load of 120 on 4 executors.
+    assert world.soft.samples.recent.newest.mean == pytest.approx(30.0)
+    balanced = build_world().run(60.0)
+    soft = balanced.soft
+    assert soft.balancer.last_pass is not None
+    assert soft.balancer.last_pass.plan is not None
+    newest = soft.samples.recent.newest
     assert newest is not None
-    result.samples.sampled_at = 0.0
-    take_sample(busy.namespace, result, busy.now, newest.at_ms + 1)
-    repeated = result.samples.recent.newest
+    soft.samples.sampled_at = 0.0  # make a sample due
+    take_sample(balanced.namespace, soft, balanced.now, newest.at_ms + 1)
+    repeated = soft.samples.recent.newest
     assert repeated is not None
-    assert repeated.hottest == result.balancer.last_pass.plan.before.hottest_utilisation
-    assert repeated.best_possible == result.balancer.last_pass.plan.bound.max
+    assert repeated.hottest == soft.balancer.last_pass.plan.before.hottest_utilisation
+    assert repeated.best_possible == soft.balancer.last_pass.plan.bound.max
 
 
 def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    quiet = build_world(mode=BalancerMode.OFF).run(30.0)
-    newest = quiet.soft.samples.recent.newest
+    world = build_world(mode=BalancerMode.OFF).run(30.0)
+    newest = world.soft.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
 
 
 def test_there_is_no_bound_without_open_executors() -> None:
-    drained = build_world(mode=BalancerMode.OFF).run(20.0)
-    for name in drained.namespace.executors:
-        drained.apply_command(cordon(name))
-    drained.run(SAMPLE_S + 1)
-    newest = drained.soft.samples.recent.newest
+    cordoned = build_world(mode=BalancerMode.OFF).run(20.0)
+    for name in cordoned.namespace.executors:
+        cordoned.apply_command(cordon(name))
+    cordoned.run(SAMPLE_S + 1)
+    newest = cordoned.soft.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None

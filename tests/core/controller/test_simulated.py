@@ -1,4 +1,10 @@
-"""Placement, failover, drains and restarts with simulated executors."""
+"""Placement, failover, drains and restarts with simulated executors.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. `settled` runs until every shard runs on its owner, and
+fails at its time limit. `run_until` does the same for any condition, and returns the elapsed time.
+The lease is 10 s, and heartbeats are 2 s apart.
+"""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -33,13 +39,13 @@ from tests.core.builders import (
 )
 from tests.core.controller_world import TICK_S, World, quick_policy, settled
 
-OFF = quick_policy(mode=BalancerMode.OFF)
+NO_BALANCING = quick_policy(mode=BalancerMode.OFF)
 LEASE_S = Policy().lease_ttl_s
-BOUND_S = LEASE_S * 1.01
-WARM = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)))
+LEASE_EXPIRY_S = LEASE_S * 1.01  # the leader allows 1 % for clock error
+WITH_WARMUP = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)))
 
 
-def held_at_most(world: World, difference: int) -> bool:
+def counts_differ_by_at_most(world: World, difference: int) -> bool:
     return max(world.counts.values()) - min(world.counts.values()) <= difference
 
 
@@ -50,7 +56,7 @@ def test_a_fresh_namespace_is_placed_evenly_after_the_initial_hold() -> None:
     world = World(2, 9)
     took_s = world.run_until(World.is_settled, 10)
     assert took_s == pytest.approx(Policy().initial_hold_s, abs=0.5)
-    assert held_at_most(world, 1)
+    assert counts_differ_by_at_most(world, 1)
 
 
 def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong_it() -> None:
@@ -67,9 +73,9 @@ def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong
 
 @pytest.mark.parametrize("leaves_gracefully", [False, True])
 def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
-    world = World(3, 12, policy=OFF)
+    world = World(3, 12, policy=NO_BALANCING)
     crashing = world.add("e4")
-    hold_s, started_at = OFF.initial_hold_s, world.now
+    hold_s, started_at = NO_BALANCING.initial_hold_s, world.now
     while not world.namespace.has_owners:
         world.run(hold_s - 2)
         assert world.now - started_at < (HOLDS_MAX + 1) * hold_s
@@ -82,7 +88,7 @@ def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
 
 
 def test_hash_placement_depends_only_on_the_key() -> None:
-    policy = Policy(initial_placement=InitialPlacement.HASH, balancer=OFF.balancer)
+    policy = Policy(initial_placement=InitialPlacement.HASH, balancer=NO_BALANCING.balancer)
     world = settled(World(3, 30, policy=policy))
     assert world.owners == hash_place(world.owners, ("e3", "e1", "e2"))
 
@@ -91,20 +97,23 @@ def test_without_executors_nothing_is_written() -> None:
     world = World(0, 4)
     world.run(30)
     assert world.commands == []
-    assert world.steps < 40
+    assert world.steps < 40  # about one step per second
 
 
 # Steady state.
 
 
-def test_an_idle_leader_writes_nothing_and_wakes_about_once_a_second() -> None:
+def test_an_idle_leader_writes_only_load_checkpoints_and_steps_a_few_times_a_second() -> None:
     world = settled(World(3, 12, policy=quick_policy()))
     world.run(30)
-    steps, revision, written = world.steps, world.namespace.revision, len(world.commands)
+    steps, revision, command_count = world.steps, world.namespace.revision, len(world.commands)
     world.run(60)
-    loads = len(world.sent(c.RecordLoads))  # the loads, once a minute
-    assert loads <= 1
-    assert (world.namespace.revision, len(world.commands)) == (revision, written + loads)
+    checkpoints = len(world.sent(c.RecordLoads))  # one load checkpoint per minute
+    assert checkpoints <= 1
+    assert (world.namespace.revision, len(world.commands)) == (
+        revision,
+        command_count + checkpoints,
+    )
     assert world.steps - steps <= 4 * 60
 
 
@@ -149,16 +158,17 @@ def test_several_newcomers_get_a_fair_share_each() -> None:
     for name in ("e3", "e4", "e5"):
         world.add(name)
     world.run(120)
-    assert held_at_most(world, 2)
+    assert counts_differ_by_at_most(world, 2)
 
 
-def test_moves_for_balance_stay_within_the_budget_and_the_handoffs_in_flight() -> None:
+def test_moves_for_balance_stay_within_the_budget() -> None:
     policy = quick_policy(move_budget_ratio=0.05, max_in_flight=2, budget_window_s=10.0)
     world = settled(World(2, 40, policy=policy))
     world.add("e3")
     since = world.now
     world.run(30)
     moves = [move for command in world.sent(c.StartHandoffs, since) for move in command.moves]
+    # A budget of 2 moves per 10 s: the first window and three more.
     assert 2 <= len(moves) <= 2 + 2 * 3
     assert {move.cause for move in moves} == {Cause.BALANCE}
 
@@ -167,7 +177,7 @@ def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
     world = settled(World(3, 30, policy=quick_policy()))
     world.run(15)
     world.members["e3"].is_cut_off = True
-    world.run(5.5)
+    world.run(5.5)  # silent after half a lease
     world.add("e4")
     since = world.now
     world.run(4)
@@ -178,21 +188,21 @@ def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
 
 
 def test_a_crash_reassigns_only_its_own_shards_within_a_lease() -> None:
-    world = settled(World(4, 40, policy=OFF))
+    world = settled(World(4, 40, policy=NO_BALANCING))
     before = world.owners
     world.members["e2"].is_alive = False
     took_s = world.run_until(lambda w: "e2" not in w.owners.values(), 20)
-    assert took_s <= BOUND_S + 2 * TICK_S
+    assert took_s <= LEASE_EXPIRY_S + 2 * TICK_S
     settled(world, 1)
     after = world.owners
     assert {key for key in after if after[key] != before[key]} == {
         key for key, owner in before.items() if owner == "e2"
     }
-    assert held_at_most(world, 1)
+    assert counts_differ_by_at_most(world, 1)
 
 
 def test_a_loss_and_its_reassignment_are_one_command() -> None:
-    world = settled(World(3, 12, policy=OFF))
+    world = settled(World(3, 12, policy=NO_BALANCING))
     world.members["e2"].is_alive = False
     since = world.now
     world.run(15)
@@ -214,7 +224,7 @@ def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
 
 
 def test_shards_wait_for_a_new_executor_when_all_are_lost() -> None:
-    world = settled(World(2, 6, policy=OFF))
+    world = settled(World(2, 6, policy=NO_BALANCING))
     for member in world.members.values():
         member.is_alive = False
     world.run(20)
@@ -226,7 +236,7 @@ def test_shards_wait_for_a_new_executor_when_all_are_lost() -> None:
 
 
 def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
-    world = settled(World(2, 8, policy=OFF))
+    world = settled(World(2, 8, policy=NO_BALANCING))
     before = world.owners
     world.members["e1"].is_cut_off = True
     world.run(LEASE_S - 3)
@@ -236,11 +246,11 @@ def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
 
 
 def test_a_leader_stall_expires_no_executor() -> None:
-    world = settled(World(2, 8, policy=OFF))
+    world = settled(World(2, 8, policy=NO_BALANCING))
     before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     controller = world.controller
     world.lose_leader()
-    world.now += 12.0
+    world.now += 12.0  # the same leader resumes after a pause longer than a lease
     world.controller = controller
     assert controller is not None
     controller.record_stall(12.0)
@@ -255,12 +265,12 @@ def test_a_leader_stall_expires_no_executor() -> None:
 
 
 def test_a_new_leader_gives_everyone_a_full_lease_before_it_expires_anyone() -> None:
-    world = settled(World(3, 12, policy=OFF))
+    world = settled(World(3, 12, policy=NO_BALANCING))
     world.members["e1"].is_alive = False
     world.run(8)
     world.elect()
     took_s = world.run_until(lambda w: "e1" not in w.owners.values(), 20)
-    assert took_s >= BOUND_S - TICK_S
+    assert took_s >= LEASE_EXPIRY_S - TICK_S
 
 
 def test_a_leader_change_shorter_than_half_a_lease_costs_no_executor_a_shard() -> None:
@@ -275,7 +285,7 @@ def test_a_leader_change_shorter_than_half_a_lease_costs_no_executor_a_shard() -
     assert {k: s.epoch for k, s in world.namespace.shards.items()} == epochs
 
 
-@pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
+@pytest.mark.parametrize("policy", [NO_BALANCING, WITH_WARMUP], ids=["cold", "warm"])
 def test_a_drain_completes_after_a_leader_change_at_any_moment(
     policy: Policy,
 ) -> None:
@@ -291,7 +301,7 @@ def test_a_drain_completes_after_a_leader_change_at_any_moment(
         assert world.namespace.drains[TargetKind.EXECUTOR, "e1"].moved == 4
 
 
-@pytest.mark.parametrize("policy", [OFF, WARM], ids=["cold", "warm"])
+@pytest.mark.parametrize("policy", [NO_BALANCING, WITH_WARMUP], ids=["cold", "warm"])
 def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
     policy: Policy,
 ) -> None:
@@ -303,7 +313,7 @@ def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
         world.members["e2"].is_alive = False
         world.run(after_ticks * TICK_S)
         world.elect()
-        settled(world, 2 * BOUND_S + 5)
+        settled(world, 2 * LEASE_EXPIRY_S + 5)
         assert set(world.owners.values()) == {"e1"}
 
 
@@ -311,37 +321,40 @@ def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
 
 
 def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.run(2)
     world.members["e1"].is_cut_off = True
-    shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
+    shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=NO_BALANCING.balancer)
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
     world.elect()
     # Every tick checks that no second executor runs a shard while e1's lease is valid.
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 20)
-    assert took_s >= BOUND_S - TICK_S
+    assert took_s >= LEASE_EXPIRY_S - TICK_S
     world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
 
 
 def test_a_shorter_lease_applies_once_the_longer_ones_expire() -> None:
-    world = settled(World(2, 4, policy=OFF))
-    shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=OFF.balancer)
+    world = settled(World(2, 4, policy=NO_BALANCING))
+    shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=NO_BALANCING.balancer)
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
     took_s = world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
-    assert took_s == pytest.approx(BOUND_S, abs=0.3)
+    assert took_s == pytest.approx(LEASE_EXPIRY_S, abs=0.3)
     assert len(world.sent(c.SettleLease)) == 1
     world.members["e1"].is_alive = False
+    # The new lease, plus a few ticks.
     assert world.run_until(lambda w: "e1" not in w.owners.values(), 5) <= 2.3
 
 
-def test_a_lease_changed_twice_is_settled_for_the_last_policy_only() -> None:
-    world = settled(World(1, 1, policy=OFF))
+def test_after_two_lease_changes_the_lease_bound_falls_one_old_lease_after_the_second() -> None:
+    world = settled(World(1, 1, policy=NO_BALANCING))
     for ttl_s in (6.0, 4.0):
         world.apply_command(
-            c.SetPolicy(namespace=NS, policy=Policy(lease_ttl_s=ttl_s, balancer=OFF.balancer))
+            c.SetPolicy(
+                namespace=NS, policy=Policy(lease_ttl_s=ttl_s, balancer=NO_BALANCING.balancer)
+            )
         )
-        world.run(BOUND_S - 1)
+        world.run(LEASE_EXPIRY_S - 1)
     assert world.namespace.info.lease_bound_s == LEASE_S
     world.run(3)
     assert world.namespace.info.lease_bound_s == 4.0
@@ -350,7 +363,7 @@ def test_a_lease_changed_twice_is_settled_for_the_last_policy_only() -> None:
 # Drains, parks, pins.
 
 
-@pytest.mark.parametrize("policy", [quick_policy(), WARM], ids=["cold", "warm"])
+@pytest.mark.parametrize("policy", [quick_policy(), WITH_WARMUP], ids=["cold", "warm"])
 def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_is_undrained(
     policy: Policy,
 ) -> None:
@@ -368,11 +381,11 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
     assert world.counts["e3"] == world.counts["e4"] == 0
     world.apply_command(undrain("h-e3", TargetKind.HOST))
     world.run(60)
-    assert held_at_most(world, 2)
+    assert counts_differ_by_at_most(world, 2)
 
 
 def test_a_drain_respects_its_handoff_limit() -> None:
-    world = settled(World(2, 40, policy=Policy(drain_in_flight=3, balancer=OFF.balancer)))
+    world = settled(World(2, 40, policy=Policy(drain_in_flight=3, balancer=NO_BALANCING.balancer)))
     world.apply_command(drain("e1"))
     for _ in range(150):
         world.tick()
@@ -389,13 +402,13 @@ def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
     world.run(20)
     assert world.status("e1") == "draining"
     assert set(world.owners.values()) == {"e1"}
-    assert world.steps - steps <= 80
+    assert world.steps - steps <= 80  # no busy loop
     world.add("e2")
     world.run_until(lambda w: w.status("e1") == "drained", 5)
 
 
 def test_a_leaving_executor_is_emptied() -> None:
-    world = settled(World(2, 8, policy=OFF))
+    world = settled(World(2, 8, policy=NO_BALANCING))
     world.members["e1"].status = ExecutorStatus.LEAVING
     world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 5)
     causes = {shard.cause for shard in world.namespace.shards.values()}
@@ -403,7 +416,7 @@ def test_a_leaving_executor_is_emptied() -> None:
 
 
 def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
-    world = settled(World(2, 8, policy=OFF))
+    world = settled(World(2, 8, policy=NO_BALANCING))
     world.apply_command(cordon("e1"))
     world.members["e2"].is_alive = False
     world.run(20)
@@ -435,11 +448,11 @@ def test_a_pinned_shard_returns_to_its_executor_after_an_absence() -> None:
 
 
 def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
-    world = settled(World(3, 6, policy=OFF))
+    world = settled(World(3, 6, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     # By load alone, another executor would be the better target.
-    for theirs in list(world.namespace.owned("e2")):
-        world.apply_command(c.MoveShard(namespace=NS, key=theirs, target="e1", at_ms=0))
+    for key_of_e2 in list(world.namespace.owned("e2")):
+        world.apply_command(c.MoveShard(namespace=NS, key=key_of_e2, target="e1", at_ms=0))
     world.run(1)
     world.members["e3"].is_cut_off = True
     world.run(6)
@@ -450,7 +463,7 @@ def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
 
 
 def test_a_pinned_shard_blocks_the_drain_of_its_executor() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.apply_command(pin(key, "e1"))
     world.apply_command(drain("e1"))
@@ -469,7 +482,8 @@ def test_a_restart_moves_nothing_and_waits_for_the_lease_of_the_former_process()
     since = world.now
     world.members["e1"].restart()
     took_s = world.run_until(World.is_settled, 20)
-    assert BOUND_S - 3 <= took_s <= BOUND_S + 1
+    # The last heartbeat was up to 2 s before the restart.
+    assert LEASE_EXPIRY_S - 3 <= took_s <= LEASE_EXPIRY_S + 1
     assert world.owners == before
     assert world.moved(since) == []
     assert {world.namespace.shards[key].cause for key in owned} == {Cause.RESTART}
@@ -484,11 +498,11 @@ def test_a_restart_after_a_proven_death_runs_again_at_once() -> None:
 
 
 def test_two_processes_with_one_name_never_overlap_and_the_older_is_closed() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     older = world.members["e1"]
     older.is_cut_off = True
     twin = world.add("twin")
-    twin.name, twin.number = "e1", 2
+    twin.name, twin.number = "e1", 2  # a second incarnation of e1
     world.run(20)
     older.is_cut_off = False
     older.next_heartbeat_at = world.now
@@ -499,22 +513,22 @@ def test_two_processes_with_one_name_never_overlap_and_the_older_is_closed() -> 
 
 
 def test_shards_of_a_successor_that_dies_while_waiting_go_elsewhere() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     world.members["e1"].restart()
     world.run(1)
     world.members["e1"].is_alive = False
     took_s = world.run_until(World.is_settled, 30)
     assert set(world.owners.values()) == {"e2"}
-    assert took_s <= BOUND_S + 1
+    assert took_s <= LEASE_EXPIRY_S + 1
 
 
 def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     assert world.controller is not None
     world.soft.leases.close("e1", "e1-1")
     world.apply_command(evict("e1"))
     took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 20)
-    assert took_s >= BOUND_S - 3
+    assert took_s >= LEASE_EXPIRY_S - 3
     assert world.members["e1"].close_cause == CloseCause.EVICTED
     closed = world.sent(c.CloseIncarnation)[-1]
     assert closed.cause is CloseCause.EVICTED
@@ -524,19 +538,20 @@ def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
 
 
 def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() -> None:
-    policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=OFF.balancer)
+    policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=NO_BALANCING.balancer)
     world = settled(World(2, 4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
     world.apply_command(drain("e1"))
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
-    assert 4 + BOUND_S <= took_s <= 4 + BOUND_S + 1
+    # The release timeout, and then one lease.
+    assert 4 + LEASE_EXPIRY_S <= took_s <= 4 + LEASE_EXPIRY_S + 1
     assert world.status("e1") == "drained"
     assert world.members["e1"].close_cause == ""
 
 
 def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
-    policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=OFF.balancer)
+    policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=NO_BALANCING.balancer)
     world = settled(World(2, 4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
@@ -545,7 +560,7 @@ def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
     assert world.namespace.shards[key].overdue
     world.elect()
     took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
-    assert took_s == pytest.approx(BOUND_S, abs=0.3)
+    assert took_s == pytest.approx(LEASE_EXPIRY_S, abs=0.3)
 
 
 def test_a_hung_warm_up_is_aborted_and_the_owner_keeps_serving() -> None:
@@ -593,7 +608,7 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
     world.run(3)
     world.members["e2"].hangs_on = set()
     world.run(3)
-    assert world.sent(c.MarkOverdue) == []
+    assert world.sent(c.MarkOverdue) == []  # 6 s in total, but only 3 s of the stop
     world.run(1.5)
     assert len(world.sent(c.MarkOverdue)) == 1
 
@@ -611,11 +626,12 @@ def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
 
 
 def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
-    world = World(4, 8, policy=OFF)
+    world = World(4, 8, policy=NO_BALANCING)
     for name in ("e1", "e2", "e3"):
         world.members[name].fails_on = {"0"}
     settled(world, 10)
     assert world.owners["0"] == "e4"
+    # At most once per executor.
     assert len([key for _, key, owner in world.log if key == "0" and owner]) <= 4
 
 
@@ -623,13 +639,14 @@ def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
 def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     executors: int,
 ) -> None:
-    world = World(executors, 6, policy=replace(OFF, poison_threshold=None))
+    world = World(executors, 6, policy=replace(NO_BALANCING, poison_threshold=None))
     for member in world.members.values():
         member.fails_on = {"0"}
     world.run(10)
     since, rest = world.now, {k: owner for k, owner in world.owners.items() if k != "0"}
     world.run(100)
     starts = [at for at, key, owner in world.log if key == "0" and owner and at > since]
+    # The delay doubles up to 30 s.
     assert [round(later - at) for at, later in pairwise(starts)] == [10, 20, 30, 30]
     assert rest == {k: owner for k, owner in world.owners.items() if k != "0"}
     for member in world.members.values():
@@ -638,29 +655,29 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
 
 
 def test_a_pinned_shard_that_cannot_be_started_backs_off_too() -> None:
-    world = settled(World(3, 6, policy=OFF))
+    world = settled(World(3, 6, policy=NO_BALANCING))
     world.apply_command(pin("0", "e3"))
     world.members["e3"].fails_on = {"0"}
     world.run(30)
-    assert len(world.sent(c.AssignShards)) <= 8
+    assert len(world.sent(c.AssignShards)) <= 8  # not in every step
     world.members["e3"].fails_on = set()
     settled(world, 10)
     assert world.owners["0"] == "e3"
 
 
 def test_a_failed_start_is_forgotten_after_a_while() -> None:
-    world = World(2, 4, policy=OFF)
+    world = World(2, 4, policy=NO_BALANCING)
     world.members["e1"].fails_on = {"0"}
     settled(world, 10)
     assert world.owners["0"] == "e2"
     soft = world.soft
     assert len(soft.failures) == 1
-    world.run(130)
+    world.run(130)  # failures are kept for 120 s
     assert len(soft.failures) == 0
 
 
 def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None:
-    world = World(2, 4, policy=OFF)
+    world = World(2, 4, policy=NO_BALANCING)
     world.members["e1"].fails_on = {"0"}
     settled(world, 10)
     world.members["e1"].fails_on = set()
@@ -672,10 +689,10 @@ def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None
 
 
 def test_a_recreated_namespace_waits_for_the_previous_leases() -> None:
-    world = settled(World(2, 4, policy=OFF))
+    world = settled(World(2, 4, policy=NO_BALANCING))
     world.members["e1"].is_cut_off = True
     world.apply_command(c.DeleteNamespace(namespace=NS, force=True))
-    world.apply_command(create(NamespaceKind.FIXED, 4, policy=OFF))
+    world.apply_command(create(NamespaceKind.FIXED, 4, policy=NO_BALANCING))
     world.run(9)
     assert world.runs("0") in ([], ["e1"])
     settled(world, 20)
