@@ -62,7 +62,7 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         await wait_for_health(page, "tokens than n3", "tokens than n3", "tokens than n1, n2")
         assert page.errors_except("401") == []
 
-        # A node that rejects the token does not cause a prompt.
+        # Comment out the page's token on n3. That node's rejection does not cause a prompt.
         n3_tokens.write_text(shared.path.read_text().replace('"wall"', "# "))
         await wait_for_health(page, "no faults", "no faults", "unknown")
         assert await page.page.is_hidden("#login")

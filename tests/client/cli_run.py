@@ -9,7 +9,8 @@ import click
 
 from shard_coordinator.cli.commands import root
 
-Stream = io.StringIO  # a test may put a terminal here
+# The type of the captured stdout and stderr. A test can patch it to `Terminal`.
+Stream = io.StringIO
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,7 @@ def run(*arguments):
 
 
 def commands(group=root.shardctl, path=()):
-    """Every command by its words."""
+    """Return every `shardctl` command by its full name, such as "shard list"."""
     by_path = {}
     for name, command in group.commands.items():
         if isinstance(command, click.Group):

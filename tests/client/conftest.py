@@ -1,4 +1,7 @@
-"""Real nodes on loopback, in the test's own process."""
+"""Fixtures for the kit's tests: real nodes on loopback, in the test's own process.
+
+Most tests share one node (`cluster`), and each gets a `namespace` of its own on it.
+"""
 
 import asyncio
 import contextlib
@@ -40,6 +43,7 @@ class Cluster:
         peers = {name: f"127.0.0.1:{free_port()}" for name in names}
         self.nodes: dict[str, Node] = {}
         self.urls: dict[str, str] = {}
+        # Otherwise a pause of this process on a busy machine could cause an election.
         clock = StallFreeClock() if count > 1 else None
         for name in names:
             bind = f"127.0.0.1:{free_port()}"
@@ -54,6 +58,7 @@ class Cluster:
         return list(self.urls.values())
 
     async def start(self, namespace: str = NAMESPACE) -> None:
+        """Start the nodes, and create an open namespace as soon as they have a leader."""
         await asyncio.gather(*(node.start() for node in self.nodes.values()))
         async with Operator(self.endpoints) as operator, asyncio.timeout(20):
             while True:
@@ -68,6 +73,7 @@ class Cluster:
         await close_window(self.nodes.values(), namespace)
 
     async def stop(self, *names: str) -> None:
+        """Stop the named nodes, or all of them."""
         for name in names or tuple(self.nodes):
             node = self.nodes.pop(name)
             self.urls.pop(name)

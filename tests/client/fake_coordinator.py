@@ -1,4 +1,8 @@
-"""A fake coordinator `Transport`, for responses and timing that real nodes rarely produce."""
+"""A fake coordinator `Transport`, for responses and timing that real nodes rarely produce.
+
+It serves the executor protocol from fields that a test sets, and records the requests. It decides
+nothing: assignments change only when the test calls `assign`.
+"""
 
 import asyncio
 import json
@@ -47,21 +51,22 @@ class FakeCoordinator:
         self.on_lease_loss = "stop"
         self.cluster = CLUSTER
         self.is_down = False  # refuse connections
-        self.not_renewed: list[str] = []
+        self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
         self.heartbeats: list[dict[str, Any]] = []
         self.acks: list[dict[str, Any]] = []
-        self.polls: list[str] = []
-        self.left: list[str] = []
+        self.polls: list[str] = []  # URLs
+        self.left: list[str] = []  # URLs of deregistrations
         self.heartbeat_error: Response | None = None
-        self.acks_to_drop = 0
+        self.acks_to_drop = 0  # so many acknowledgements arrive, but get no response
         self.ack_response: Response | None = None
         self.poll_error: Response | None = None
-        self.polls_behind = 0  # number of polls that get a revision older than the lease
+        self.polls_behind = 0  # so many first polls get an empty set at revision 0
         self.response_delay_s = 0.0  # heartbeat response delay
         self.on_heartbeat: Callable[[], object] = lambda: None
         self.changed = asyncio.Event()
 
     def assign(self, **entries: tuple[int, str]) -> None:
+        """Replace all assignments, each given as key=(epoch, "run" | "prepare" | "release")."""
         self.revision += 1
         self.entries = entries
         self.changed.set()
@@ -112,6 +117,7 @@ class FakeCoordinator:
             return self.poll_error
         if len(self.polls) <= self.polls_behind:
             return self._ok({"cursor": f"{self.cluster}:0", "assignments": []})
+        # The caller is up to date, so wait for a change, as a long poll does.
         if f"after={self.cluster}%3A{self.revision}&" in url:
             self.changed.clear()
             try:

@@ -1,4 +1,10 @@
-"""`shardctl` previews, waits, watches, undo and ownership history."""
+"""Operator actions in `shardctl`: undo, dry runs, `--wait`, `--watch` and history.
+
+The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
+`serving` replaces that node with a server that returns the given responses in order.
+`Terminal(text)` is a terminal on which the user types `text`, and `events list --orders` lists only
+operator actions.
+"""
 
 import asyncio
 import json
@@ -52,6 +58,7 @@ async def test_undo_in_reverse_order_and_by_id(shardctl):
     for number in (second, first):
         outcome = await shardctl("undo", "--yes", "-o", "json")
         assert outcome.json["undoes"] == number
+    # An action that was already undone is a conflict, and an unknown event id is not found.
     repeated = await shardctl("undo", str(first))
     assert (repeated.status, "came after it" in repeated.err) == (cli_errors.CONFLICT, True)
     assert (await shardctl("undo", "7")).status == cli_errors.NOT_FOUND
@@ -126,7 +133,7 @@ async def test_actions_accept_an_expiry(shardctl, callback_log, cluster, namespa
         assert (result.status, result.err.count("\n")) == (cli_errors.USAGE, 1)
 
 
-async def test_a_move_a_pin_and_an_undrain_are_waited_for(
+async def test_wait_follows_a_move_a_pin_a_drain_and_an_undrain_to_their_end(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -156,22 +163,22 @@ async def test_cancelled_move_is_a_conflict():
         ok(releasing), ok(releasing), problem(503, "no_leader"), ok(unmoved)
     ) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
-        given_up = await asyncio.to_thread(run, *arguments, "--wait")
-    assert given_up.status == cli_errors.CONFLICT
-    assert "a did not move to e2: it is owned on e1" in given_up.err
+        result = await asyncio.to_thread(run, *arguments, "--wait")
+    assert result.status == cli_errors.CONFLICT
+    assert "a did not move to e2: it is owned on e1" in result.err
 
 
 async def test_wait_succeeds_if_the_shard_moves_again_immediately():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    gone_on = {"key": "a", "state": "releasing", "executor": "e2", "next": "e3"}
-    async with serving(ok(releasing), ok(gone_on)) as node:
+    moving_again = {"key": "a", "state": "releasing", "executor": "e2", "next": "e3"}
+    async with serving(ok(releasing), ok(moving_again)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         moved = await asyncio.to_thread(run, *arguments, "--wait")
     assert moved.status == 0
     assert "1 of 1 moved" in moved.err
 
 
-async def test_executors_with_the_same_rejection_share_a_line():
+async def test_inspect_lists_executors_that_are_ruled_out_for_the_same_reason_on_one_line():
     others = [
         {"executor": name, "rule": rule, "why": reason}
         for name, rule, reason in (
@@ -184,8 +191,11 @@ async def test_executors_with_the_same_rejection_share_a_line():
     async with serving(ok(view | {"why_not_there": others})) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "inspect", "a")
         result = await asyncio.to_thread(run, *arguments)
-    against = [" ".join(line.split()) for line in result.lines if line.startswith("WHY-NOT ")]
-    assert against == ["WHY-NOT e2, e4: it rests", "WHY-NOT e3: it failed to start on e3 lately"]
+    why_not_lines = [" ".join(line.split()) for line in result.lines if line.startswith("WHY-NOT ")]
+    assert why_not_lines == [
+        "WHY-NOT e2, e4: it rests",
+        "WHY-NOT e3: it failed to start on e3 lately",
+    ]
 
 
 async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
@@ -212,8 +222,8 @@ async def test_a_wait_for_a_move_times_out():
     assert "move of a to e2 continues" in late.err
 
 
-class SeenEnoughError(Exception):
-    pass
+class StopWatchingError(Exception):
+    """Raised by a test's `draw` function to end the otherwise endless watch."""
 
 
 async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypatch):
@@ -224,11 +234,11 @@ async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypat
     async def draw(session):
         states.append((await session.operator.shard(namespace, "a")).state)
         if states[-1] == "parked":
-            raise SeenEnoughError
+            raise StopWatchingError
         await operator.drain_shard(namespace, "a", reason="poison")
 
     cli_session = Session(Settings(tuple(cluster.endpoints), namespace), operator)
-    with pytest.raises(SeenEnoughError):
+    with pytest.raises(StopWatchingError):
         await asyncio.wait_for(with_watch(draw)(cli_session), 20)
     assert states == ["vacant", "parked"]
 
@@ -238,18 +248,18 @@ async def test_a_watch_outlives_an_outage():
     async with serving(*responses) as node, Operator([node.url], timeout_s=0.1) as operator:
 
         async def draw(_):
-            raise SeenEnoughError
+            raise StopWatchingError
 
-        with pytest.raises(SeenEnoughError):
+        with pytest.raises(StopWatchingError):
             await with_watch(draw)(Session(Settings((node.url,), "jobs"), operator))
-    assert len(node.requests) >= 2
+    assert len(node.requests) >= 2  # it retried after the 503
 
 
 async def test_watch_rejects_json_output(shardctl):
     assert (await shardctl("shard", "list", "--watch", "-o", "json")).status == cli_errors.USAGE
 
 
-async def test_past_owner_and_event_time_filters(
+async def test_at_shows_a_past_owner_and_events_are_filtered_by_host_and_time(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -290,7 +300,10 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namesp
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
         mistyped = await shardctl(*command, "typo")
         correct = await shardctl(*command, "host-e1")
-    assert (mistyped.status, correct.status) == (3 if "--wait" in action else 0, 0)
+    assert (mistyped.status, correct.status) == (
+        cli_errors.NOT_FOUND if "--wait" in action else 0,
+        0,
+    )
     assert "has no executor on host 'typo'" in mistyped.err
     assert "warning" not in correct.err
 

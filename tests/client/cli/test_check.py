@@ -1,4 +1,8 @@
-"""`cluster check` gives the same result through every node."""
+"""`shardctl cluster check` reports a cluster's faults, whichever node it is pointed at.
+
+It asks every node for its status, prints OK, WARNING or CRITICAL, and exits with 0, 1 or 2. The
+first tests run real nodes. In the others, `serving` returns the given responses in order.
+"""
 
 import asyncio
 
@@ -29,6 +33,7 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
     async with running(*settings) as nodes, Operator(urls) as operator:
         await operator.create_namespace("before")
         faulty = next(node for node in nodes if node.leader.is_leading == is_leader)
+        # Make the SQLite journal, which stores this node's Raft log, reject writes.
         faulty.consensus._raft.engine.log._disk._db.execute("pragma query_only = on")
         await operator.create_namespace("after")
         await until(lambda: faulty.consensus.status().disk_fault)
@@ -45,6 +50,7 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
     urls = [node_settings.api_url for node_settings in settings]
     async with running(*settings), Operator(urls) as operator:
         await operator.create_namespace("jobs")
+    # Without `storage.dir`, each node warns that a restart loses its state.
     assert caplog.text.count("state_in_memory") == 3
     async with running(*settings), Operator(urls) as operator:
         with pytest.raises(errors.NotFound):
@@ -65,6 +71,7 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
     ("responders", "expected"), [("aabac", "OK: 3 nodes"), ("ab", "WARNING: no status from c")]
 )
 async def test_nodes_behind_a_load_balancer_are_asked_through_it(responders, expected):
+    """No node is reachable at its own URL. `responders` is the order in which they respond."""
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
     async with serving(*responses) as balancer:
@@ -82,6 +89,6 @@ async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported(
     assert result.out.startswith("WARNING: node b reports no quorum;")
 
 
-async def test_a_silent_member_without_a_known_url_is_named_without_one():
+async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
     async with serving(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
         assert (await check(a.url)).out.startswith("WARNING: no status from b;")

@@ -1,4 +1,9 @@
-"""Output and exit codes of `shardctl` against a real node."""
+"""The output and exit codes of `shardctl`'s everyday commands.
+
+The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
+`callback_log.executor` is a real executor on the host `host-NAME`. Where a healthy node would not
+give the response that a test needs, `serving` returns it.
+"""
 
 import asyncio
 import io
@@ -177,7 +182,7 @@ async def test_a_terminal_shows_a_drain_progress_bar(
 async def test_executors_are_cordoned_uncordoned_and_evicted(
     shardctl, callback_log, cluster, namespace
 ):
-    async def live():
+    async def run_executor():
         async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
             for verb, status in (("cordon", "cordoned"), ("uncordon", "active")):
                 changed = await shardctl("executor", verb, "e1", "-o", "json")
@@ -190,10 +195,10 @@ async def test_executors_are_cordoned_uncordoned_and_evicted(
             )
             assert evicted.status == 0
             assert "warning: its shards were reassigned" in evicted.err
-            await asyncio.sleep(10)
+            await asyncio.sleep(10)  # the eviction interrupts this
 
     with pytest.raises(errors.IncarnationClosed):
-        await live()
+        await run_executor()
 
 
 async def test_drain_requires_one_target_and_a_reason(shardctl):
@@ -239,6 +244,7 @@ async def test_shards_are_declared_listed_moved_pinned_and_parked(
             line.split() for line in (await shardctl("shard", "list", "--state", "owned")).lines
         ]
         assert rows[1][:3] == ["a", "owned", "e2"]
+        # A pinned shard cannot be moved.
         assert (await shardctl("shard", "move", "a", "--to", "e1")).status == cli_errors.CONFLICT
         assert (await shardctl("shard", "unpin", "a")).status == 0
         assert (await shardctl("shard", "drain", "a", "--reason", "poison")).status == 0
@@ -261,6 +267,7 @@ async def test_parking_requires_a_reason(shardctl, operator, namespace):
     assert result.status == cli_errors.USAGE
     assert "--reason" in result.err
     assert (await operator.shard(namespace, "a")).parked is None
+    # Unlike parking, unpinning needs no reason.
     assert (await shardctl("shard", "unpin", "a")).status == cli_errors.DONE
 
 
@@ -269,6 +276,7 @@ async def test_all_pages_of_shards_are_merged_into_one_list(shardctl, monkeypatc
     monkeypatch.setattr("shard_coordinator.cli.commands.shards.PAGE_LIMIT", 3)
     listed = await shardctl("shard", "list", "-o", "jsonl")
     assert len(listed.lines) == 7
+    # `-o json` is the exception: it prints one page, as the node sent it.
     first = await shardctl("shard", "list", "-o", "json")
     assert (len(first.json["shards"]), first.json["total"]) == (3, 7)
     assert first.err == f"more shards are available: pass --page {first.json['next_page']}\n"
@@ -338,6 +346,7 @@ async def test_the_cluster_is_shown_and_checked(shardctl, monkeypatch):
     assert ["NODE", "ROLE", "API", "REACHABLE", "HEARD"] in [line.split() for line in status.lines]
     healthy = await shardctl("cluster", "check")
     assert (healthy.status, healthy.out[:3]) == (0, "OK:")
+    # A cluster of one node refuses both of these changes.
     assert (await shardctl("cluster", "transfer-leader")).status == cli_errors.CONFLICT
     elsewhere = ("--api", "http://127.0.0.1:9", "--raft", "127.0.0.1:9")
     assert (
@@ -353,7 +362,7 @@ async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     assert listed.lines[0].split()[:3] == ["AT", "KIND", "SHARD"]
     assert [line.split()[1] for line in listed.lines[1:]] == ["shard_parked", "balancer_paused"]
     assert "poison" in listed.lines[1]
-    assert "127.0.0.1" in listed.lines[1]
+    assert "127.0.0.1" in listed.lines[1]  # the author
     only = await shardctl(
         "events", "list", "--kind", "shard_parked", "--shard", "bad", "-o", "jsonl"
     )
@@ -363,7 +372,7 @@ async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     assert (await shardctl("events", "list", "--executor", "e9")).out == ""
     result = await shardctl("events", "list", "--kind", "odd")
     assert result.status == cli_errors.REFUSED
-    assert "executor_lost" in result.err
+    assert "executor_lost" in result.err  # the error lists the valid kinds
     await shardctl("executor", "drain", "--hostname", "h7", "--reason", "kernel")
     assert "h7" in (await shardctl("events", "list", "--kind", "drain_started")).lines[-1].split()
     endless = await shardctl("events", "list", "--watch", "-o", "json")
@@ -405,6 +414,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     result = await shardctl("mass-failure", "proceed", "--reason", "rack 4", "--yes")
     assert result.status == 0
     assert "no mass failure in" in result.err
+    # During a mass failure, `proceed` ends the pause and fails over the unresponsive executors.
     output = ok({"namespace": "jobs", "state": "proceeded", "given_up": 3})
     async with serving(output) as node:
         arguments = (
@@ -422,11 +432,12 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     assert (await shardctl("mass-failure", "proceed")).status == cli_errors.USAGE
     preview = await shardctl("mass-failure", "proceed", "--reason", "x", "--dry-run")
     assert "would fail over 0 unresponsive executors" in preview.err
+    # `cluster check` reports a mass failure that is in progress.
     alarm = {"namespace": "jobs", "alarm": "mass_failure", "state": "holding", "since": "2026"}
     body = {"cluster_id": "c", "leader": "n1", "term": 3, "nodes": [], "alarms": [alarm]}
     async with serving(ok(body)) as node:
         check = await asyncio.to_thread(run, "--endpoints", node.url, "cluster", "check")
-    assert check.status == 1
+    assert check.status == 1  # WARNING
     assert check.out == (
         "WARNING: mass_failure in jobs: many executors are unresponsive and failover is paused;"
         " leader n1\n"

@@ -1,4 +1,9 @@
-"""Commands show their effect first, and report what happened."""
+"""`shardctl` tells the operator what a command will do, and what it really did.
+
+A dry run gives the same warnings as the real run, a destructive restore asks first, and an import
+that fails midway says how far it got. The `shardctl` fixture runs the command against a real node,
+in a namespace of the test's own.
+"""
 
 import asyncio
 import gzip
@@ -10,6 +15,7 @@ import sys
 import pytest
 
 from shard_coordinator import Operator, errors
+from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.transfer import operations
 from tests.api.nodes import running, settings_of
 from tests.client import cli_run
@@ -35,7 +41,7 @@ def warnings(result):
         (
             "executor drain e1 --reason r --expires-in 1h --force --yes",
             "executor drain e1 --reason r",
-            "replaces its expiry (20",
+            "replaces its expiry (20",  # the start of a date
         ),
         ("", "executor undrain e1", "had no drain"),
         ("executor cordon --zone eu", "executor uncordon e1", "still covers e1"),
@@ -51,6 +57,7 @@ def warnings(result):
 async def test_a_dry_run_and_its_real_run_give_the_same_warning(
     shardctl, cluster, namespace, *, before, command, expected
 ):
+    """`before` is a command that sets the scene, and `{}` stands for the namespace."""
     await shardctl("shard", "declare", "a", "b")
     async with CallbackLog().executor(
         cluster.endpoints, namespace, "e1", zone="eu", leave_timeout_s=0.1
@@ -62,6 +69,7 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
         predicted, real = await shardctl(*args, "--dry-run"), await shardctl(*args)
     assert (predicted.status, real.status) == (0, 0)
     assert expected in warnings(real)[-1]
+    # Those cases also warn that the target had no drain or cordon of its own.
     assert len(warnings(real)) == (2 if "still covers" in expected else 1)
     assert warnings(predicted) == warnings(real)
 
@@ -69,20 +77,21 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
 async def test_a_dry_run_predicts_that_no_node_can_take_the_leadership(shardctl):
     for options in (["--dry-run"], []):
         result = await shardctl("cluster", "transfer-leader", *options)
-        assert (result.status, "is not connected" in result.err) == (4, True)
+        assert (result.status, "is not connected" in result.err) == (cli_errors.CONFLICT, True)
 
 
 @pytest.mark.parametrize("action", ["drain", "cordon"])
 @pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_a_repeated_action_sets_the_expiry_once_every_node_is_upgraded(
+async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upgraded(
     shardctl, cluster, namespace, monkeypatch, *, action, is_upgraded
 ):
     node = cluster.nodes["n1"]
     if not is_upgraded:
+        # As if some node still ran an older release, whose log format cannot change an expiry.
         monkeypatch.setattr(type(node.consensus), "format_for_all", 2)
     args = ("executor", action, "--host", "h1", "--reason", "r")
     await shardctl(*args, "--expires-in", "1h")
-    result = await shardctl(*args)
+    result = await shardctl(*args)  # without an expiry
     (record,) = getattr(node.store.state.namespaces[namespace], f"{action}s").values()
     assert (result.status, record.until_ms is None) == (0, is_upgraded)
     assert ("keeps its expiry" in result.err) != is_upgraded
@@ -94,7 +103,7 @@ async def test_an_action_on_an_executor_that_left_can_be_ended(
 ):
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
         assert (await shardctl("executor", action, "e1", "--reason", "r")).status == 0
-    for expected in (0, 3):
+    for expected in (0, cli_errors.NOT_FOUND):  # the second time, nothing is left to end
         for options in (["--dry-run"], []):
             assert (await shardctl("executor", f"un{action}", "e1", *options)).status == expected
 
@@ -117,33 +126,35 @@ async def test_a_shard_that_is_being_deleted_is_not_skipped_silently(
         imported = await shardctl("shard", "import", str(file))
         may_stop.set()
     assert "is being deleted" in declared.err
-    assert (imported.status, "applied 0 rows" in imported.err) == (4, True)
+    assert (imported.status, "applied 0 rows" in imported.err) == (cli_errors.CONFLICT, True)
 
 
 @pytest.fixture
 def restore(shardctl, namespace, tmp_path):
+    """A function that restores the test's namespace from the file of `add_pool_after_backup`."""
     return lambda *options: shardctl(
         "backup", "restore", str(tmp_path / "backup"), "--only", namespace, *options
     )
 
 
 async def add_pool_after_backup(shardctl, tmp_path):
+    """Save a backup and then add a pool, which a restore would delete."""
     await shardctl("backup", "save", str(tmp_path / "backup"))
     await shardctl("pool", "set", "eu", "--prefix", "eu/", "--zone", "eu")
 
 
 @pytest.mark.parametrize(
-    ("typed", "options", "status", "remains"),
+    ("typed", "options", "status", "keeps_pool"),
     [
-        ("no\n", [], 2, True),
+        ("no\n", [], cli_errors.USAGE, True),
         ("", ["--dry-run"], 0, True),
         ("restore\n", [], 0, False),
         ("", ["--yes"], 0, False),
-        (None, [], 0, False),
+        (None, [], 0, False),  # no terminal
     ],
 )
 async def test_only_a_terminal_asks_before_a_destructive_restore(
-    shardctl, restore, namespace, tmp_path, monkeypatch, *, typed, options, status, remains
+    shardctl, restore, namespace, tmp_path, monkeypatch, *, typed, options, status, keeps_pool
 ):
     await add_pool_after_backup(shardctl, tmp_path)
     if typed is not None:
@@ -151,28 +162,29 @@ async def test_only_a_terminal_asks_before_a_destructive_restore(
     result = await restore(*options)
     assert result.status == status
     assert result.err.count(f"! {namespace}: delete pools: eu\n") == 1
-    assert ((await shardctl("pool", "show", "eu")).status == 0) == remains
+    assert ((await shardctl("pool", "show", "eu")).status == 0) == keeps_pool
 
 
-async def test_a_confirmation_covers_only_what_was_listed(
+async def test_a_restore_is_refused_if_the_namespace_changes_during_the_prompt(
     shardctl, restore, operator, namespace, *, tmp_path, monkeypatch
 ):
     loop = asyncio.get_running_loop()
 
-    def confirm_late(*_, **__):
+    def change_policy_and_confirm(*_, **__):
         change = operator.change_policy(namespace, {"lease_ttl_s": 30})
         asyncio.run_coroutine_threadsafe(change, loop).result()
         return "restore"
 
     await add_pool_after_backup(shardctl, tmp_path)
     monkeypatch.setattr("sys.stdin", Terminal())
-    monkeypatch.setattr("click.prompt", confirm_late)
+    monkeypatch.setattr("click.prompt", change_policy_and_confirm)
     result = await restore()
-    assert (result.status, "nothing was changed" in result.err) == (4, True)
+    assert (result.status, "nothing was changed" in result.err) == (cli_errors.CONFLICT, True)
     assert (await operator.namespace(namespace)).policy.lease_ttl_s == 30
 
 
 def fail_second_batch(monkeypatch, fail):
+    """Import two rows per request, and call `fail` in place of the second request."""
     send, batches = Operator._send, itertools.count(1)
 
     async def failing(self, call, timeout_s=None):
@@ -193,8 +205,8 @@ def five_rows(tmp_path):
 @pytest.mark.parametrize(
     ("error", "status", "expected"),
     [
-        (errors.Conflict, 4, "applied 2 of 5 rows;"),
-        (errors.Unreachable, 5, "applied 2 of 5 rows, and possibly 2 more;"),
+        (errors.Conflict, cli_errors.CONFLICT, "applied 2 of 5 rows;"),
+        (errors.Unreachable, cli_errors.UNREACHABLE, "applied 2 of 5 rows, and possibly 2 more;"),
     ],
 )
 async def test_a_failed_import_says_how_many_rows_were_applied(
@@ -224,7 +236,11 @@ async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path,
     await shardctl("backup", "save", str(file))
     file.write_bytes(saved := encode(file.read_bytes()))
     result = await shardctl("shard", "export", str(file))
-    assert (result.status, "is a backup" in result.err, file.read_bytes()) == (1, True, saved)
+    assert (result.status, "is a backup" in result.err, file.read_bytes()) == (
+        cli_errors.REFUSED,
+        True,
+        saved,
+    )
     file.write_bytes(encode(b"key\nold\n"))
     assert (await shardctl("shard", "export", str(file))).status == 0
 
@@ -257,13 +273,14 @@ async def test_an_interrupted_import_says_how_many_rows_were_applied(
             await asyncio.sleep(0.001)
         process.send_signal(number)
         _, err = await process.communicate()
-    assert process.returncode == 130
+    assert process.returncode == cli_errors.INTERRUPTED
+    # The rows that exist are those reported as applied, plus at most those reported as possible.
     applied, more = re.search(rb"applied (\d+) of 30000 rows(?:.*possibly (\d+))?", err).groups(0)
     assert 0 <= (await operator.namespace(namespace)).shards - int(applied) <= int(more)
 
 
 @pytest.mark.long
-async def test_a_warning_passes_through_every_node():
+async def test_a_warning_arrives_intact_through_the_leader_and_through_followers():
     settings = settings_of(3)
     async with (
         running(*settings),

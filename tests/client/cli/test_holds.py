@@ -1,4 +1,9 @@
-"""Holds, `balance now` and undeclared capacity, as `shardctl` and the metrics show them."""
+"""How `shardctl` and the metrics explain what the balancer is doing, or why it is not.
+
+The tests cover `balance now` (an urgent rebalance), load that is too light to balance, an executor
+that is backed off after failed starts, and executors without a declared capacity. The `shardctl`
+fixture runs the command against a real node, in a namespace of the test's own.
+"""
 
 import aiohttp
 import pytest
@@ -14,7 +19,7 @@ async def metrics(cluster):
         return await response.text()
 
 
-async def test_balance_now_is_refused_checked_and_awaited(
+async def test_balance_now_needs_the_balancer_on_and_supports_dry_run_and_wait(
     shardctl, cluster, operator, namespace, callback_log
 ):
     result = await shardctl("balance", "now")
@@ -25,6 +30,8 @@ async def test_balance_now_is_refused_checked_and_awaited(
         assert "would rebalance" in (await shardctl("balance", "now", "--dry-run")).err
         assert (await operator.balance(namespace)).urgent is None
         outcome = await shardctl("balance", "now", "--wait", "-o", "json")
+        # The rebalance has ended. With no loads reported, it went by shard count, so the metric
+        # from load-based plans is absent.
         assert (outcome.status, outcome.json["urgent"], outcome.json["by"]) == (0, None, "count")
         assert f'fleet_load_floor{{namespace="{namespace}"' not in await metrics(cluster)
 
@@ -52,12 +59,13 @@ async def test_load_that_is_left_uneven_is_explained_without_a_warning(
             await operator.change_policy(namespace, {"balancer": {"mode": "on", "interval_s": 0.1}})
             await until(is_explained, 40)
             assert "uneven" not in (await shardctl("cluster", "check")).out
+            # The gap between the spread and its lower bound is exported as 0 for such light load.
             assert f'fleet_spread_gap_ratio{{namespace="{namespace}"}} 0\n' in (
                 await metrics(cluster)
             ).replace(" 0.0\n", " 0\n")
 
 
-async def test_a_backed_off_executor_is_shown_everywhere(
+async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metrics(
     shardctl, cluster, operator, namespace, callback_log
 ):
     async def fail(_):
@@ -73,7 +81,7 @@ async def test_a_backed_off_executor_is_shown_everywhere(
         await operator.declare_shards(namespace, list("abcdefgh"))
         await until(is_marked)
         check = await shardctl("cluster", "check")
-        assert check.status == 1
+        assert check.status == 1  # WARNING
         assert "failed starts: e2" in check.out
         assert "failed starts: e2" in (await shardctl("balance", "status")).out
         text = await metrics(cluster)
@@ -106,5 +114,6 @@ async def test_percentages_need_a_declared_capacity(
         ):
             result = await shardctl(*line.split())
             assert result.status == 0
+            # A load of 18 on a capacity of 2 is 900%, and both shards together are 1800%.
             assert ("00%" in result.out + result.err) == bool(options), line
         assert (await operator.capacity(namespace)).has_capacity == bool(options)

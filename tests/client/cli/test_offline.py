@@ -14,7 +14,7 @@ from tests.client.cli_run import run
 from tests.ports import free_port
 
 
-def test_policies_are_nested_by_dots_and_typed_by_json():
+def test_set_options_nest_at_dots_and_their_values_are_parsed_as_json():
     settings = (
         "balancer.mode=off",
         "lease_ttl_s = 5",
@@ -34,7 +34,7 @@ def test_policies_are_nested_by_dots_and_typed_by_json():
         ("--endpoints", "ftp://127.0.0.1", "namespace", "list"),
         ("--endpoints", ",", "namespace", "list"),
         ("--token-file", "/nowhere", "namespace", "list"),
-        ("executor", "list"),
+        ("executor", "list"),  # no namespace
         ("namespace", "list", "-o", "yaml"),
         ("namespace", "update", "x"),
         ("namespace", "update", "x", "--set", "nothing"),
@@ -83,6 +83,7 @@ def test_each_failure_has_its_exit_status_and_a_hint(error, status):
     assert cli_errors.exit_code(error) == status
     line = cli_errors.format_error("shardctl x", error)
     assert "\n" not in line
+    # The line is "command failed — cause — hint". IncarnationClosed needs no hint.
     assert line.count(" — ") >= (1 if isinstance(error, errors.IncarnationClosed) else 2)
 
 
@@ -100,7 +101,7 @@ def test_columns_align_by_display_width():
     assert text.splitlines() == ["名前  x", "ab    y", "a"]
 
 
-def python(*arguments):
+def run_python(*arguments):
     return subprocess.run(
         [sys.executable, *arguments], capture_output=True, text=True, timeout=30, check=False
     )
@@ -110,7 +111,7 @@ def test_without_its_extra_the_command_says_what_to_install():
     for missing in ("click", "rich"):
         code = f"import sys; sys.modules[{missing!r}] = None; "
         code += "import shard_coordinator.cli.main as m; m.main()"
-        result = python("-c", code)
+        result = run_python("-c", code)
         assert result.returncode == 2
         assert result.stderr.count("\n") == 1
         assert "shard-coordinator[cli]" in result.stderr
@@ -119,14 +120,14 @@ def test_without_its_extra_the_command_says_what_to_install():
 def test_the_command_exits_5_when_no_node_is_there():
     closed_url = f"http://127.0.0.1:{free_port()}"
     arguments = ("--endpoints", closed_url, "--request-timeout", "0.2", "namespace", "list")
-    result = python("-m", "shard_coordinator.cli.main", *arguments)
+    result = run_python("-m", "shard_coordinator.cli.main", *arguments)
     assert result.returncode == cli_errors.UNREACHABLE
     assert result.stderr.count("\n") == 1
     assert result.stdout == ""
 
 
-def test_the_version_is_the_one_of_the_distribution():
-    result = python("-m", "shard_coordinator.cli.main", "version")
+def test_the_version_command_prints_a_version_number():
+    result = run_python("-m", "shard_coordinator.cli.main", "version")
     assert result.returncode == 0
     assert result.stdout.strip()[0].isdigit()
 
@@ -140,8 +141,9 @@ def test_nested_records_are_shown():
     ]
 
 
-def test_a_profile_is_read_like_a_settings_file(tmp_path, monkeypatch):
+def test_a_profile_file_may_deviate_from_strict_toml(tmp_path, monkeypatch):
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path))
+    # CR line ends, a dash in a key, an unquoted duration, and other capitalisation.
     text = '[profiles.a]\rrequest-timeout = 1m\rno_header = True\routput = "JSON"'
     (tmp_path / "config.toml").write_text(text)
     result = run("profile", "show", "--profile", "a").json

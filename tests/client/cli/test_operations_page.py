@@ -1,4 +1,8 @@
-"""Runs the examples of docs/operations.md. `make rewrite` replaces outdated output."""
+"""The `console` transcripts in docs/operations.md show what `shardctl` really prints.
+
+The test builds the fleet that the page describes, runs each command, and compares the output after
+masking times and ids. `make rewrite` sets REWRITE, which replaces outdated output in the page.
+"""
 
 import asyncio
 import contextlib
@@ -54,7 +58,7 @@ def matches(printed: list[str], expected: list[str]) -> bool:
     return re.fullmatch(pattern, "".join(f"{normalize(line)}\n" for line in printed)) is not None
 
 
-def steps(block: str) -> list[tuple[str, list[str]]]:
+def parse_transcript(block: str) -> list[tuple[str, list[str]]]:
     """Split a transcript into commands and their expected output."""
     parsed: list[tuple[str, list[str]]] = []
     for line in block.splitlines():
@@ -65,7 +69,7 @@ def steps(block: str) -> list[tuple[str, list[str]]]:
     return parsed
 
 
-def shell(line: str, *common: str) -> tuple[int, list[str]]:
+def run_shardctl(line: str, *common: str) -> tuple[int, list[str]]:
     """Run a command and return its exit code and combined stdout and stderr."""
     program, *arguments = shlex.split(line)
     assert program == "shardctl"
@@ -85,7 +89,7 @@ async def example_fleet(cluster, operator, callback_log):
     placed = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         first, *_ = [
-            await stack.enter_async_context(member(cluster, callback_log, number, placed))
+            await stack.enter_async_context(example_executor(cluster, callback_log, number, placed))
             for number in range(1, HOSTS + 1)
         ]
         await until(lambda: first.lease_state.name == "CONNECTED")
@@ -97,12 +101,13 @@ async def example_fleet(cluster, operator, callback_log):
     await operator.delete_namespace("orders", force=True)
 
 
-def member(cluster, callback_log, number, placed):
-    """An executor of the manual's example fleet."""
+def example_executor(cluster, callback_log, number, placed):
+    """Executor `number`. Until `placed` is set, it reports load only for its intended shards."""
     name = f"matching-{number}"
 
     async def start(shard):
         callback_log.record(name, "start", shard)
+        # Shard N belongs on executor N % HOSTS + 1, and has the load LOADS[N // HOSTS].
         rank, home = divmod(int(shard.key.split("/")[1]), HOSTS)
         # The first executor starts with every shard, and must not look saturated afterwards.
         if placed.is_set() or home + 1 == number:
@@ -140,24 +145,24 @@ async def all_measured(operator: Operator) -> bool:
 @pytest.mark.asyncio(loop_scope="session")
 async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
     text = PAGE.read_text()
-    written = text
+    updated_page = text
     outdated: list[str] = []
     callback_log = CallbackLog()
     async with example_fleet(cluster, operator, callback_log):
         for block in BLOCK.findall(text):
             transcript = ""
-            for line, expected in steps(block):
+            for line, expected in parse_transcript(block):
                 common = ("--endpoints", cluster.endpoints[0])
-                status, printed = await asyncio.to_thread(shell, line, *common)
+                status, printed = await asyncio.to_thread(run_shardctl, line, *common)
                 assert status == 0, (line, printed)
                 is_current = matches(printed, expected)
                 example = "\n".join([f"$ {line}", *(expected if is_current else printed), ""])
                 transcript += example
                 if not is_current:
                     outdated.append(example)
-            written = written.replace(block, transcript)
+            updated_page = updated_page.replace(block, transcript)
     if os.environ.get("REWRITE"):
-        PAGE.write_text(written)
+        PAGE.write_text(updated_page)
         return
     assert not outdated, "\n".join(outdated)
 
@@ -165,6 +170,10 @@ async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
 def test_each_task_takes_two_commands_at_most():
     tasks = re.split(r"^## ", PAGE.read_text(), flags=re.MULTILINE)[1:]
     transcripts = {task.splitlines()[0]: BLOCK.findall(task) for task in tasks}
-    expected = {title: blocks for title, blocks in transcripts.items() if blocks}
-    assert len(expected) >= 6
-    assert [t for t, blocks in expected.items() if sum(len(steps(b)) for b in blocks) > 2] == []
+    examples = {title: blocks for title, blocks in transcripts.items() if blocks}
+    assert len(examples) >= 6  # the page was parsed
+    assert [
+        title
+        for title, blocks in examples.items()
+        if sum(len(parse_transcript(b)) for b in blocks) > 2
+    ] == []

@@ -1,4 +1,8 @@
-"""`shardctl` profiles, completion, time parsing, exit codes and raw JSON output."""
+"""`shardctl` profiles, completion, time parsing, exit codes and raw JSON output.
+
+A *profile* is a named set of default options in `config.toml`. No test needs a real node: `run`
+calls `shardctl` in this process, and `serving` is a server that returns the given responses.
+"""
 
 import asyncio
 import contextlib
@@ -26,7 +30,7 @@ NOW = datetime(2026, 11, 30, 12, 0, tzinfo=ZONE)
     [
         ("03:10", "2026-11-30T01:10:00.000000Z"),
         ("12:00:00", "2026-11-30T10:00:00.000000Z"),
-        ("12:01", "2026-11-29T10:01:00.000000Z"),
+        ("12:01", "2026-11-29T10:01:00.000000Z"),  # after NOW, so yesterday
         ("90s", "2026-11-30T09:58:30.000000Z"),
         ("2d", "2026-11-28T10:00:00.000000Z"),
         ("2026-11-30", "2026-11-29T22:00:00.000000Z"),
@@ -35,7 +39,7 @@ NOW = datetime(2026, 11, 30, 12, 0, tzinfo=ZONE)
         ("2026-11-30T03:10+01:00", "2026-11-30T02:10:00.000000Z"),
     ],
 )
-def test_time_formats(text, utc):
+def test_a_time_is_absolute_or_the_latest_such_time_of_day_or_a_duration_ago(text, utc):
     assert parse_time(text, NOW) == utc
 
 
@@ -51,7 +55,7 @@ def test_a_time_in_the_local_zone_is_parsed():
 
 
 @pytest.mark.parametrize(
-    ("answered", "reason", "status"),
+    ("http_status", "reason", "status"),
     [
         (403, "forbidden", cli_errors.REFUSED),
         (422, "invalid", cli_errors.REFUSED),
@@ -66,10 +70,10 @@ def test_a_time_in_the_local_zone_is_parsed():
         (504, "outcome_unknown", cli_errors.UNREACHABLE),
     ],
 )
-async def test_each_error_class_has_its_exit_status(answered, reason, status):
+async def test_each_error_class_has_its_exit_status(http_status, reason, status):
     # Transient errors are retried until the timeout.
     is_tried_again = status == cli_errors.UNREACHABLE
-    async with serving(problem(answered, reason)) as node:
+    async with serving(problem(http_status, reason)) as node:
         timeout = "0.3" if is_tried_again else "20"
         arguments = ("--endpoints", node.url, "--request-timeout", timeout, "namespace", "list")
         result = await asyncio.to_thread(run, *arguments)
@@ -85,7 +89,7 @@ async def test_non_coordinator_response_exits_as_unreachable():
 
 
 @pytest.fixture
-def config(tmp_path, monkeypatch):
+def write_config(tmp_path, monkeypatch):
     """A function that writes the profile file."""
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path))
     monkeypatch.delenv("SHARDCTL_PROFILE", raising=False)
@@ -107,27 +111,28 @@ output = "json"
 """
 
 
-def settings(*arguments):
+def resolved_settings(*arguments):
+    """Return the (value, origin) of each setting that `shardctl` would use with these options."""
     result = run("-o", "json", *arguments, "profile", "show", "--origin")
     return {name: (row["value"], row["origin"]) for name, row in result.json.items()}
 
 
-def test_precedence_of_flag_environment_and_profile(config, monkeypatch):
-    config(TWO_PROFILES)
-    assert settings()["namespace"] == (None, "default")
-    resolved = settings("--profile", "prod")
+def test_precedence_of_flag_environment_and_profile(write_config, monkeypatch):
+    write_config(TWO_PROFILES)
+    assert resolved_settings()["namespace"] == (None, "default")
+    resolved = resolved_settings("--profile", "prod")
     assert resolved["endpoints"] == ("http://10.0.0.1:7070,http://10.0.0.2:7070", "profile")
     assert resolved["namespace"] == ("orders", "profile")
     assert resolved["profile"] == ("prod", "flag")
     monkeypatch.setenv("SHARDCTL_NAMESPACE", "mail")
-    assert settings("--profile", "prod")["namespace"] == ("mail", "environment")
-    assert settings("--profile", "prod", "-n", "x")["namespace"] == ("x", "flag")
+    assert resolved_settings("--profile", "prod")["namespace"] == ("mail", "environment")
+    assert resolved_settings("--profile", "prod", "-n", "x")["namespace"] == ("x", "flag")
     monkeypatch.setenv("SHARDCTL_PROFILE", "here")
-    assert settings()["endpoints"] == ("http://127.0.0.1:7070", "profile")
+    assert resolved_settings()["endpoints"] == ("http://127.0.0.1:7070", "profile")
 
 
-def test_profile_selection_persists(config):
-    config(TWO_PROFILES)
+def test_profile_selection_persists(write_config):
+    write_config(TWO_PROFILES)
     listed = run("profile", "list")
     assert [line.split() for line in listed.lines] == [
         ["PROFILE", "ENDPOINTS"],
@@ -135,12 +140,12 @@ def test_profile_selection_persists(config):
         ["prod", "http://10.0.0.1:7070,http://10.0.0.2:7070"],
     ]
     assert run("profile", "use", "prod").status == 0
-    assert settings()["namespace"] == ("orders", "profile")
-    assert run("profile", "list").lines[2].startswith("*")
+    assert resolved_settings()["namespace"] == ("orders", "profile")
+    assert run("profile", "list").lines[2].startswith("*")  # marks "prod" as current
     plain = run("profile", "show")
     assert ["namespace", "orders"] in [line.split() for line in plain.lines]
-    assert run("profile", "use", "-").status == 0
-    assert settings()["namespace"] == (None, "default")
+    assert run("profile", "use", "-").status == 0  # selects none
+    assert resolved_settings()["namespace"] == (None, "default")
     assert run("profile", "use", "nothing").status == cli_errors.USAGE
 
 
@@ -157,8 +162,8 @@ def test_profile_selection_persists(config):
         ("[profiles.other]", "there is no profile 'prod'"),
     ],
 )
-def test_invalid_profile_file_gives_a_one_line_error(config, text, message):
-    config(text)
+def test_invalid_profile_file_gives_a_one_line_error(write_config, text, message):
+    write_config(text)
     result = run("--profile", "prod", "profile", "show")
     assert (result.status, message in result.err, result.err.count("\n")) == (
         cli_errors.USAGE,
@@ -167,7 +172,7 @@ def test_invalid_profile_file_gives_a_one_line_error(config, text, message):
     )
 
 
-@pytest.mark.usefixtures("config")
+@pytest.mark.usefixtures("write_config")
 def test_without_a_file_there_is_no_profile():
     assert run("profile", "list").out == ""
     assert run("--profile", "prod", "profile", "list").status == cli_errors.USAGE
@@ -178,7 +183,7 @@ def test_config_directory_follows_xdg(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     (tmp_path / "shardctl").mkdir()
     (tmp_path / "shardctl" / "config.toml").write_text(TWO_PROFILES)
-    assert settings("--profile", "prod")["namespace"] == ("orders", "profile")
+    assert resolved_settings("--profile", "prod")["namespace"] == ("orders", "profile")
     monkeypatch.delenv("XDG_CONFIG_HOME")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     assert run("profile", "list").out == ""
@@ -200,9 +205,10 @@ def test_completions_follow_the_command_tree(monkeypatch):
     message = io.TextIOWrapper(io.BytesIO())  # click writes completions as bytes
     with contextlib.redirect_stdout(message), pytest.raises(SystemExit):
         root.run([])
-    assert message.buffer.getvalue() == b"plain,drain\n"
+    assert message.buffer.getvalue() == b"plain,drain\n"  # click's format: type,value
 
 
+# Each command that prints a response, and the field that holds its items if it is a list.
 READS = [
     ("namespace list", "namespaces"),
     ("namespace show x", None),
@@ -255,6 +261,7 @@ async def test_json_output_is_the_unmodified_response(arguments, field):
 
 
 def test_raw_json_test_covers_every_read_command():
+    """A new command must be added to READS, or be listed here as one that is exempt."""
     read = {" ".join(arguments.split()[:2]) for arguments, _ in READS}
     changes = {
         path
@@ -287,26 +294,26 @@ async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):
     assert listed.out == '{"namespaces": []}\n'
 
 
-def test_profile_files_may_have_a_byte_order_mark(config):
-    directory = config("\ufeff" + TWO_PROFILES.replace("\n", "\r\n"))
+def test_profile_files_may_have_a_byte_order_mark(write_config):
+    directory = write_config("\ufeff" + TWO_PROFILES.replace("\n", "\r\n"))
     (directory / "current").write_text("prod\r\n", encoding="utf-8-sig")
-    assert settings()["namespace"] == ("orders", "profile")
+    assert resolved_settings()["namespace"] == ("orders", "profile")
     (directory / "config.toml").write_text(TWO_PROFILES, encoding="utf-16")
     assert "save the file as UTF-8" in run("profile", "show").err
 
 
-def test_profile_values_are_read_like_flags(config, monkeypatch):
+def test_profile_values_are_read_like_flags(write_config, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ops")
-    config(
+    write_config(
         "[profiles.a]\ntoken_file='~/t'\nno_header=false\nrequest_timeout=2\n[profiles.b]\nendpoints=7070\n[profiles.c]\nno_header=true"
     )
-    resolved = settings("--profile", "a")
+    resolved = resolved_settings("--profile", "a")
     assert [resolved[key][0] for key in ("token_file", "no_header", "request_timeout")] == [
         "/home/ops/t",
         False,
         2.0,
     ]
-    assert settings("--profile", "c")["no_header"] == (True, "profile")
+    assert resolved_settings("--profile", "c")["no_header"] == (True, "profile")
     assert run("profile", "list").lines[2].split() == ["b", "7070"]
 
 
@@ -317,6 +324,7 @@ def test_local_times_use_the_utc_offset_of_their_date(monkeypatch):
             time.tzset()
             assert TIMESTAMP("2026-01-10T12:00") == "2026-01-10T11:00:00.000000Z"
             assert TIMESTAMP("2026-07-10T12:00") == "2026-07-10T10:00:00.000000Z"
+            # Summer time ended at 03:00 that morning, so the evening before was still at UTC+2.
             after_change = datetime.fromisoformat("2026-10-25T08:00")
             assert parse_time("23:00", after_change) == "2026-10-24T21:00:00.000000Z"
             assert parse_time("12h", after_change) == "2026-10-24T19:00:00.000000Z"

@@ -1,4 +1,8 @@
-"""The kit follows its assignments by deltas, and by full sets if a node ignores the request."""
+"""An executor follows its assignments whether its polls return deltas or full sets.
+
+It asks for deltas with the `Prefer` header, which an older node ignores. Only a delta has the field
+"removed". The test runs a real node on virtual time.
+"""
 
 import asyncio
 import json
@@ -10,8 +14,8 @@ from shard_coordinator.testing import LocalCluster
 from tests.client.fleet import noop
 
 
-class Recorder:
-    """A transport that records assignment responses. Some polls lose their `Prefer` header."""
+class RecordingTransport:
+    """Records assignment responses. Polls keep or lose `Prefer` as `keeps_header` cycles."""
 
     def __init__(self, cluster, keeps_header):
         self.inner, self.keeps_header, self.bodies = cluster.transport(), cycle(keeps_header), []
@@ -30,15 +34,19 @@ class Recorder:
 async def test_shards_move_away_and_back(keeps_header):
     callbacks = {"on_start": noop, "on_stop": noop}
     async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
-        node = Recorder(cluster, keeps_header)
-        async with cluster.executor("a", transport=node, **callbacks) as first:
+        transport = RecordingTransport(cluster, keeps_header)
+        async with cluster.executor("a", transport=transport, **callbacks) as first:
             await asyncio.sleep(30)
-            node.bodies.clear()
+            transport.bodies.clear()
             async with cluster.executor("b", **callbacks) as second:
                 await asyncio.sleep(120)
                 assert len(first.running()) == len(second.running()) == 10
                 assert not first.running().keys() & second.running().keys()
             await asyncio.sleep(10)
             assert len(first.running()) == 20
-            assert {"removed" in body for body in node.bodies} == set(keeps_header)
-            assert all(len(body["assignments"]) <= 10 for body in node.bodies if "removed" in body)
+            # Deltas came if the header was kept, and full sets if not. No delta lists more than the
+            # 10 shards that moved.
+            assert {"removed" in body for body in transport.bodies} == set(keeps_header)
+            assert all(
+                len(body["assignments"]) <= 10 for body in transport.bodies if "removed" in body
+            )

@@ -1,4 +1,11 @@
-"""Executors under unusual responses and timing, against a fake coordinator."""
+"""An `Executor` under error responses, lost messages, clock jumps and awkward shutdowns.
+
+`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5. The
+fake records the `heartbeats`, `polls`, `acks` and deregistrations (`left`) that it receives.
+`fake.clock.skip` advances the lease's clock without running timers, like a paused process.
+`callback_log.of("a")` lists the (executor, callback) pairs of shard "a" in order.
+"""
 
 import asyncio
 import re
@@ -26,10 +33,11 @@ async def test_the_lease_starts_at_the_send_time_despite_a_late_response(fake, c
         fake.response_delay_s = 3.0
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 3)
+        # The 3 s that the response took are already used up.
         assert 5.0 < shard.lease_left_s <= TTL_S * (1 - CLOCK_ERROR) - 3.0
 
 
-async def test_only_the_first_heartbeats_of_an_incarnation_are_joining(fake, callback_log):
+async def test_heartbeats_are_numbered_and_marked_as_joining_until_one_succeeds(fake, callback_log):
     fake.heartbeat_error = error_response(503, "no_leader")
     executor = fake.executor(callback_log)
     entering = asyncio.create_task(executor.__aenter__())
@@ -71,18 +79,19 @@ async def test_repeated_rejoins_are_rate_limited(fake, callback_log):
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         count_before = len(fake.heartbeats)
         await asyncio.sleep(0.3)
-        assert len(fake.heartbeats) - count_before < 150  # on average half an interval between them
+        # Half an interval (5 ms) between attempts, on average, gives about 60.
+        assert len(fake.heartbeats) - count_before < 150
         fake.heartbeat_error = None
 
 
 async def test_an_unknown_close_cause_ends_the_executor(fake, callback_log):
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log):
             fake.heartbeat_error = error_response(409, "incarnation_closed", cause="of tomorrow")
             await asyncio.sleep(10)
 
     with pytest.raises(IncarnationClosed):
-        await body()
+        await run_executor()
 
 
 @pytest.mark.parametrize(
@@ -112,7 +121,7 @@ async def test_an_internal_error_ends_the_executor(fake, callback_log):
     def broken():
         raise ZeroDivisionError
 
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log) as executor:
             await until(executor.running)
             fake.on_heartbeat = broken
@@ -120,14 +129,14 @@ async def test_an_internal_error_ends_the_executor(fake, callback_log):
 
     fake.assign(a=(5, "run"))
     with pytest.raises(ZeroDivisionError):
-        await body()
+        await run_executor()
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_an_internal_error_after_a_callback_ends_the_executor(
     fake, callback_log, monkeypatch
 ):
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log) as executor:
             runner = executor._components.runner
             feed = runner.feed
@@ -140,7 +149,7 @@ async def test_an_internal_error_after_a_callback_ends_the_executor(
             await asyncio.sleep(10)
 
     with pytest.raises(ZeroDivisionError):
-        await body()
+        await run_executor()
 
 
 async def test_an_executor_is_entered_once(fake, callback_log):
@@ -155,18 +164,18 @@ async def test_an_executor_is_entered_once(fake, callback_log):
 
 
 async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_log):
-    first_is_free = asyncio.Event()
+    first_start_may_end = asyncio.Event()
 
     async def start(shard):
         callback_log.record("e1", "start", shard)
-        await first_is_free.wait()
+        await first_start_may_end.wait()
 
     fake.assign(a=(5, "run"), b=(6, "run"))
     async with fake.executor(callback_log, on_start=start, max_concurrent_callbacks=1):
         await until(lambda: callback_log.lines)
         fake.heartbeat_error = error_response(503, "no_leader")
         fake.clock.skip(2 * TTL_S)
-        first_is_free.set()
+        first_start_may_end.set()
         await until(lambda: ("e1", "stop", "a") in callback_log.lines)
         await asyncio.sleep(0.05)
         assert callback_log.lines == [("e1", "start", "a"), ("e1", "stop", "a")]
@@ -199,7 +208,7 @@ async def test_a_shard_that_is_not_renewed_is_stopped(fake, callback_log):
     fake.assign(a=(5, "run"), b=(6, "run"))
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        fake.not_renewed = ["a"]
+        fake.not_renewed = ["a"]  # heartbeat responses exclude it from the lease
         await until(lambda: set(executor.running()) == {"b"})
         await until(lambda: fake.acks)
         assert fake.acks[0]["released"] == [{"key": "a", "epoch": 5}]
@@ -231,7 +240,8 @@ async def test_the_first_poll_is_full_and_later_ones_are_incremental(fake, callb
     async with fake.executor(callback_log):
         await until(lambda: len(fake.polls) >= 2)
         assert "after=" not in fake.polls[0]
-        assert re.search(r"after=c1%3A1&wait=[345](\.\d+)?s$", fake.polls[1])  # jittered
+        # It continues from the cursor c1:1, and its wait of about 5 s is jittered.
+        assert re.search(r"after=c1%3A1&wait=[345](\.\d+)?s$", fake.polls[1])
 
 
 async def test_a_full_poll_follows_a_lost_lease(fake, callback_log):
@@ -250,7 +260,7 @@ async def test_a_full_poll_follows_a_lost_lease(fake, callback_log):
 
 async def test_stale_assignments_are_polled_again(fake, callback_log):
     fake.assign(a=(5, "run"))
-    fake.polls_behind = 4
+    fake.polls_behind = 4  # the first four responses are older than the lease
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
         assert len(fake.polls) >= 5
@@ -303,11 +313,13 @@ async def test_rejected_acknowledgements_are_not_retried_forever(
         b'{"lease_ttl_s": 0, "heartbeat_interval_s": 1, "cursor": "c1:9"}',
     ],
 )
-async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, callback_log, body):
+async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(
+    fake, callback_log, run_executor
+):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
-        fake.heartbeat_error = Response(200, {}, body)
+        fake.heartbeat_error = Response(200, {}, run_executor)
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 2)
         assert callback_log.shards["e1", "a"].lease_left_s < TTL_S
@@ -335,11 +347,11 @@ async def test_leaving_is_announced_waits_for_releases_and_deregisters(fake, cal
 
 
 async def test_a_hung_stop_prevents_deregistration(fake, callback_log):
-    hung = asyncio.Event()
+    never_set = asyncio.Event()
 
     async def hang(shard):
         callback_log.record("e1", "stop", shard)
-        await hung.wait()
+        await never_set.wait()
 
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log, on_stop=hang, leave_timeout_s=0.3) as executor:
@@ -357,12 +369,12 @@ async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
 
 
 async def test_a_cancelled_body_leaves_gracefully_and_stays_cancelled(fake, callback_log):
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log):
             await asyncio.sleep(10)
 
     fake.assign(a=(5, "run"))
-    task = asyncio.create_task(body())
+    task = asyncio.create_task(run_executor())
     await until(lambda: callback_log.lines)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -372,7 +384,7 @@ async def test_a_cancelled_body_leaves_gracefully_and_stays_cancelled(fake, call
 
 
 async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake, callback_log):
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log):
             fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
             try:
@@ -381,6 +393,6 @@ async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake, ca
                 await asyncio.sleep(0)  # a body that ignores cancellation
 
     with pytest.raises(IncarnationClosed):
-        await body()
+        await run_executor()
     assert asyncio.current_task().cancelling() == 0
     assert len(fake.left) == 1  # deregistered, so the successor need not wait for the lease

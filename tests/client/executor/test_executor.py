@@ -1,4 +1,10 @@
-"""Executors against a real node, on virtual time: joining, running, losing the lease, leaving."""
+"""An `Executor` with a real node on virtual time: joining, callbacks, load, leases, leaving.
+
+The lease is 1.5 s. It is SUSPENDED while renewals are late, and LOST when shards must stop.
+`cluster.cut` partitions an executor from the node until `heal`. `callback_log.of("a")` lists the
+(executor, callback) pairs of shard "a" in order. `callback_log.shards` has the `Shard` handles that
+the callbacks received.
+"""
 
 import asyncio
 import contextlib
@@ -35,8 +41,8 @@ def operator(cluster):
 
 
 @pytest.fixture
-def start(cluster, namespace, callback_log):
-    """An executor in this test's namespace that records its callbacks."""
+def new_executor(cluster, namespace, callback_log):
+    """A function that creates an executor in this test's namespace, with recorded callbacks."""
 
     def create(name, **options):
         return callback_log.executor(cluster.endpoints, namespace, name, **options)
@@ -48,10 +54,12 @@ def start(cluster, namespace, callback_log):
 
 
 async def test_an_executor_runs_its_shards_and_deregisters_on_exit(
-    start, callback_log, operator, namespace
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b/ü"])
-    async with start("e1", zone="z", capacity=2.0, version="1", labels={"k": "v"}) as executor:
+    async with new_executor(
+        "e1", zone="z", capacity=2.0, version="1", labels={"k": "v"}
+    ) as executor:
         await until(lambda: set(executor.running()) == {"a", "b/ü"})
         view = await operator.executor(namespace, "e1")
         assert (view.host, view.address, view.zone) == ("host-e1", "e1:80", "z")
@@ -73,14 +81,14 @@ async def test_an_executor_runs_its_shards_and_deregisters_on_exit(
 
 
 async def test_an_executor_that_leaves_hands_everything_over_first(
-    start, callback_log, operator, namespace, cluster
+    new_executor, callback_log, operator, namespace, cluster
 ):
     keys = [f"k{number}" for number in range(8)]
     await operator.declare_shards(namespace, keys)
-    first = start("e1", leave_timeout_s=10.0)
+    first = new_executor("e1", leave_timeout_s=10.0)
     await first.__aenter__()
     await until(lambda: len(first.running()) == 8)
-    async with start("e2") as second:
+    async with new_executor("e2") as second:
         started_at = cluster.now()
         await first.__aexit__(None, None, None)
         assert cluster.now() - started_at < 2.5  # by handoff, not by timeout
@@ -104,12 +112,12 @@ async def test_joining_times_out_with_a_reason(callback_log):
 
 
 async def test_an_error_in_the_body_is_raised_after_all_shards_stop(
-    start, callback_log, operator, namespace
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
     async def body():
-        async with start("e1") as executor:
+        async with new_executor("e1") as executor:
             await until(executor.running)
             raise ZeroDivisionError
 
@@ -118,8 +126,8 @@ async def test_an_error_in_the_body_is_raised_after_all_shards_stop(
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
-async def test_a_signal_ends_the_body(start, caplog):
-    async with start("e1") as executor:
+async def test_a_signal_ends_the_body(new_executor, caplog):
+    async with new_executor("e1") as executor:
         loop = asyncio.get_running_loop()
         loop.call_later(0.1, os.kill, os.getpid(), signal.SIGTERM)
         async with asyncio.timeout(5):
@@ -127,9 +135,9 @@ async def test_a_signal_ends_the_body(start, caplog):
     assert "executor_not_started" not in caplog.text
 
 
-async def test_waiting_for_a_signal_without_entering_logs_a_warning(start, caplog):
+async def test_waiting_for_a_signal_without_entering_logs_a_warning(new_executor, caplog):
     asyncio.get_running_loop().call_later(0.1, os.kill, os.getpid(), signal.SIGTERM)
-    assert await start("e1").run_until_signalled() is signal.SIGTERM
+    assert await new_executor("e1").run_until_signalled() is signal.SIGTERM
     assert "inside `async with executor:`" in caplog.text
 
 
@@ -137,29 +145,31 @@ async def test_waiting_for_a_signal_without_entering_logs_a_warning(start, caplo
 
 
 @pytest.mark.parametrize("callback", ["on_start", "on_stop"])
-async def test_a_failed_callback_logs_its_shard(start, operator, namespace, caplog, callback):
+async def test_a_failed_callback_logs_its_shard(
+    new_executor, operator, namespace, caplog, callback
+):
     async def fail(shard):
         raise OSError(shard.key)
 
     await operator.declare_shards(namespace, ["a"])
-    async with start("e1", **{callback: fail}) as executor:
+    async with new_executor("e1", **{callback: fail}) as executor:
         await until(lambda: executor.running() or "callback_failed" in caplog.text)
     assert "callback_failed callback=fail namespace=jobs shard=a" in caplog.messages
 
 
-async def test_plain_callbacks_run_in_threads(start, callback_log, operator, namespace):
+async def test_plain_callbacks_run_in_threads(new_executor, callback_log, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     plain = {
         "on_start": lambda shard: callback_log.record("e1", "start", shard),
         "on_stop": lambda shard: callback_log.record("e1", "stop", shard),
     }
-    async with start("e1", **plain) as executor:
+    async with new_executor("e1", **plain) as executor:
         await until(executor.running)
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
     assert callback_log.threads == {"shard-callback"}
 
 
-async def test_callbacks_that_hang_never_hold_up_heartbeats(start, operator, namespace):
+async def test_callbacks_that_hang_never_hold_up_heartbeats(new_executor, operator, namespace):
     await operator.declare_shards(namespace, ["plain-1", "plain-2", "async-1"])
     release = threading.Event()
     states = []
@@ -167,50 +177,52 @@ async def test_callbacks_that_hang_never_hold_up_heartbeats(start, operator, nam
     def hang(_):
         release.wait(10)
 
-    async with start("e1", on_start=hang, on_lease=states.append, max_concurrent_callbacks=2):
+    async with new_executor(
+        "e1", on_start=hang, on_lease=states.append, max_concurrent_callbacks=2
+    ):
         await asyncio.sleep(1.5 * LEASE_S)
         assert states == [LeaseState.CONNECTED]
         assert (await operator.executor(namespace, "e1")).heartbeat_age_s < 1.0
         release.set()
 
 
-async def test_a_start_that_fails_is_tried_a_few_times_and_then_reported(
-    start, operator, namespace
+async def test_a_failing_start_is_retried_under_the_same_epoch_and_spares_other_shards(
+    new_executor, operator, namespace
 ):
     await operator.declare_shards(namespace, ["bad", "good"])
     tries = []
 
-    async def picky(shard):
+    async def fail_bad_shard(shard):
         if shard.key == "bad":
             tries.append(shard.epoch)
             raise OSError("no disk")
 
-    async with start("e1", on_start=picky) as executor:
+    async with new_executor("e1", on_start=fail_bad_shard) as executor:
         await until(lambda: len(tries) >= START_TRIES_MAX)
         await asyncio.sleep(0.1)
         assert tries[:START_TRIES_MAX] == [tries[0]] * START_TRIES_MAX
         assert set(executor.running()) == {"good"}
 
 
-async def test_starts_and_stops_are_bounded(start, operator, namespace):
+async def test_max_concurrent_callbacks_limits_starts_and_stops(new_executor, operator, namespace):
     await operator.declare_shards(namespace, [f"k{number}" for number in range(12)])
-    under_way, most = set(), []
+    under_way, concurrency = set(), []
 
     async def slow(shard):
         under_way.add(shard.key)
-        most.append(len(under_way))
+        concurrency.append(len(under_way))
         await asyncio.sleep(0.02)
         under_way.discard(shard.key)
 
     bounded = {"on_start": slow, "on_stop": slow, "max_concurrent_callbacks": 3}
-    async with start("e1", **bounded) as executor:
+    async with new_executor("e1", **bounded) as executor:
         await until(lambda: len(executor.running()) == 12)
-    assert len(most) == 24
-    assert max(most) == 3
+    assert len(concurrency) == 24  # 12 starts and 12 stops
+    assert max(concurrency) == 3
 
 
 async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
-    start, callback_log, operator, namespace
+    new_executor, callback_log, operator, namespace
 ):
     await operator.change_policy(namespace, {"handoff": {"warmup": True}})
     await operator.declare_shards(namespace, ["a"])
@@ -219,9 +231,9 @@ async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
         assert not shard.may_act()
         callback_log.record("e2", "prepare", shard)
 
-    async with start("e1") as first:
+    async with new_executor("e1") as first:
         await until(first.running)
-        async with start("e2", on_prepare=prepare) as second:
+        async with new_executor("e2", on_prepare=prepare) as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
             assert callback_log.of("a") == [
@@ -235,7 +247,7 @@ async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
 # Load
 
 
-async def until_load(operator, namespace, load):
+async def wait_for_load_of_a(operator, namespace, load):
     async with asyncio.timeout(5):
         while True:
             view = await operator.shard(namespace, "a")
@@ -244,32 +256,34 @@ async def until_load(operator, namespace, load):
             await asyncio.sleep(0.05)
 
 
-async def test_the_load_of_handles_reaches_the_coordinator(
-    start, callback_log, operator, namespace
+async def test_a_load_that_is_set_on_a_shard_reaches_the_coordinator(
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with start("e1") as executor:
+    async with new_executor("e1") as executor:
         await until(executor.running)
         callback_log.shards["e1", "a"].set_load(0.25)
 
-        await until_load(operator, namespace, 0.25)
+        await wait_for_load_of_a(operator, namespace, 0.25)
 
 
-async def test_loads_can_come_from_a_single_callback(start, operator, namespace):
+async def test_loads_can_come_from_a_single_callback(new_executor, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
-    async with start("e1", loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0}) as executor:
+    async with new_executor(
+        "e1", loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0}
+    ) as executor:
         await until(executor.running)
-        await until_load(operator, namespace, 0.5)
+        await wait_for_load_of_a(operator, namespace, 0.5)
 
 
-async def test_a_failing_loads_callback_does_not_delay_heartbeats(start):
+async def test_a_failing_loads_callback_does_not_delay_heartbeats(new_executor):
     release = threading.Event()
 
     def loads():
         release.wait(10)
         raise OSError("no figures")
 
-    async with start("e1", loads=loads) as executor:
+    async with new_executor("e1", loads=loads) as executor:
         await asyncio.sleep(1.2 * LEASE_S)
         assert executor.lease_state is LeaseState.CONNECTED
         release.set()
@@ -279,14 +293,14 @@ async def test_a_failing_loads_callback_does_not_delay_heartbeats(start):
 
 
 async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
-    start, callback_log, operator, namespace, cluster
+    new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
     states = []
-    async with start("e1", on_lease=states.append) as first:
+    async with new_executor("e1", on_lease=states.append) as first:
         await until(first.running)
         shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
-        async with start("e2") as second:
+        async with new_executor("e2") as second:
             cluster.cut("e1")
             cut_at = cluster.now()
             await until(lambda: not shard.may_act())
@@ -308,19 +322,19 @@ async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
 
 
 async def test_permission_ends_with_the_lease_although_the_stop_hangs(
-    start, callback_log, operator, namespace, cluster
+    new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
-    hung = asyncio.Event()
+    stop_may_end = asyncio.Event()
 
     async def hang(shard):
         callback_log.record("e1", "stop", shard)
-        await hung.wait()
+        await stop_may_end.wait()
 
-    async with start("e1", on_stop=hang) as first:
+    async with new_executor("e1", on_stop=hang) as first:
         await until(first.running)
         shard = callback_log.shards["e1", "a"]
-        async with start("e2") as second:
+        async with new_executor("e2") as second:
             cluster.cut("e1")
             await until(second.running)
             assert not shard.may_act()
@@ -328,13 +342,15 @@ async def test_permission_ends_with_the_lease_although_the_stop_hangs(
             cluster.heal("e1")
             await until(lambda: first.lease_state is LeaseState.CONNECTED)
             assert first.running() == {}  # the pending stops belong to the lost incarnation
-        hung.set()
+        stop_may_end.set()
 
 
-async def test_a_short_partition_stops_nothing(start, callback_log, operator, namespace, cluster):
+async def test_a_short_partition_stops_nothing(
+    new_executor, callback_log, operator, namespace, cluster
+):
     await operator.declare_shards(namespace, ["a"])
     states = []
-    async with start("e1", on_lease=states.append) as executor:
+    async with new_executor("e1", on_lease=states.append) as executor:
         await until(executor.running)
         cluster.cut("e1")
         await until(lambda: executor.lease_state is LeaseState.SUSPENDED)
@@ -344,56 +360,56 @@ async def test_a_short_partition_stops_nothing(start, callback_log, operator, na
         assert callback_log.of("a") == [("e1", "start")]
 
 
-async def test_a_release_that_hangs_ends_with_the_lease_of_its_shard(
-    start, callback_log, operator, namespace
+async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    hung = asyncio.Event()
+    stop_may_end = asyncio.Event()
 
     async def hang(shard):
         callback_log.record("e1", "stop", shard)
-        await hung.wait()
+        await stop_may_end.wait()
 
-    async with start("e1", on_stop=hang) as first:
+    async with new_executor("e1", on_stop=hang) as first:
         await until(lambda: len(first.running()) == 2)
-        async with start("e2") as second:
+        async with new_executor("e2") as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
             assert not callback_log.shards["e1", "a"].may_act()
             assert callback_log.shards["e1", "b"].may_act()
             assert first.lease_state is LeaseState.CONNECTED
-            hung.set()
+            stop_may_end.set()
 
 
 async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
-    start, callback_log, operator, namespace, cluster
+    new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": 10.0, "heartbeat_interval_s": 1.0})
     await operator.declare_shards(namespace, ["a"])
-    states, hung = [], asyncio.Event()
+    states, stop_may_end = [], asyncio.Event()
 
     async def hang(shard):
         callback_log.record("e1", "stop", shard)
-        await hung.wait()
+        await stop_may_end.wait()
 
-    async with start("e1", on_stop=hang, on_lease=states.append) as first:
+    async with new_executor("e1", on_stop=hang, on_lease=states.append) as first:
         await until(first.running)
         shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
-        await cluster.advance(15.0)  # the first leases were the shorter ones
+        await cluster.advance(15.0)  # until only the longer lease applies
         cluster.cut("e1")
         await cluster.until(lambda: first.lease_state is LeaseState.LOST)
         cluster.heal("e1")  # within the second in which the coordinator still waits
         lease_ends_at = cluster.now() + shard.lease_left_s
         await cluster.until(lambda: first.lease_state is LeaseState.CONNECTED)
         assert first.incarnation == incarnation
-        async with start("e2") as second:
+        async with new_executor("e2") as second:
             await cluster.until(second.running)
             # The lease under which the stop began has expired by then.
             assert cluster.now() > lease_ends_at
             assert shard.lease_left_s == 0.0
             assert first.incarnation == incarnation
             assert first.lease_state is LeaseState.CONNECTED
-            hung.set()
+            stop_may_end.set()
             await cluster.settle()
         assert states.count(LeaseState.LOST) == 1
 
@@ -402,18 +418,18 @@ async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
 
 
 async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
-    start, callback_log, operator, namespace
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
-    async def live():
-        async with start("e1") as older:
+    async def run_older():
+        async with new_executor("e1") as older:
             await asyncio.wait_for(asyncio.Event().wait(), 30)
         return older
 
-    older = asyncio.create_task(live())
+    older = asyncio.create_task(run_older())
     await until(lambda: callback_log.lines)
-    async with start("e1") as newer:
+    async with new_executor("e1") as newer:
         with pytest.raises(IncarnationClosed) as closed:
             await older
         await until(newer.running)
@@ -422,12 +438,12 @@ async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
 
 
 async def test_an_evicted_executor_stops_its_shards_and_raises(
-    start, callback_log, operator, namespace
+    new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
 
     async def body():
-        async with start("e1") as executor:
+        async with new_executor("e1") as executor:
             await until(executor.running)
             await operator.evict_executor(namespace, "e1", reason="test")
             await asyncio.sleep(30)
@@ -439,8 +455,8 @@ async def test_an_evicted_executor_stops_its_shards_and_raises(
     assert asyncio.current_task().cancelling() == 0
 
 
-async def test_status_follows_the_coordinator(start, operator, namespace):
-    async with start("e1") as executor:
+async def test_status_follows_the_coordinator(new_executor, operator, namespace):
+    async with new_executor("e1") as executor:
         await operator.cordon_executor(namespace, "e1", reason="test")
         await until(lambda: executor.status == "cordoned")
         await operator.uncordon_executor(namespace, "e1")
@@ -448,23 +464,25 @@ async def test_status_follows_the_coordinator(start, operator, namespace):
 
 
 async def test_restart_under_a_drained_name_logs_the_remedy_once(
-    start, operator, namespace, caplog
+    new_executor, operator, namespace, caplog
 ):
-    async with start("e2"):
-        async with start("e1") as executor:
+    async with new_executor("e2"):
+        async with new_executor("e1") as executor:
             await operator.drain_executor(namespace, "e1", reason="test")
             await until(lambda: executor.status == "drained")
         caplog.clear()
-        async with start("e1"):
+        async with new_executor("e1"):
             await asyncio.sleep(LEASE_S)
     (warning,) = [line for line in caplog.messages if "executor_takes_no_shards" in line]
     assert "executor=e1 status=drained" in warning
     assert "shardctl executor undrain" in warning
 
 
-async def test_ordinary_exit_logs_no_drain(start, operator, namespace, caplog):
+async def test_an_ordinary_exit_does_not_log_the_warning_about_a_drained_name(
+    new_executor, operator, namespace, caplog
+):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with contextlib.AsyncExitStack() as staying, start("e1") as executor:
+    async with contextlib.AsyncExitStack() as staying, new_executor("e1") as executor:
         await until(executor.running)
-        await staying.enter_async_context(start("e2"))
+        await staying.enter_async_context(new_executor("e2"))
     assert "executor_takes_no_shards" not in caplog.text

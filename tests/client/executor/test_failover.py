@@ -39,11 +39,12 @@ async def test_losing_the_leader_interrupts_no_shard_or_lookup(three_nodes):
         leader = (await operator.cluster()).leader
         await three_nodes.stop(leader)
         stopped_at = time.monotonic()
+        # "c" is a new shard, so this lookup needs the next leader.
         assert (await router.lookup("c", timeout_s=10)).executor == "e1"
         assert time.monotonic() - stopped_at < 5
         await until(lambda: set(executor.running()) == {"a", "b", "c"})
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         assert LeaseState.LOST not in states
-        assert [line for line in callback_log.lines if line[1] == "stop"] == []
+        assert [key for _, callback, key in callback_log.lines if callback == "stop"] == []
         await until(lambda: router.owner("c") is not None)
         assert not router.is_stale

@@ -1,4 +1,9 @@
-"""Shard generators: when they are resumed, and where their errors appear."""
+"""A generator registered with `@executor.shard` replaces `on_start` and `on_stop`.
+
+The code before its `yield` starts the shard, and the code after it stops the shard. Some tests run
+an executor in a `LocalCluster`. The others call the adapter `GeneratorCallbacks` directly, with a
+`LoneShard`: a shard handle that needs no coordinator.
+"""
 
 import asyncio
 import contextlib
@@ -11,28 +16,29 @@ from shard_coordinator.executor.generators import GeneratorCallbacks
 from shard_coordinator.testing import LocalCluster, LoneShard
 
 
-def bodies(function):
+def callbacks_for(function):
     callbacks = GeneratorCallbacks(None, None)
     callbacks.register(function)
     return callbacks
 
 
-def executor(cluster, name="e1", **options):
+def new_executor(cluster, name="e1", **options):
     return Executor(cluster.endpoints, namespace="test", name=name, **options)
 
 
 async def test_a_generator_starts_before_its_yield_and_stops_after_it():
     calls = []
     async with LocalCluster() as cluster:
-        instance = executor(cluster)
+        executor = new_executor(cluster)
 
-        @instance.shard
+        @executor.shard
         async def run(shard):
+            # The last item is whether the shard may act: true in a start, false in a stop.
             calls.append(("start", shard.key, shard.may_act()))
             yield
             calls.append(("stop", shard.key, shard.may_act()))
 
-        async with instance:
+        async with executor:
             await cluster.declare("orders", "mail")
             assert sorted(calls) == [("start", "mail", True), ("start", "orders", True)]
             calls.clear()
@@ -45,31 +51,32 @@ async def test_a_generator_starts_before_its_yield_and_stops_after_it():
 async def test_an_error_before_the_yield_is_a_failed_start():
     tries = []
     async with LocalCluster() as cluster:
-        instance = executor(cluster)
+        executor = new_executor(cluster)
 
-        @instance.shard
+        @executor.shard
         async def run(shard):
             tries.append(shard.epoch)
             if len(tries) == 1:
                 raise OSError("the disk is not there yet")
             yield
 
-        async with instance:
+        async with executor:
             await cluster.declare("orders")
-            await cluster.until(lambda: "orders" in instance.running())
+            await cluster.until(lambda: "orders" in executor.running())
         assert len(tries) >= 2
 
 
 async def test_a_task_group_may_stay_open_over_the_yield():
-    worked = asyncio.Event()
+    """Start and stop are called from different tasks, and neither may raise."""
+    never_set = asyncio.Event()
 
     async def run(_shard):
         async with asyncio.TaskGroup() as tasks:
-            work = tasks.create_task(worked.wait())
+            work = tasks.create_task(never_set.wait())
             yield
             work.cancel()
 
-    callbacks = bodies(run)
+    callbacks = callbacks_for(run)
     await asyncio.create_task(callbacks.start(LoneShard("orders")))
     await asyncio.create_task(callbacks.stop(LoneShard("orders")))
 
@@ -77,11 +84,11 @@ async def test_a_task_group_may_stay_open_over_the_yield():
 async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
     async def run(_shard):
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(asyncio.to_thread(int, "no number"))
+            tasks.create_task(asyncio.to_thread(int, "no number"))  # raises ValueError
             yield
             await asyncio.sleep(10)
 
-    callbacks = bodies(run)
+    callbacks = callbacks_for(run)
     await callbacks.start(LoneShard("orders"))
     async with asyncio.timeout(5):
         while "shard_body_failed shard=orders" not in caplog.text:  # noqa: ASYNC110
@@ -91,22 +98,22 @@ async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
 
 
 async def test_cancelling_a_start_cancels_the_generator():
-    left = []
+    calls = []
 
     async def run(_shard):
         try:
             await asyncio.Event().wait()
             yield
         finally:
-            left.append("cleaned up")
+            calls.append("cleaned up")
 
-    start = asyncio.create_task(bodies(run).start(LoneShard("orders")))
+    start = asyncio.create_task(callbacks_for(run).start(LoneShard("orders")))
     await asyncio.sleep(0.01)
     start.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await start
     await asyncio.sleep(0.01)
-    assert left == ["cleaned up"]
+    assert calls == ["cleaned up"]
 
 
 async def test_a_generator_must_yield_exactly_once():
@@ -119,14 +126,14 @@ async def test_a_generator_must_yield_exactly_once():
         yield
 
     with pytest.raises(RuntimeError, match="without a `yield`"):
-        await bodies(never).start(LoneShard("orders"))
-    callbacks = bodies(twice)
+        await callbacks_for(never).start(LoneShard("orders"))
+    callbacks = callbacks_for(twice)
     await callbacks.start(LoneShard("orders"))
     with pytest.raises(RuntimeError, match="more than once"):
         await callbacks.stop(LoneShard("orders"))
 
 
-async def test_a_plain_generator_runs_in_threads():
+async def test_a_synchronous_generator_runs_outside_the_main_thread():
     calls = []
 
     def run(shard):
@@ -134,7 +141,7 @@ async def test_a_plain_generator_runs_in_threads():
         yield
         calls.append(("stop", threading.current_thread() is threading.main_thread()))
 
-    callbacks = bodies(run)
+    callbacks = callbacks_for(run)
     await callbacks.start(LoneShard("orders"))
     assert calls == [("orders", False)]
     await callbacks.stop(LoneShard("orders"))
@@ -145,7 +152,7 @@ async def test_a_shard_that_was_only_prepared_has_nothing_to_stop():
     async def run(_shard):
         yield
 
-    await bodies(run).stop(LoneShard("orders"))
+    await callbacks_for(run).stop(LoneShard("orders"))  # without a start, and must not raise
 
 
 async def test_either_callbacks_or_a_generator_are_required():
@@ -157,11 +164,11 @@ async def test_either_callbacks_or_a_generator_are_required():
 
     async with LocalCluster() as cluster:
         with pytest.raises(ValueError, match="both"):
-            executor(cluster, on_start=callback)
+            new_executor(cluster, on_start=callback)
         with pytest.raises(RuntimeError, match="cannot combine"):
-            executor(cluster, on_start=callback, on_stop=callback).shard(run)
+            new_executor(cluster, on_start=callback, on_stop=callback).shard(run)
         with pytest.raises(TypeError, match="must be a generator"):
-            executor(cluster).shard(callback)
+            new_executor(cluster).shard(callback)
         with pytest.raises(RuntimeError, match="no callbacks"):
-            async with executor(cluster):
+            async with new_executor(cluster):
                 pass

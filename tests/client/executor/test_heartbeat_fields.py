@@ -1,4 +1,8 @@
-"""What the leader learns from the kit about starts and capacity."""
+"""What heartbeats tell the leader about an executor's capacity and its unfinished starts.
+
+The `starting` field is newer than the released API, so an executor must stop sending it to a leader
+of an older release. The tests run a real node on virtual time.
+"""
 
 import asyncio
 import json
@@ -13,7 +17,7 @@ from shard_coordinator.testing import LocalCluster
 from tests.client.fleet import noop
 from tests.compat.release import read_fixture
 
-RELEASED = read_fixture("openapi.json")["components"]["schemas"]
+RELEASED_SCHEMAS = read_fixture("openapi.json")["components"]["schemas"]
 
 
 @pytest.fixture
@@ -33,19 +37,23 @@ async def slow_start(_shard):
     await asyncio.sleep(100)
 
 
-class Downgradable:
-    """A transport that can limit the node to the released heartbeat schemas."""
+class DowngradableTransport:
+    """While `is_old_node` is set, makes the node treat heartbeats as an older release does.
+
+    It renames the newer fields, so that the node rejects them as unknown. `responses` records the
+    status and time of each such heartbeat's response.
+    """
 
     def __init__(self, cluster):
         self.inner, self.now = cluster.transport(), cluster.now
         self.close = self.inner.close
-        self.is_released = False
+        self.is_old_node = False
         self.responses = []
 
     async def request(self, method, url, *, body, **options):
-        if not (self.is_released and url.endswith("/heartbeat")):
+        if not (self.is_old_node and url.endswith("/heartbeat")):
             return await self.inner.request(method, url, body=body, **options)
-        released_fields = RELEASED["HeartbeatRequest"]["properties"]
+        released_fields = RELEASED_SCHEMAS["HeartbeatRequest"]["properties"]
         sent = {
             k if k in released_fields else f"unknown_{k}": v for k, v in json.loads(body).items()
         }
@@ -66,6 +74,7 @@ class Downgradable:
     ],
 )
 async def test_capacity_is_declared_by_argument_or_recorder(heartbeats, options, expected):
+    """`expected` is (whether a capacity is declared, the capacity). It is 1.0 if undeclared."""
     async with (
         LocalCluster() as cluster,
         cluster.executor("e", on_start=noop, on_stop=noop, **options),
@@ -83,6 +92,7 @@ async def test_queued_and_unfinished_starts_are_reported(heartbeats):
             "e", on_start=slow_start, on_stop=noop, max_concurrent_callbacks=1
         ) as executor,
     ):
+        # The two starts take 100 s each, in turn, and are checked at 80, 160 and 240 s.
         for count in (2, 1, 0):
             await asyncio.sleep(80)
             assert len(heartbeats[-1].starting) == count
@@ -92,18 +102,19 @@ async def test_queued_and_unfinished_starts_are_reported(heartbeats):
 async def test_an_older_leader_costs_one_immediate_retry(heartbeats):
     states = []
     async with LocalCluster(shard_count=1) as cluster:
-        node = Downgradable(cluster)
+        transport = DowngradableTransport(cluster)
         async with cluster.executor(
-            "e", on_start=slow_start, on_stop=noop, transport=node, on_lease=states.append
+            "e", on_start=slow_start, on_stop=noop, transport=transport, on_lease=states.append
         ) as executor:
             await asyncio.sleep(30)
-            node.is_released = True
+            transport.is_old_node = True
             await asyncio.sleep(30)
-            rejected, *accepted = node.responses
-            assert 400 <= rejected[0] < 500
+            (first_status, rejected_at), *accepted = transport.responses
+            assert 400 <= first_status < 500
             assert {status for status, _ in accepted} == {200}
-            assert accepted[0][1] == pytest.approx(rejected[1], abs=0.05)
-            node.is_released = False
+            _, retried_at = accepted[0]
+            assert retried_at == pytest.approx(rejected_at, abs=0.05)
+            transport.is_old_node = False
             await asyncio.sleep(10)
             assert set(heartbeats[-1].starting) == {"0"}
             await asyncio.sleep(60)
@@ -118,14 +129,15 @@ async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
             "e",
             on_start=noop,
             on_stop=noop,
-            transport=(node := Downgradable(cluster)),
+            transport=(transport := DowngradableTransport(cluster)),
             on_lease=(states := []).append,
         ),
     ):
         await asyncio.sleep(30)
-        request = node.request
+        request = transport.request
 
         async def from_old_state(method, url, **options):
+            """Set the cursor of each heartbeat response back to revision 1."""
             response = await request(method, url, **options)
             if not url.endswith("/heartbeat"):
                 return response
@@ -133,6 +145,6 @@ async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
                 response, body=re.sub(rb'("cursor":"[^:]+):\d+', rb"\1:1", response.body)
             )
 
-        node.request = from_old_state
-        await asyncio.sleep(11)
+        transport.request = from_old_state
+        await asyncio.sleep(11)  # longer than the lease
         assert LeaseState.LOST in states

@@ -1,4 +1,9 @@
-"""Errors in user hooks, including a stray `CancelledError`, must not end the executor."""
+"""A stray `CancelledError` in a user's hook must not end an executor; an internal error must.
+
+The hooks are the `Executor` options `backlog`, `on_lease` and `loads`. `fake` is a
+`FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+"""
 
 import asyncio
 
@@ -22,10 +27,10 @@ class CancellingHook:
     """A hook that counts its calls and raises `CancelledError`."""
 
     def __init__(self):
-        self.times = 0
+        self.call_count = 0
 
     def as_function(self, *_):
-        self.times += 1
+        self.call_count += 1
         raise asyncio.CancelledError
 
     async def as_coroutine(self):
@@ -36,7 +41,7 @@ async def test_cancelled_error_in_backlog_does_not_stop_heartbeats(fake):
     hook = CancellingHook()
     async with fake.executor(backlog=hook.as_function, join_timeout_s=2.0):
         await until(lambda: len(fake.heartbeats) > 5)
-    assert hook.times > 5
+    assert hook.call_count > 5
     assert {heartbeat["process"].get("backlog") for heartbeat in fake.heartbeats} == {None}
 
 
@@ -47,13 +52,13 @@ async def test_cancelled_error_in_on_lease_does_not_stop_heartbeats(fake):
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 5)
         assert executor.lease_state is LeaseState.CONNECTED
-    assert hook.times
+    assert hook.call_count
 
 
 async def test_cancelled_error_in_loads_does_not_stop_sampling(fake):
     hook = CancellingHook()
     async with fake.executor(loads=hook.as_coroutine):
-        await until(lambda: hook.times > 3)
+        await until(lambda: hook.call_count > 3)
 
 
 async def test_a_task_of_the_executor_that_is_cancelled_from_within_ends_the_executor(
@@ -72,7 +77,7 @@ async def test_an_error_while_applying_assignments_ends_the_executor(fake):
     callback_log = CallbackLog()
     executor = fake.executor(callback_log)
 
-    async def live():
+    async def run_executor():
         async with executor:
             await until(executor.running)
             executor._components.runner._perform = lambda _: 1 / 0  # simulate a bug
@@ -80,5 +85,5 @@ async def test_an_error_while_applying_assignments_ends_the_executor(fake):
             await asyncio.sleep(5)
 
     with pytest.raises(ZeroDivisionError):
-        await live()
+        await run_executor()
     assert not callback_log.shards["e1", "a"].may_act()

@@ -1,4 +1,8 @@
-"""Executors that have yet to join must not keep an overloaded leader busy."""
+"""Executors that have yet to join must not keep an overloaded leader busy.
+
+A first join that times out backs off for seconds. After any other failure, or once the executor has
+joined, it retries within a heartbeat interval. The tests run on virtual time.
+"""
 
 import asyncio
 
@@ -28,6 +32,7 @@ async def test_a_first_join_backs_off_only_after_timeouts(virtual_time, monkeypa
     counting = asyncio.create_task(count_attempts(fake, monkeypatch, has_timed_out=has_timed_out))
     await asyncio.sleep(0)
     async with fake.executor(join_timeout_s=300):
+        # With the backoff, 200 s hold fewer than 80 attempts. Without it they hold more.
         assert (await counting < 80) is has_timed_out
 
 

@@ -1,4 +1,12 @@
-"""When `on_lease_loss = "continue"` keeps shards running, and when it does not."""
+"""When the policy `on_lease_loss = "continue"` keeps shards running, and when it does not.
+
+With it, a lease that expires while no quorum is reachable becomes CONTINUED: shards keep running,
+but none start. Any sign of a working coordinator makes it LOST instead, and the shards stop.
+
+`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+`fake.clock.skip` advances the lease's clock without running timers, like a paused process.
+"""
 
 import asyncio
 import contextlib
@@ -19,8 +27,8 @@ async def fake(virtual_time):
     return coordinator
 
 
-async def outage(fake, executor):
-    """No node can be reached, and the lease runs out."""
+async def begin_outage(fake, executor):
+    """Make every node unreachable, and skip 90 % of the lease in steps, so that retries fail."""
     await until(executor.running)
     fake.is_down = True
     fake.clock.skip(0.3 * TTL_S)
@@ -33,7 +41,7 @@ async def outage(fake, executor):
 async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
     states = []
     async with fake.executor(callback_log, leave_timeout_s=0.2, on_lease=states.append) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(10 * TTL_S)
         await asyncio.sleep(0.1)
@@ -49,35 +57,35 @@ async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
 
 
 async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fake, callback_log):
-    async def stubborn(_):
+    async def slow_stop(_):
         await asyncio.sleep(0.3)
 
-    async def live():
-        async with fake.executor(callback_log, leave_timeout_s=5.0, on_stop=stubborn) as executor:
-            await outage(fake, executor)
+    async def run_executor():
+        async with fake.executor(callback_log, leave_timeout_s=5.0, on_stop=slow_stop) as executor:
+            await begin_outage(fake, executor)
             await until(lambda: executor.lease_state is LeaseState.CONTINUED)
             fake.clock.skip(10 * TTL_S)
-            is_on.set()
+            is_continued.set()
             await asyncio.sleep(10)
 
-    is_on = asyncio.Event()
-    heartbeat_task = asyncio.create_task(live())
+    is_continued = asyncio.Event()
+    executor_task = asyncio.create_task(run_executor())
     async with asyncio.timeout(5):
-        await is_on.wait()
+        await is_continued.wait()
     shard = callback_log.shards["e1", "a"]
     assert shard.may_act()
     for _ in range(20):
-        heartbeat_task.cancel()
+        executor_task.cancel()
         await asyncio.sleep(0)
     with contextlib.suppress(asyncio.CancelledError):
-        await heartbeat_task
+        await executor_task
     # Nothing watches the lease after this, so it would continue forever.
     assert not shard.may_act()
 
 
 async def test_nothing_starts_while_continued(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.assign(a=(5, "run"), b=(6, "run"))
         fake.heartbeat_error = error_response(503, "recovering")
@@ -91,7 +99,7 @@ async def test_nothing_starts_while_continued(fake, callback_log):
 async def test_the_default_is_to_stop(fake, callback_log):
     fake.on_lease_loss = "stop"
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.LOST)
         await until(lambda: callback_log.of("a") == [("e1", "start"), ("e1", "stop")])
 
@@ -101,14 +109,17 @@ async def test_the_default_is_to_stop(fake, callback_log):
     [
         (error_response(503, "no_leader"), LeaseState.CONTINUED),
         (error_response(503, "recovering"), LeaseState.CONTINUED),
-        (Response(502, {}, b"<html>"), LeaseState.CONTINUED),
-        (Response(404, {}, b"no backend"), LeaseState.CONTINUED),
+        (Response(502, {}, b"<html>"), LeaseState.CONTINUED),  # from a proxy
+        (Response(404, {}, b"no backend"), LeaseState.CONTINUED),  # from a proxy
         (error_response(429, "rate_limited"), LeaseState.LOST),
         (error_response(403, "forbidden"), LeaseState.LOST),
     ],
 )
 @pytest.mark.parametrize("contact", [{}, {"x-leader-contact-seconds": "1000"}])
-async def test_shards_continue_without_a_quorum(fake, callback_log, response, state, contact):
+async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbeat(
+    fake, callback_log, response, state, contact
+):
+    """Polls succeed meanwhile, but do not show that their node has heard from a leader lately."""
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.heartbeat_error = response
@@ -119,7 +130,7 @@ async def test_shards_continue_without_a_quorum(fake, callback_log, response, st
 
 async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.heartbeat_error = Response(502)
         fake.poll_error = error_response(409, "incarnation_closed", cause="expired")
@@ -130,16 +141,16 @@ async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, callb
 async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
-        ask = fake.request
+        request = fake.request
 
-        async def deaf_to_heartbeats(method, url, **options):
+        async def refuse_only_heartbeats(method, url, **options):
             fake.is_down = url.endswith("/heartbeat")
             try:
-                return await ask(method, url, **options)
+                return await request(method, url, **options)
             finally:
                 fake.is_down = False
 
-        executor._components.connection._transport.request = deaf_to_heartbeats
+        executor._components.connection._transport.request = refuse_only_heartbeats
         for _ in range(4):
             fake.clock.skip(0.24 * TTL_S)
             await asyncio.sleep(0.3)
@@ -148,7 +159,7 @@ async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
 
 async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(TTL_S)
         unknown = error_response(404, "namespace_not_found")
@@ -168,7 +179,7 @@ async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_
 )
 async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, response):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         shard = callback_log.shards["e1", "a"]
         fake.clock.skip(TTL_S)
@@ -181,7 +192,7 @@ async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, r
 
 async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await outage(fake, executor)
+        await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         shard, first = callback_log.shards["e1", "a"], executor.incarnation
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
@@ -194,20 +205,21 @@ async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
 
 
 async def test_a_superseded_executor_ends(fake, callback_log):
-    async def body():
+    async def run_executor():
         async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-            await outage(fake, executor)
+            await begin_outage(fake, executor)
             await until(lambda: executor.lease_state is LeaseState.CONTINUED)
             fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
             fake.is_down = False
             await asyncio.sleep(10)
 
     with pytest.raises(IncarnationClosed):
-        await body()
+        await run_executor()
     assert not callback_log.shards["e1", "a"].may_act()
 
 
 async def test_a_stall_past_the_lease_does_not_continue(fake, callback_log):
+    """A process that was paused for the whole lease has seen no evidence of an outage."""
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.is_down = True

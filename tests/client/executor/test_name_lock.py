@@ -1,4 +1,9 @@
-"""The name lock reports a predecessor as dead only if it is."""
+"""`NameLock` reports a predecessor as dead only if it is.
+
+An executor with `lock_dir` holds a file lock for its name, and writes its incarnation into the
+file. The next process that gets the lock reads it as `predecessor`, which is "" if nothing is
+proven. It sends this *proof of death* when it joins, and need not wait for the old lease to expire.
+"""
 
 import asyncio
 import os
@@ -37,8 +42,12 @@ time.sleep(20)
 """
 
 
-def holder(folder, incarnation, *options):
-    """A process that takes the lock if it can; it ends by itself after 20 s."""
+def start_holder(folder, incarnation, *options):
+    """Start a process that takes the lock, records `incarnation` and exits after 20 s.
+
+    Returns the process and the words that it prints: whether it holds the lock, its predecessor if
+    there is one, and the PIDs of its children.
+    """
     process = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(folder), incarnation, *options],
         stdout=subprocess.PIPE,
@@ -47,38 +56,38 @@ def holder(folder, incarnation, *options):
     return process, process.stdout.readline().split()
 
 
-def end(process):
+def kill(process):
     process.kill()
     process.wait()
     process.stdout.close()
 
 
-def lock(folder, name="e1"):
+def new_lock(folder, name="e1"):
     return NameLock(folder, "jobs", name)
 
 
 def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
-    process, output = holder(tmp_path, "i1")
+    process, output = start_holder(tmp_path, "i1")
     assert output == ["True"]
-    name_lock = lock(tmp_path)
+    name_lock = new_lock(tmp_path)
     assert not name_lock.take()
     assert name_lock.predecessor == ""
     os.kill(process.pid, signal.SIGSTOP)  # a paused process is not dead
     assert not name_lock.take()
-    end(process)
+    kill(process)
     assert name_lock.take()
     assert name_lock.predecessor == "i1"
     name_lock.close()
 
 
 def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
-    process, (held, *children) = holder(tmp_path, "i1", "children")
+    process, (held, *children) = start_holder(tmp_path, "i1", "children")
     assert held == "True"
     assert len(children) == 2
     try:
-        name_lock = lock(tmp_path)
+        name_lock = new_lock(tmp_path)
         assert not name_lock.take()  # closing the children's copies did not release it
-        end(process)
+        kill(process)
         for child in children:
             os.kill(int(child), 0)  # they live on
         assert name_lock.take()
@@ -106,29 +115,29 @@ def test_the_longest_names_fit_a_file_system(tmp_path):
 
 
 def test_the_lock_keeps_the_old_incarnation_until_the_new_one_is_acknowledged(tmp_path):
-    first = lock(tmp_path)
+    first = new_lock(tmp_path)
     first.take()
     first.write("i1")
     first.close()
     for _ in range(2):  # processes that crash before they could join
-        second = lock(tmp_path)
+        second = new_lock(tmp_path)
         assert second.take()
         assert second.predecessor == "i1"
         second.close()
-    third = lock(tmp_path)
+    third = new_lock(tmp_path)
     third.take()
     third.write("i" * 64)
     assert third.predecessor == ""
     third.write("i3")  # it joined again under a fresh incarnation
     third.close()
-    fourth = lock(tmp_path)
+    fourth = new_lock(tmp_path)
     fourth.take()
     assert fourth.predecessor == "i3"
     fourth.close()
 
 
 def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
-    previous, current = lock(tmp_path), lock(tmp_path)
+    previous, current = new_lock(tmp_path), new_lock(tmp_path)
     previous.take()
     previous.write("i1")
     current.write("i2")
@@ -138,13 +147,14 @@ def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
     assert current.is_held
     assert current.predecessor == ""
     current.close()
-    after = lock(tmp_path)
-    after.take()
-    assert after.predecessor == "i2"
-    after.close()
+    successor = new_lock(tmp_path)
+    successor.take()
+    assert successor.predecessor == "i2"
+    successor.close()
 
 
-def sealed(name):
+def lock_record(name):
+    """The file's content: the incarnation padded to 64 bytes, its CRC-32, and a newline."""
     return b"%-64s%08x\n" % (name, zlib.crc32(name))
 
 
@@ -152,31 +162,31 @@ def sealed(name):
     "content",
     [
         b"",
-        sealed(b"i1")[:-1],
-        sealed(b"i1") + b"x",
-        sealed(b"i1").replace(b"i1", b"i2"),
-        sealed(b"i1\ni2"),
-        sealed(b"\xc3\xbc"),
+        lock_record(b"i1")[:-1],
+        lock_record(b"i1") + b"x",
+        lock_record(b"i1").replace(b"i1", b"i2"),
+        lock_record(b"i1\ni2"),
+        lock_record(b"\xc3\xbc"),
         os.urandom(1 << 16),
     ],
     ids=["empty", "torn", "longer", "other", "two", "foreign", "noise"],
 )
 def test_content_not_written_by_a_holder_is_no_proof_of_death(tmp_path, content):
     (tmp_path / "jobs+e1.lock").write_bytes(content)
-    name_lock = lock(tmp_path)
+    name_lock = new_lock(tmp_path)
     assert name_lock.take()
     assert name_lock.predecessor == ""
     name_lock.write("i2")
     name_lock.close()
-    assert (tmp_path / "jobs+e1.lock").read_bytes()[:73] == sealed(b"i2")
+    assert (tmp_path / "jobs+e1.lock").read_bytes()[:73] == lock_record(b"i2")  # 64 + 8 + 1
 
 
 def test_a_longer_file_that_was_overwritten_still_proves_nothing(tmp_path):
     (tmp_path / "jobs+e1.lock").write_bytes(b"x" * 200)
-    for expected in ("", ""):
-        name_lock = lock(tmp_path)
+    for _ in range(2):  # before and after a record overwrites the start of the file
+        name_lock = new_lock(tmp_path)
         name_lock.take()
-        assert name_lock.predecessor == expected
+        assert name_lock.predecessor == ""
         name_lock.write("i2")
         name_lock.close()
 
@@ -184,10 +194,10 @@ def test_a_longer_file_that_was_overwritten_still_proves_nothing(tmp_path):
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_another_users_file_is_rejected(tmp_path):
     path = tmp_path / "jobs+e1.lock"
-    path.write_bytes(sealed(b"i1"))
+    path.write_bytes(lock_record(b"i1"))
     os.chown(path, 1, 1)
     with pytest.raises(PermissionError, match=r"own.*jobs\+e1\.lock"):
-        lock(tmp_path).take()
+        new_lock(tmp_path).take()
 
 
 def test_a_non_regular_file_is_rejected(tmp_path):
@@ -196,27 +206,27 @@ def test_a_non_regular_file_is_rejected(tmp_path):
     os.mkfifo(tmp_path / "jobs+pipe.lock")
     for name in ("link", "pipe"):
         with pytest.raises(OSError, match=name):
-            lock(tmp_path, name).take()
+            new_lock(tmp_path, name).take()
 
 
 def test_the_lock_folder_is_created_private_to_the_user(tmp_path):
-    name_lock = lock(tmp_path / "run" / "locks")
+    name_lock = new_lock(tmp_path / "run" / "locks")
     assert name_lock.take()
     assert (tmp_path / "run" / "locks").stat().st_mode & 0o077 == 0
     name_lock.close()
 
 
 def test_a_closed_descriptor_is_never_written_to(tmp_path):
-    name_lock = lock(tmp_path)
+    name_lock = new_lock(tmp_path)
     name_lock.take()
     os.close(name_lock._file)
     other = os.open(tmp_path / "other", os.O_RDWR | os.O_CREAT)
     try:
-        assert other == name_lock._file
+        assert other == name_lock._file  # the number was reused
         name_lock.write("i1")
         name_lock.close()
         assert (tmp_path / "other").read_bytes() == b""
-        os.fstat(other)
+        os.fstat(other)  # raises if `close` closed it
     finally:
         os.close(other)
 
@@ -229,9 +239,9 @@ async def fake():
     return FakeCoordinator()
 
 
-def dead(folder, incarnation):
+def leave_dead_predecessor(folder, incarnation):
     """Leave the lock file of a previous process."""
-    name_lock = lock(folder)
+    name_lock = new_lock(folder)
     name_lock.take()
     name_lock.write(incarnation)
     name_lock.close()
@@ -240,7 +250,7 @@ def dead(folder, incarnation):
 async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(
     fake, callback_log, tmp_path
 ):
-    dead(tmp_path, "i0")
+    leave_dead_predecessor(tmp_path, "i0")
     fake.heartbeat_error = error_response(503, "no_leader")
     executor = fake.executor(callback_log, lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
@@ -255,14 +265,14 @@ async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(
     assert joined >= 2
     assert set(flags[:joined]) == {"i0"}
     assert set(flags[joined:]) == {None}
-    after = lock(tmp_path)
-    assert after.take()
-    assert after.predecessor == executor.incarnation
-    after.close()
+    successor = new_lock(tmp_path)
+    assert successor.take()
+    assert successor.predecessor == executor.incarnation
+    successor.close()
 
 
 async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
-    previous = lock(tmp_path)
+    previous = new_lock(tmp_path)
     previous.take()
     previous.write("i0")
     async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
@@ -271,14 +281,14 @@ async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
         name_lock = executor._components.lock
         await until(lambda: name_lock.is_held)  # for the process after this one
         assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
-    after = lock(tmp_path)
-    after.take()
-    assert after.predecessor == executor.incarnation
-    after.close()
+    successor = new_lock(tmp_path)
+    successor.take()
+    assert successor.predecessor == executor.incarnation
+    successor.close()
 
 
 async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, callback_log, tmp_path):
-    previous = lock(tmp_path)
+    previous = new_lock(tmp_path)
     previous.take()
     previous.write("i0")
     fake.heartbeat_error = error_response(503, "no_leader")
@@ -301,10 +311,10 @@ async def test_the_lock_records_the_rejoined_incarnation(fake, callback_log, tmp
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
         current = executor.incarnation
-    after = lock(tmp_path)
-    after.take()
-    assert after.predecessor == current
-    after.close()
+    successor = new_lock(tmp_path)
+    successor.take()
+    assert successor.predecessor == current
+    successor.close()
 
 
 async def test_an_unusable_folder_raises_immediately(fake, callback_log, tmp_path):
@@ -322,6 +332,6 @@ async def test_the_lock_is_kept_while_shards_still_run(fake, callback_log, tmp_p
     )
     async with executor:
         await until(executor.running)
-    after = lock(tmp_path)
-    assert not after.take()  # the stop's thread may still be running
+    successor = new_lock(tmp_path)
+    assert not successor.take()  # the stop's thread may still be running
     executor._components.lock.close()

@@ -1,4 +1,11 @@
-"""Executors whose cluster is replaced by a new one with no data."""
+"""Executors whose cluster is replaced by a new one with no data.
+
+During the new cluster's claim window, polls fail with "recovering", and heartbeats claim the shards
+that still run. `last_held` in a heartbeat lists those that stopped when the lease was lost.
+
+`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+"""
 
 import asyncio
 
@@ -20,7 +27,7 @@ async def fake(virtual_time):
 RECOVERING = error_response(503, "recovering", retry_after_s=0.01)
 
 
-def new_cluster(fake):
+def switch_to_new_cluster(fake):
     """Switch to a new cluster whose claim window is open."""
     fake.cluster, fake.revision = "c2", 3
     fake.poll_error = RECOVERING
@@ -31,7 +38,7 @@ async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
         shard, incarnation = callback_log.shards["e1", "a"], executor.incarnation
-        new_cluster(fake)
+        switch_to_new_cluster(fake)
         count_before, polls = len(fake.heartbeats), len(fake.polls)
         await until(lambda: len(fake.heartbeats) > count_before + 5 and len(fake.polls) > polls + 5)
         claims = fake.heartbeats[-1]
@@ -44,13 +51,13 @@ async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake
         await until(lambda: executor.running() == {"a": 50, "b": 60})
         assert shard.epoch == 50
         assert shard.may_act()
-        assert [line for line in callback_log.lines if line[1] == "stop"] == []
+        assert [key for _, callback, key in callback_log.lines if callback == "stop"] == []
 
 
 async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        new_cluster(fake)
+        switch_to_new_cluster(fake)
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
         fake.on_heartbeat = lambda: setattr(fake, "cluster", "c2")
@@ -73,7 +80,8 @@ async def test_the_loser_of_a_conflict_stops_when_its_assignments_change(fake, c
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
         shard = callback_log.shards["e1", "b"]
-        new_cluster(fake)
+        switch_to_new_cluster(fake)
+        # The new cluster gave "b" to another executor that claimed it too.
         fake.assign(a=(50, "run"))
         fake.poll_error = None
         await until(lambda: executor.running() == {"a": 50})
@@ -86,7 +94,7 @@ async def test_last_held_is_reported_until_assignments_arrive(fake, callback_log
         fake.is_down = True
         fake.clock.skip(2 * TTL_S)
         await until(lambda: executor.lease_state is LeaseState.LOST and not executor.running())
-        new_cluster(fake)
+        switch_to_new_cluster(fake)
         fake.is_down = False
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 5)
@@ -113,22 +121,23 @@ async def test_the_claim_window_covers_the_longest_reported_lease(callback_log):
     """The holder is unreachable, and the cluster that granted its lease is gone."""
     async with (
         LocalCluster(shard_count=2, policy={"lease_ttl_s": 10.0}) as cluster,
-        callback_log.executor(cluster.endpoints, "test", "e1") as instance,
-        callback_log.executor(cluster.endpoints, "test", "e2") as two,
+        callback_log.executor(cluster.endpoints, "test", "e1") as first,
+        callback_log.executor(cluster.endpoints, "test", "e2") as second,
     ):
         await cluster.place({"0": "e1", "1": "e2"})
         await cluster.operator().change_policy("test", {"lease_ttl_s": 40.0})
         await cluster.advance(5.0)
         cut_at, shard = cluster.now(), callback_log.shards["e2", "1"]
         cluster.cut("e2")
-        await cluster.forget()
+        await cluster.forget()  # all state is lost; e1 then reports the lease of 40 s
         await cluster.advance(1.0)
+        # e1 must not get the shard while e2 may still act, which lasts for most of 40 s.
         while shard.may_act():
             assert cluster.owners().get("1") != "e1"
-            assert instance.owned("1") is None
+            assert first.owned("1") is None
             await cluster.advance(0.5)
         assert cluster.now() - cut_at > 30.0
-        assert two.lease_state is LeaseState.LOST
-        await cluster.until(lambda: instance.owned("1"))
+        assert second.lease_state is LeaseState.LOST
+        await cluster.until(lambda: first.owned("1"))
         assert cluster.now() - cut_at < 45.0
         cluster.heal("e2")

@@ -1,4 +1,8 @@
-"""Executors that are cut off, hung and drained at random: at no instant may two act on a shard."""
+"""No two executors may act on a shard at once, under random partitions, moves and drains.
+
+Three executors with callbacks of random duration run against a real node on virtual time. A checker
+calls `may_act()` on every shard handle every 5 ms.
+"""
 
 import asyncio
 import contextlib
@@ -12,7 +16,7 @@ from tests.client.conftest import POLICY
 
 KEYS = [f"k{number}" for number in range(12)]
 NAMES = ("e1", "e2", "e3")
-SECONDS = 10.0
+FAULTS_S = 10.0
 CHECK_INTERVAL_S = 0.005
 
 
@@ -20,10 +24,10 @@ class OwnershipChecker:
     """Tracks all shard handles and checks which may act."""
 
     def __init__(self):
-        self.handles = {}
-        self.looks = 0
-        self.holders = set()
-        self.epochs = {}
+        self.handles = {}  # key -> (executor, handle id) -> handle
+        self.check_count = 0
+        self.holders = set()  # each (key, executor) that was seen acting
+        self.epochs = {}  # the latest, by key
 
     def record(self, executor, shard):
         self.handles.setdefault(shard.key, {})[executor, id(shard)] = shard
@@ -35,15 +39,15 @@ class OwnershipChecker:
             for key, handles in self.handles.items():
                 acting = [holder for holder, shard in handles.items() if shard.may_act()]
                 assert len(acting) <= 1, f"{key}: {acting}"
-                self.holders.update((key, holder[0]) for holder in acting)
-            self.looks += 1
+                self.holders.update((key, executor) for executor, _ in acting)
+            self.check_count += 1
             await asyncio.sleep(CHECK_INTERVAL_S)
 
 
-async def disturb(rng, cluster):
-    """Inject random faults and operator actions for `SECONDS`."""
+async def inject_faults(rng, cluster):
+    """Inject random faults and operator actions for `FAULTS_S`."""
     operator, namespace = cluster.operator(), cluster.namespace
-    end = cluster.now() + SECONDS
+    end = cluster.now() + FAULTS_S
     while cluster.now() < end:
         match rng.randrange(4):
             case 0:
@@ -88,7 +92,7 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
             executor(cluster, "e3") as e3,
         ):
             watching = asyncio.create_task(checker.watch())
-            await disturb(rng, cluster)
+            await inject_faults(rng, cluster)
             for name in NAMES:
                 cluster.heal(name)
 
@@ -99,5 +103,5 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
             await cluster.until(everything_runs_once, within_s=15)
             assert not watching.done(), watching.exception()
             watching.cancel()
-    assert checker.looks > SECONDS / CHECK_INTERVAL_S / 2
+    assert checker.check_count > FAULTS_S / CHECK_INTERVAL_S / 2  # the checker kept running
     assert len(checker.holders) > len(KEYS)  # shards did change hands

@@ -1,4 +1,8 @@
-"""How often an executor polls for assignments, which decides what a large fleet costs."""
+"""How often an executor polls for assignments, which decides what a large fleet costs.
+
+A long poll waits 5 s by default. With a long lease it waits up to a sixth of the handoff's release
+timeout, and at most 20 s. The tests run on virtual time.
+"""
 
 import asyncio
 
@@ -19,7 +23,7 @@ async def nothing(_shard):
     ("lease_s", "release_s", "longest_s"),
     [(10, 120, 5), (45, 30, 5), (45, 60, 10), (45, 120, 20), (600, 600, 20)],
 )
-async def test_polls_are_longer_only_if_both_the_lease_and_the_release_timeout_are(
+async def test_polls_wait_longer_only_if_the_lease_and_the_release_timeout_are_both_long(
     monkeypatch, lease_s, release_s, longest_s
 ):
     waits, assignments = [], calls.assignments
@@ -36,7 +40,7 @@ async def test_polls_are_longer_only_if_both_the_lease_and_the_release_timeout_a
         await asyncio.sleep(lease_s + 10)
         monkeypatch.setattr(calls, "assignments", record_wait)
         await asyncio.sleep(100)
-        assert 0.75 * longest_s <= min(waits) <= max(waits) <= longest_s
+        assert 0.75 * longest_s <= min(waits) <= max(waits) <= longest_s  # jittered
 
 
 async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callback_log):
@@ -44,11 +48,16 @@ async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callba
     fake.poll_error = error_response(503, "recovering", retry_after_s=20.0)
     async with fake.executor(callback_log):
         await asyncio.sleep(59)
-        assert len(fake.polls) in {2, 3}
+        assert len(fake.polls) in {2, 3}  # about one in 20 s
 
 
 @pytest.mark.parametrize(("per_s", "pause_s"), [(250, 1.0), (0.2, 5.0), (0.001, 20.0)])
 async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypatch, per_s, pause_s):
+    """During a claim window, the node asks for a pause of (executors / `per_s`) seconds.
+
+    A low `per_s` makes one executor count as a large fleet. The pause is at least 1 s and at most
+    half of the lease.
+    """
     monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", per_s)
     times, assignments = [], calls.assignments
 
@@ -65,11 +74,11 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypat
 
 
 def test_timeouts_are_longer_only_with_a_slow_policy():
+    # PollTiming.of(lease, release timeout) is (the poll's wait, the slack for its response).
     assert PollTiming.of(10, 30) == PollTiming.of(10, 120) == PollTiming.of(45, 30) == (5, 2)
     assert PollTiming.of(45, 120) == (20, 5)
-    assert [attempt_timeout_s(*policy) for policy in [(10, 2), (45, 2), (45, 15), (20, 10)]] == [
-        2.5,
-        2.5,
-        7.5,
-        5.0,
-    ]
+    # A heartbeat's timeout, given (lease, interval), is a quarter of the lease. It is capped at
+    # 2.5 s or half of the interval, whichever is longer.
+    assert attempt_timeout_s(10, 2) == attempt_timeout_s(45, 2) == 2.5
+    assert attempt_timeout_s(45, 15) == 7.5
+    assert attempt_timeout_s(20, 10) == 5.0

@@ -1,4 +1,14 @@
-"""The life cycle of shards, event by event."""
+"""`Reconciler` is the executor's pure state machine: it turns events into actions on shards.
+
+Events are assignments, the end of a callback, and changes of the lease: `Renewed`, `Suspended`
+(renewals are late), `Lost`, and `Closed` (the coordinator ended the incarnation). `Renewed` may
+name *overdue* shards, whose release is so late that the lease no longer covers them. Actions run a
+callback, acknowledge an outcome to the coordinator, `Adopt` a higher epoch, or `Revoke` the
+permission to act from a shard that is still starting.
+
+`running()` has the shards whose start has ended, and `held()` also those that are starting.
+`last_held()` has the shards that were stopped or revoked because the lease was lost.
+"""
 
 import sys
 import threading
@@ -6,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from shard_coordinator.executor import local_shard as lives
+from shard_coordinator.executor import local_shard
 from shard_coordinator.executor.events import (
     Acknowledge,
     Adopt,
@@ -37,23 +47,24 @@ from shard_coordinator.protocol import Cursor
 CLUSTER = "c1"
 
 
-def at(revision, cluster=CLUSTER):
+def cursor(revision, cluster=CLUSTER):
     return Cursor(cluster, revision)
 
 
 def assigned(revision, cluster=CLUSTER, **entries):
-    return SetArrived(AssignmentSet(at(revision, cluster), entries))
+    """The event for a complete set of assignments, each given as key=(epoch, desired state)."""
+    return SetArrived(AssignmentSet(cursor(revision, cluster), entries))
 
 
-def released(key, epoch):
+def ack_released(key, epoch):
     return Acknowledge(Outcome.RELEASED, key, epoch)
 
 
-def prepared(key, epoch):
+def ack_prepared(key, epoch):
     return Acknowledge(Outcome.PREPARED, key, epoch)
 
 
-def failed(key, epoch, error):
+def ack_failed(key, epoch, error):
     return Acknowledge(Outcome.FAILED, key, epoch, error)
 
 
@@ -72,14 +83,16 @@ class Driver:
         return actions
 
 
-def connected(**options):
+def connected_driver(**options):
+    """A driver with a lease, granted at revision 1, and no shards."""
     driver = Driver(**options)
-    driver.feed(Renewed(at(1)))
+    driver.feed(Renewed(cursor(1)))
     return driver
 
 
-def running(key="a", epoch=5, **options):
-    driver = connected(**options)
+def running_driver(key="a", epoch=5, **options):
+    """A driver that has started one shard, assigned at revision 2."""
+    driver = connected_driver(**options)
     driver.feed(assigned(2, **{key: (epoch, "run")}), CallbackEnded(key))
     assert driver.reconciler.held() == {key: epoch}
     return driver
@@ -95,7 +108,7 @@ def test_nothing_starts_before_the_first_acknowledged_heartbeat():
 
 
 def test_an_assigned_shard_is_held_while_starting_and_runs_afterwards():
-    driver = connected()
+    driver = connected_driver()
     assert driver.feed(assigned(2, a=(5, "run"))) == [Start("a", 5)]
     assert driver.reconciler.held() == {"a": 5}  # it may be acted on from now on
     assert driver.reconciler.running() == {}
@@ -104,53 +117,54 @@ def test_an_assigned_shard_is_held_while_starting_and_runs_afterwards():
 
 
 def test_repeated_assignments_change_nothing():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(2, a=(5, "run"))) == []
 
 
 def test_assignments_older_than_the_granting_heartbeat_are_dropped():
     driver = Driver()
-    driver.feed(Renewed(at(9)))
+    driver.feed(Renewed(cursor(9)))
     assert driver.feed(assigned(8, a=(5, "run"))) == []
     assert driver.feed(assigned(9, a=(5, "run"))) == [Start("a", 5)]
 
 
 def test_older_assignments_are_dropped():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(1)) == []
     assert driver.reconciler.held() == {"a": 5}
 
 
 def test_assignments_from_another_cluster_are_dropped():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(99, "c2")) == []
     assert driver.reconciler.held() == {"a": 5}
 
 
 def test_starts_are_deferred_while_suspended_until_the_next_renewal():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(Suspended())
     assert driver.feed(assigned(2, a=(5, "run"))) == []
-    assert driver.feed(Renewed(at(2))) == [Start("a", 5)]
+    assert driver.feed(Renewed(cursor(2))) == [Start("a", 5)]
 
 
-def test_suspension_does_not_follow_a_loss():
-    driver = running()
+def test_a_suspension_after_a_loss_does_not_prevent_the_restart():
+    driver = running_driver()
     driver.feed(Lost(), Suspended(), CallbackEnded("a"))
-    assert driver.feed(Renewed(at(3)), assigned(3, a=(5, "run"))) == [Start("a", 5)]
+    assert driver.feed(Renewed(cursor(3)), assigned(3, a=(5, "run"))) == [Start("a", 5)]
 
 
 def test_a_skipped_start_is_not_a_failure():
-    driver = connected()
+    """A queued callback that is no longer `is_wanted` is skipped, and ends as not begun."""
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")), Suspended())
     assert not driver.reconciler.is_wanted("a")
     assert driver.feed(CallbackEnded("a", was_begun=False)) == []
     assert driver.reconciler.live_count == 0
-    assert driver.feed(Renewed(at(2))) == [Start("a", 5)]
+    assert driver.feed(Renewed(cursor(2))) == [Start("a", 5)]
 
 
 def test_a_start_is_wanted_until_the_assignments_withdraw_it():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.reconciler.is_wanted("a")
     driver.feed(assigned(3))
@@ -163,63 +177,63 @@ def test_a_start_is_wanted_until_the_assignments_withdraw_it():
 
 
 def test_a_release_is_acknowledged_after_the_stop():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(3, a=(5, "release"))) == [Stop("a", 5)]
     assert driver.reconciler.held() == {"a": 5}
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
     assert driver.reconciler.held() == {}
 
 
 def test_empty_assignments_stop_all_shards():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(3)) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
     assert driver.reconciler.is_empty
 
 
 def test_a_stop_that_raised_counts_as_ended():
-    driver = running()
+    driver = running_driver()
     driver.feed(assigned(3, a=(5, "release")))
-    assert driver.feed(CallbackEnded("a", "OSError: disk")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a", "OSError: disk")) == [ack_released("a", 5)]
 
 
 def test_a_start_in_progress_ends_before_its_stop_begins():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.feed(assigned(3, a=(5, "release"))) == []
     assert driver.feed(CallbackEnded("a")) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
 
 
 def test_a_shard_that_comes_back_starts_after_its_stop_ended():
-    driver = running()
+    driver = running_driver()
     driver.feed(assigned(3, a=(5, "release")))
     assert driver.feed(assigned(4, a=(6, "run"))) == []
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5), Start("a", 6)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5), Start("a", 6)]
 
 
 def test_an_epoch_that_was_released_is_never_started_again():
-    driver = running()
+    driver = running_driver()
     driver.feed(assigned(3, a=(5, "release")), CallbackEnded("a"))
     assert driver.feed(assigned(4, a=(5, "run"))) == []
     assert driver.feed(assigned(5, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_releasing_a_shard_that_is_not_running_is_acknowledged_each_time():
-    driver = connected()
-    assert driver.feed(assigned(2, a=(5, "release"))) == [released("a", 5)]
-    assert driver.feed(assigned(2, a=(5, "release"))) == [released("a", 5)]
+    driver = connected_driver()
+    assert driver.feed(assigned(2, a=(5, "release"))) == [ack_released("a", 5)]
+    assert driver.feed(assigned(2, a=(5, "release"))) == [ack_released("a", 5)]
     assert driver.feed(TimePassed()) == []
 
 
 def test_a_higher_epoch_is_adopted_without_stop_and_start():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(3, a=(8, "run"))) == [Adopt("a", 8)]
     assert driver.reconciler.held() == {"a": 8}
 
 
 def test_a_higher_epoch_is_adopted_while_the_start_is_under_way():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.feed(assigned(3, a=(8, "run"))) == [Adopt("a", 8)]
     driver.feed(CallbackEnded("a"))
@@ -227,119 +241,120 @@ def test_a_higher_epoch_is_adopted_while_the_start_is_under_way():
 
 
 def test_a_release_is_acknowledged_with_its_later_epoch_after_the_stop():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(3, a=(8, "release"))) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 8)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 8)]
 
 
-def test_a_release_requested_during_an_orphans_stop_is_acknowledged_after_it():
-    driver = running()
-    driver.feed(Closed(), Renewed(at(4)), assigned(4, a=(9, "release")))
-    assert driver.feed(CallbackEnded("a")) == [released("a", 9)]
+def test_a_release_is_acknowledged_only_after_the_stop_of_a_closed_incarnation():
+    driver = running_driver()
+    driver.feed(Closed(), Renewed(cursor(4)), assigned(4, a=(9, "release")))
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 9)]
 
 
 def test_a_lower_epoch_is_never_run():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(assigned(3, a=(4, "run"))) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
 
 
 def test_an_overdue_shard_stops_even_if_still_assigned():
-    driver = running()
-    assert driver.feed(Renewed(at(3), frozenset({"a"}))) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
-    assert driver.feed(Renewed(at(4))) == []
+    driver = running_driver()
+    assert driver.feed(Renewed(cursor(3), frozenset({"a"}))) == [Stop("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
+    assert driver.feed(Renewed(cursor(4))) == []
     assert driver.feed(assigned(4, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_an_overdue_shard_is_not_started_by_older_assignments():
-    driver = connected()
-    driver.feed(Renewed(at(3), frozenset({"a"})))
+    driver = connected_driver()
+    driver.feed(Renewed(cursor(3), frozenset({"a"})))
     assert driver.feed(assigned(2, a=(5, "run"))) == []
-    assert driver.feed(Renewed(at(4))) == []
+    assert driver.feed(Renewed(cursor(4))) == []
     assert driver.feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_a_formerly_overdue_shard_is_not_restarted_by_old_assignments():
     # The stop hung until the shard was reassigned, and no poll has shown that yet.
-    driver = running()
-    driver.feed(Renewed(at(3), frozenset({"a"})), Renewed(at(9)))
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
-    assert driver.feed(assigned(2, a=(5, "run")), Renewed(at(10))) == []
+    driver = running_driver()
+    driver.feed(Renewed(cursor(3), frozenset({"a"})), Renewed(cursor(9)))
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
+    assert driver.feed(assigned(2, a=(5, "run")), Renewed(cursor(10))) == []
     assert driver.reconciler.live_count == 0
 
 
 def test_a_start_under_way_loses_its_permission_when_its_release_is_overdue():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")), assigned(3, a=(5, "release")))
-    assert driver.feed(Renewed(at(4), frozenset({"a"}))) == [Revoke("a", 5)]
-    assert driver.feed(Renewed(at(5), frozenset({"a"}))) == []
+    assert driver.feed(Renewed(cursor(4), frozenset({"a"}))) == [Revoke("a", 5)]
+    assert driver.feed(Renewed(cursor(5), frozenset({"a"}))) == []
     assert driver.reconciler.held() == {}
-    # The shard left `not_renewed` because it has another owner. It must stay revoked.
-    assert driver.feed(Renewed(at(6))) == []
+    # The shard is no longer overdue because it has another owner. It must stay revoked.
+    assert driver.feed(Renewed(cursor(6))) == []
     assert driver.feed(CallbackEnded("a")) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
 
 
-def test_not_renewed_older_than_the_grant_is_ignored():
-    driver = running()
+def test_an_overdue_notice_that_is_older_than_the_grant_is_ignored():
+    driver = running_driver()
     driver.feed(assigned(9, a=(8, "run")))
-    assert driver.reconciler.withheld(at(8), ["a", "b"]) == ["b"]
-    assert driver.feed(Renewed(at(8), frozenset({"a"}))) == []
-    assert driver.feed(Renewed(at(9), frozenset({"a"}))) == [Stop("a", 8)]
+    # Of the keys called overdue at revision 8, "a" was granted again at revision 9.
+    assert driver.reconciler.withheld(cursor(8), ["a", "b"]) == ["b"]
+    assert driver.feed(Renewed(cursor(8), frozenset({"a"}))) == []
+    assert driver.feed(Renewed(cursor(9), frozenset({"a"}))) == [Stop("a", 8)]
 
 
 def test_a_late_renewal_stops_overdue_shards_and_starts_none():
-    driver = running()
+    driver = running_driver()
     driver.feed(Suspended())
-    assert driver.feed(Renewed(at(3), frozenset({"a"}), is_late=True)) == [Stop("a", 5)]
+    assert driver.feed(Renewed(cursor(3), frozenset({"a"}), is_late=True)) == [Stop("a", 5)]
     assert driver.feed(assigned(4, a=(6, "run"), b=(7, "run"))) == []
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
-    assert driver.feed(Renewed(at(4))) == [Start("a", 6), Start("b", 7)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
+    assert driver.feed(Renewed(cursor(4))) == [Start("a", 6), Start("b", 7)]
 
 
 # Leases
 
 
 def test_a_lost_lease_stops_everything_and_releases_nothing():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(Lost()) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == []
 
 
 def test_after_a_lost_lease_only_assignments_newer_than_the_renewal_start_shards():
-    driver = running()
+    driver = running_driver()
     driver.feed(Lost(), CallbackEnded("a"))
-    assert driver.feed(Renewed(at(7))) == []
+    assert driver.feed(Renewed(cursor(7))) == []
     assert driver.reconciler.cursor is None
     assert driver.feed(assigned(6, a=(5, "run"))) == []
     assert driver.feed(assigned(7, a=(5, "run"))) == [Start("a", 5)]
 
 
 def test_assignments_that_arrive_without_a_lease_are_dropped():
-    driver = running()
+    driver = running_driver()
     driver.feed(Lost(), CallbackEnded("a"))
     assert driver.feed(assigned(9, a=(5, "run"))) == []
 
 
 def test_a_lease_regained_during_a_stop_restarts_the_shard_afterwards():
-    driver = running()
-    driver.feed(Lost(), Renewed(at(3)), assigned(3, a=(5, "run")))
+    driver = running_driver()
+    driver.feed(Lost(), Renewed(cursor(3)), assigned(3, a=(5, "run")))
     assert driver.feed(CallbackEnded("a")) == [Start("a", 5)]
 
 
 def test_a_shard_stopped_by_lease_loss_is_released_on_request():
-    driver = running()
-    driver.feed(Lost(), CallbackEnded("a"), Renewed(at(3)))
-    assert driver.feed(assigned(3, a=(5, "release"))) == [released("a", 5)]
+    driver = running_driver()
+    driver.feed(Lost(), CallbackEnded("a"), Renewed(cursor(3)))
+    assert driver.feed(assigned(3, a=(5, "release"))) == [ack_released("a", 5)]
 
 
 def test_a_start_in_progress_never_regains_permission_after_a_lease_loss():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     assert driver.feed(Lost()) == [Revoke("a", 5)]
     # The shard may have had another owner in between.
-    assert driver.feed(Renewed(at(7))) == []
+    assert driver.feed(Renewed(cursor(7))) == []
     assert driver.reconciler.held() == {}
     assert driver.feed(assigned(7, a=(9, "run"))) == []
     assert not driver.reconciler.is_wanted("a")  # in case its callback is still queued
@@ -350,25 +365,25 @@ def test_a_start_in_progress_never_regains_permission_after_a_lease_loss():
 
 
 def test_a_start_that_failed_after_a_lease_loss_is_retried_with_permission():
-    driver = connected()
-    driver.feed(assigned(2, a=(5, "run")), Lost(), Renewed(at(7)), assigned(7, a=(5, "run")))
+    driver = connected_driver()
+    driver.feed(assigned(2, a=(5, "run")), Lost(), Renewed(cursor(7)), assigned(7, a=(5, "run")))
     driver.feed(CallbackEnded("a", "boom"))
     driver.now += 60.0
     assert driver.feed(TimePassed()) == [Start("a", 5)]
     assert driver.reconciler.held() == {"a": 5}
 
 
-def test_a_start_that_was_prepared_and_given_up_after_a_loss_has_permission_again():
-    driver = connected(has_prepare=True)
+def test_a_prepared_shard_whose_queued_start_was_skipped_after_a_loss_starts_again():
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"), assigned(3, a=(6, "run")))
-    driver.feed(Lost(), Renewed(at(4)))
+    driver.feed(Lost(), Renewed(cursor(4)))
     driver.feed(assigned(4, a=(6, "run")))
     assert driver.feed(CallbackEnded("a", was_begun=False)) == [Start("a", 6)]
     assert driver.reconciler.held() == {"a": 6}
 
 
 def test_last_held_is_kept_until_assignments_arrive():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run"), b=(6, "run"), c=(7, "run")))
     driver.feed(CallbackEnded("a"), CallbackEnded("b"))
     assert driver.reconciler.last_held() == {}
@@ -378,43 +393,43 @@ def test_last_held_is_kept_until_assignments_arrive():
     assert driver.reconciler.last_held() == {"c": 7}
     driver.feed(CallbackEnded("a"), CallbackEnded("b"))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
-    driver.feed(Lost(), Renewed(at(1, "c2")), assigned(9, a=(5, "run")))
+    driver.feed(Lost(), Renewed(cursor(1, "c2")), assigned(9, a=(5, "run")))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
     driver.feed(assigned(1, "c2", a=(40, "run")))
     assert driver.reconciler.last_held() == {}
 
 
 def test_last_held_survives_a_new_incarnation():
-    driver = running()
+    driver = running_driver()
     driver.feed(Closed(), CallbackEnded("a"))
     assert driver.reconciler.last_held() == {"a": 5}
 
 
 def test_released_shards_are_not_in_last_held():
-    driver = running()
+    driver = running_driver()
     driver.feed(assigned(3, a=(5, "release")), CallbackEnded("a"), Lost())
     assert driver.reconciler.last_held() == {}
 
 
 def test_a_closed_incarnation_stops_and_forgets_all_shards():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(Closed()) == [Stop("a", 5)]
     assert driver.reconciler.held() == {}
-    driver.feed(Renewed(at(4)), assigned(4, a=(9, "run")))
+    driver.feed(Renewed(cursor(4)), assigned(4, a=(9, "run")))
     assert driver.feed(CallbackEnded("a")) == [Start("a", 9)]
 
 
 def test_a_start_of_a_closed_incarnation_is_stopped_before_the_next_start():
-    driver = connected()
-    driver.feed(assigned(2, a=(5, "run")), Closed(), Renewed(at(4)))
+    driver = connected_driver()
+    driver.feed(assigned(2, a=(5, "run")), Closed(), Renewed(cursor(4)))
     assert driver.feed(assigned(4, a=(9, "run"))) == []
     assert driver.feed(CallbackEnded("a")) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == [Start("a", 9)]
 
 
 def test_a_new_cluster_changes_nothing_until_its_assignments_arrive():
-    driver = running()
-    assert driver.feed(Renewed(at(1, "c2"))) == []
+    driver = running_driver()
+    assert driver.feed(Renewed(cursor(1, "c2"))) == []
     assert driver.reconciler.held() == {"a": 5}
     assert driver.feed(assigned(2, "c1", a=(5, "release"))) == []
     assert driver.feed(assigned(1, "c2", a=(40, "run"))) == [Adopt("a", 40)]
@@ -424,7 +439,7 @@ def test_a_new_cluster_changes_nothing_until_its_assignments_arrive():
 
 
 def test_a_failed_start_is_retried_and_reported_after_the_last_attempt():
-    driver = connected()
+    driver = connected_driver()
     actions = driver.feed(assigned(2, a=(5, "run")))
     tries = 0
     while actions == [Start("a", 5)]:
@@ -435,14 +450,14 @@ def test_a_failed_start_is_retried_and_reported_after_the_last_attempt():
             driver.now = driver.reconciler.wake_at()
             actions = driver.feed(TimePassed())
     assert tries == START_TRIES_MAX
-    assert actions == [failed("a", 5, "boom")]
+    assert actions == [ack_failed("a", 5, "boom")]
     assert driver.reconciler.wake_at() is None
     assert driver.reconciler.live_count == 0
 
 
-def exhausted():
+def exhausted_driver():
     """A driver whose shard "a" has failed every start attempt."""
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     for _ in range(START_TRIES_MAX):
         driver.feed(CallbackEnded("a", "boom"))
@@ -452,33 +467,33 @@ def exhausted():
 
 
 def test_an_exhausted_start_is_reported_while_it_stays_assigned():
-    driver = exhausted()
-    assert driver.feed(assigned(2, a=(5, "run"))) == [failed("a", 5, "boom")]
+    driver = exhausted_driver()
+    assert driver.feed(assigned(2, a=(5, "run"))) == [ack_failed("a", 5, "boom")]
 
 
 def test_an_exhausted_start_is_reported_but_not_retried_after_a_lease_loss():
     # The failure report may still arrive and cause a reassignment.
-    driver = exhausted()
-    assert driver.feed(Lost(), Renewed(at(7)), TimePassed()) == []
-    assert driver.feed(assigned(7, a=(5, "run"))) == [failed("a", 5, "boom")]
+    driver = exhausted_driver()
+    assert driver.feed(Lost(), Renewed(cursor(7)), TimePassed()) == []
+    assert driver.feed(assigned(7, a=(5, "run"))) == [ack_failed("a", 5, "boom")]
     assert driver.feed(assigned(8, a=(9, "run"))) == [Start("a", 9)]
 
 
 def test_an_exhausted_start_is_forgotten_with_its_incarnation():
-    driver = exhausted()
-    assert driver.feed(Closed(), Renewed(at(7)), assigned(7, a=(9, "run"))) == [Start("a", 9)]
+    driver = exhausted_driver()
+    assert driver.feed(Closed(), Renewed(cursor(7)), assigned(7, a=(9, "run"))) == [Start("a", 9)]
 
 
 def test_an_exhausted_start_is_retried_under_a_new_epoch():
-    assert exhausted().feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
+    assert exhausted_driver().feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_a_failed_start_that_is_released_is_acknowledged_as_released():
-    assert exhausted().feed(assigned(3, a=(5, "release"))) == [released("a", 5)]
+    assert exhausted_driver().feed(assigned(3, a=(5, "release"))) == [ack_released("a", 5)]
 
 
 def test_no_failed_start_is_tried_again_without_a_lease():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")), CallbackEnded("a", "boom"), Lost())
     driver.now = 100.0
     assert driver.reconciler.wake_at() is None
@@ -486,40 +501,42 @@ def test_no_failed_start_is_tried_again_without_a_lease():
 
 
 def test_a_long_error_is_truncated():
-    driver = connected()
+    driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
     for _ in range(START_TRIES_MAX - 1):
         driver.feed(CallbackEnded("a", "x" * 10_000))
         driver.now += 10.0
         driver.feed(TimePassed())
-    assert driver.feed(CallbackEnded("a", "x" * 10_000)) == [failed("a", 5, "x" * ERROR_TEXT_MAX)]
+    assert driver.feed(CallbackEnded("a", "x" * 10_000)) == [
+        ack_failed("a", 5, "x" * ERROR_TEXT_MAX)
+    ]
 
 
-# Prepare
+# Prepare: the target of a handoff warms a shard up before its owner releases it
 
 
 def test_without_a_prepare_callback_a_shard_counts_as_prepared():
-    driver = connected()
-    assert driver.feed(assigned(2, a=(5, "prepare"))) == [prepared("a", 5)]
+    driver = connected_driver()
+    assert driver.feed(assigned(2, a=(5, "prepare"))) == [ack_prepared("a", 5)]
 
 
 def test_a_prepared_shard_is_acknowledged_and_starts_warm():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     assert driver.feed(assigned(2, a=(5, "prepare"))) == [Prepare("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [prepared("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_prepared("a", 5)]
     assert driver.reconciler.held() == {}
     assert driver.feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_a_grant_that_comes_while_preparing_starts_after_it():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")))
     assert driver.feed(assigned(3, a=(6, "run"))) == []
     assert driver.feed(CallbackEnded("a")) == [Start("a", 6)]
 
 
 def test_a_prepared_shard_stays_warm_while_its_owner_releases_it():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
     assert driver.feed(assigned(3)) == []
     driver.now = PREPARED_LINGER_S - 0.1
@@ -527,7 +544,7 @@ def test_a_prepared_shard_stays_warm_while_its_owner_releases_it():
 
 
 def test_a_prepared_shard_that_goes_elsewhere_is_stopped_but_not_released():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"), assigned(3))
     driver.now = driver.reconciler.wake_at()
     assert driver.now == PREPARED_LINGER_S
@@ -537,38 +554,38 @@ def test_a_prepared_shard_that_goes_elsewhere_is_stopped_but_not_released():
 
 
 def test_a_prepared_shard_stays_warm_for_the_next_handoff():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
     assert driver.feed(TimePassed()) == []
     # The handoff may have been aborted and started again between two polls.
-    assert driver.feed(assigned(2, a=(5, "prepare"))) == [prepared("a", 5)]
-    assert driver.feed(assigned(3, a=(7, "prepare"))) == [prepared("a", 7)]
+    assert driver.feed(assigned(2, a=(5, "prepare"))) == [ack_prepared("a", 5)]
+    assert driver.feed(assigned(3, a=(7, "prepare"))) == [ack_prepared("a", 7)]
 
 
 def test_a_prepared_shard_waits_for_its_lease_before_it_starts():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"), Suspended())
     assert driver.feed(assigned(3, a=(6, "run"))) == []
-    assert driver.feed(Renewed(at(3))) == [Start("a", 6)]
+    assert driver.feed(Renewed(cursor(3))) == [Start("a", 6)]
 
 
-def test_a_prepared_shard_whose_start_was_given_up_stays_prepared():
-    driver = connected(has_prepare=True)
+def test_a_prepared_shard_whose_queued_start_was_skipped_stays_prepared():
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"), assigned(3, a=(6, "run")))
     driver.feed(Suspended())
     assert driver.feed(CallbackEnded("a", was_begun=False)) == []
-    assert driver.feed(Lost()) == [Stop("a", 6)]
+    assert driver.feed(Lost()) == [Stop("a", 6)]  # it still has something to clean up
 
 
 def test_a_failed_prepare_is_reported_and_does_not_hinder_the_start():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")))
-    assert driver.feed(CallbackEnded("a", "boom")) == [failed("a", 5, "boom")]
+    assert driver.feed(CallbackEnded("a", "boom")) == [ack_failed("a", 5, "boom")]
     assert driver.feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
 
 
 def test_a_prepare_that_ends_after_its_lease_was_lost_is_stopped():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), Lost())
     assert driver.feed(CallbackEnded("a")) == [Stop("a", 5)]
 
@@ -577,15 +594,15 @@ def test_a_prepare_that_ends_after_its_lease_was_lost_is_stopped():
 
 
 def test_a_leaving_executor_starts_nothing_and_serves_until_released():
-    driver = running()
+    driver = running_driver()
     assert driver.feed(Leaving()) == []
     assert driver.feed(assigned(3, a=(5, "run"), b=(6, "run"))) == []
     assert driver.feed(assigned(4, a=(5, "release"))) == [Stop("a", 5)]
-    assert driver.feed(CallbackEnded("a")) == [released("a", 5)]
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
 
 
-def test_stops_all_stops_shards_without_releasing_them():
-    driver = running()
+def test_leaving_with_stops_all_stops_shards_without_releasing_them():
+    driver = running_driver()
     driver.feed(Leaving())
     assert driver.feed(Leaving(stops_all=True)) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == []
@@ -593,7 +610,7 @@ def test_stops_all_stops_shards_without_releasing_them():
 
 
 def test_a_leaving_executor_drops_its_prepared_shards():
-    driver = connected(has_prepare=True)
+    driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
     assert driver.feed(Leaving()) == [Stop("a", 5)]
 
@@ -602,7 +619,7 @@ def test_a_leaving_executor_drops_its_prepared_shards():
 
 
 def test_an_unexpected_callback_completion_is_an_error():
-    driver = running()
+    driver = running_driver()
     with pytest.raises(LookupError):
         driver.feed(CallbackEnded("a"))
     with pytest.raises(LookupError):
@@ -621,15 +638,15 @@ def test_a_cursor_round_trips_through_text():
 
 
 def test_memory_of_releases_is_bounded(monkeypatch):
-    monkeypatch.setattr(lives, "RELEASED_MAX", 3)
-    driver = connected()
+    monkeypatch.setattr(local_shard, "RELEASED_MAX", 3)
+    driver = connected_driver()
     for number in range(10):
         driver.feed(assigned(2 + number, **{f"k{number}": (5, "release")}))
     assert list(driver.reconciler._released._released) == ["k7", "k8", "k9"]
 
 
 def test_a_release_is_remembered_after_later_assignments_omit_the_shard():
-    driver = running()
+    driver = running_driver()
     driver.feed(assigned(3, a=(5, "release")), CallbackEnded("a"), assigned(4))
     assert driver.feed(assigned(5, a=(5, "run"))) == []
     assert driver.feed(assigned(6, a=(6, "run"))) == [Start("a", 6)]
@@ -637,24 +654,24 @@ def test_a_release_is_remembered_after_later_assignments_omit_the_shard():
 
 def test_running_is_thread_safe():
     reconciler = Reconciler(has_prepare=False)
-    reconciler.step(Renewed(at(1)), 0.0)
+    reconciler.step(Renewed(cursor(1)), 0.0)
     entries = {str(key): (5, "run") for key in range(300)}
     is_over = threading.Event()
 
-    def sets():
+    def apply_assignments():
         for revision in range(2, 40):
             entries[f"new-{revision}"] = (revision, "run")
             for action in reconciler.step(assigned(revision, **entries), 0.0):
                 reconciler.step(CallbackEnded(action.key), 0.0)
         is_over.set()
 
-    writer = threading.Thread(target=sets)
+    writer = threading.Thread(target=apply_assignments)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:
         writer.start()
         while not is_over.is_set():
-            assert len(reconciler.running()) <= 400
+            assert len(reconciler.running()) <= 400  # above all 338 keys; the call must not raise
     finally:
         sys.setswitchinterval(before)
         writer.join()
@@ -662,15 +679,16 @@ def test_running_is_thread_safe():
 
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
-    driver = running("a", 5)
+    driver = running_driver("a", 5)
+    # The stop begins because the incarnation was closed, or for a release that is then overdue.
     if is_closed:
-        driver.feed(Closed(), Renewed(at(3), ttl_s=10.0))
+        driver.feed(Closed(), Renewed(cursor(3), ttl_s=10.0))
     else:
-        driver.feed(assigned(2, a=(5, "release")), Renewed(at(3), frozenset("a"), ttl_s=10.0))
+        driver.feed(assigned(2, a=(5, "release")), Renewed(cursor(3), frozenset("a"), ttl_s=10.0))
     assert driver.feed(assigned(4, a=(9, "run"))) == []
     assert driver.reconciler.wake_at() == 10.0  # one lease, which is longer than HUNG_STOP_S
     driver.now = 10.0
-    assert driver.feed(TimePassed()) == [failed("a", 9, HUNG_STOP)]
+    assert driver.feed(TimePassed()) == [ack_failed("a", 9, HUNG_STOP)]
     assert driver.reconciler.wake_at() is None
     assert driver.feed(assigned(5, a=(9, "run"))) == []
     # When the stop returns, the failed epoch does not start but the next one does.
@@ -683,14 +701,14 @@ def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
 def test_a_hung_stop_fails_the_same_epoch_after_the_lease_is_regained(
     epoch,
 ):
-    driver = running("a", 5)
+    driver = running_driver("a", 5)
     assert driver.feed(Lost()) == [Stop("a", 5)]
-    driver.feed(Renewed(at(3), ttl_s=10.0))
+    driver.feed(Renewed(cursor(3), ttl_s=10.0))
     assert driver.feed(assigned(4, a=(epoch, "run"))) == []
     driver.now = 9.0
     assert driver.feed(TimePassed()) == []  # a stop that is only slow is waited for
     driver.now = 10.0
-    assert driver.feed(TimePassed()) == [failed("a", epoch, HUNG_STOP)]
+    assert driver.feed(TimePassed()) == [ack_failed("a", epoch, HUNG_STOP)]
     assert driver.feed(assigned(5, a=(epoch, "run"))) == []
     driver.feed(CallbackEnded("a"))
     assert driver.feed(assigned(6, a=(epoch, "run"))) == []
@@ -698,14 +716,14 @@ def test_a_hung_stop_fails_the_same_epoch_after_the_lease_is_regained(
 
 
 def test_a_stop_that_ends_soon_after_the_lease_is_regained_allows_the_same_epoch():
-    driver = running("a", 5)
-    driver.feed(Lost(), Renewed(at(3), ttl_s=10.0), assigned(4, a=(5, "run")))
+    driver = running_driver("a", 5)
+    driver.feed(Lost(), Renewed(cursor(3), ttl_s=10.0), assigned(4, a=(5, "run")))
     driver.now = 9.0
     assert driver.feed(CallbackEnded("a")) == [Start("a", 5)]
 
 
 def test_a_stop_under_a_valid_lease_is_always_awaited():
-    driver = running("a", 5)
+    driver = running_driver("a", 5)
     driver.feed(assigned(2, a=(5, "release")), assigned(3, a=(9, "run")))
     driver.now = 1000.0
     assert driver.reconciler.wake_at() is None

@@ -1,4 +1,10 @@
-"""The reconciler's invariants hold for any order of events."""
+"""`Reconciler`, the executor's pure state machine, is safe for any order of events.
+
+Hypothesis generates lease changes, assignment sets and callback results. A model tracks each
+shard's phase from the reconciler's actions alone, and asserts that every action is allowed in that
+phase. A second reconciler also gets each set's delta, and must return the same actions.
+`test_reconciler.py` explains the events and actions.
+"""
 
 from collections import Counter
 from dataclasses import replace
@@ -30,7 +36,7 @@ from shard_coordinator.executor.reconciler import Reconciler
 from shard_coordinator.protocol import Cursor
 
 KEYS = ("a", "b", "c")
-DUTIES = ("run", "prepare", "release", "run")
+DESIRED_STATES = ("run", "prepare", "release", "run")  # "run" twice, to favour it
 
 
 class ReconcilerModel(RuleBasedStateMachine):
@@ -38,84 +44,89 @@ class ReconcilerModel(RuleBasedStateMachine):
 
     def __init__(self):
         super().__init__()
-        self.machine = Reconciler(has_prepare=True)
-        self.twin = Reconciler(has_prepare=True)  # gets each new set with its delta
+        self.reconciler = Reconciler(has_prepare=True)
+        self.with_deltas = Reconciler(has_prepare=True)  # gets each new set with its delta
         self.now = 0.0
         self.revision = 1
         self.epoch = 10
-        self.clusters = 1
+        self.cluster_number = 1
         self.is_connected = False
         self.is_leaving = False
-        self.floor: Cursor | None = None
-        self.sent: list[AssignmentSet] = []
-        self.state: dict[str, str] = {}  # key -> preparing, warm, starting, running, stopping
+        self.lease_cursor: Cursor | None = None  # of the renewal that began the current lease
+        self.sent_sets: list[AssignmentSet] = []
+        self.phases: dict[str, str] = {}  # preparing, warm (prepared), starting, running, stopping
         self.epochs: dict[str, int] = {}
-        self.started: set[str] = set()  # started with success and not ended stopping
+        self.started: set[str] = set()  # the start succeeded, and no stop has ended since
         self.orphans: set[str] = set()  # live, but of a closed incarnation
-        self.acked: dict[str, int] = {}  # highest epoch acknowledged as released
+        self.acked: dict[str, int] = {}  # highest epoch acknowledged as released or failed
         self.revoked: set[str] = set()  # starting, but without permission
-        self.cut: set[str] = set()  # live when the lease was lost
-        self.listed: dict[str, Cursor] = {}  # last response that reported the release overdue
+        self.lost_lease: set[str] = set()  # live when the lease was lost
+        self.overdue_at: dict[str, Cursor] = {}  # the last renewal that called the key overdue
 
     # Model
 
     def feed(self, event, delta=None):
-        actions = self.machine.step(event, self.now)
-        same = self.twin.step(replace(event, delta=delta) if delta else event, self.now)
-        assert Counter(same) == Counter(actions)
-        assert self.twin.wake_at() == self.machine.wake_at()
+        """Give both reconcilers the event, check each action against the model, and apply it."""
+        actions = self.reconciler.step(event, self.now)
+        delta_actions = self.with_deltas.step(
+            replace(event, delta=delta) if delta else event, self.now
+        )
+        assert Counter(delta_actions) == Counter(actions)
+        assert self.with_deltas.wake_at() == self.reconciler.wake_at()
         for action in actions:
             match action:
                 case Prepare(key, epoch):
-                    assert key not in self.state
+                    assert key not in self.phases
                     assert self.is_connected
-                    self.state[key], self.epochs[key] = "preparing", epoch
+                    self.phases[key], self.epochs[key] = "preparing", epoch
                 case Start(key, epoch):
-                    assert self.state.get(key) in (None, "warm")
+                    assert self.phases.get(key) in (None, "warm")
                     assert self.is_connected
                     assert not self.is_leaving
                     assert epoch > self.acked.get(key, -1)
-                    # The set must be from the current cluster, and not below the floor.
-                    assert self.floor is not None
+                    # The set must be from the current cluster, and no older than the lease.
+                    assert self.lease_cursor is not None
                     assert any(
                         known.entries.get(key) == (epoch, "run")
-                        and known.cursor.cluster_id == self.floor.cluster_id
-                        and known.cursor.revision >= self.floor.revision
-                        and known.cursor.revision >= self.bar(key)
-                        for known in self.sent
+                        and known.cursor.cluster_id == self.lease_cursor.cluster_id
+                        and known.cursor.revision >= self.lease_cursor.revision
+                        and known.cursor.revision >= self.oldest_revision_to_start(key)
+                        for known in self.sent_sets
                     )
-                    self.state[key], self.epochs[key] = "starting", epoch
+                    self.phases[key], self.epochs[key] = "starting", epoch
                 case Revoke(key, epoch):
-                    assert self.state[key] == "starting"
+                    assert self.phases[key] == "starting"
                     assert key not in self.revoked
                     self.revoked.add(key)
                 case Adopt(key, epoch):
-                    assert self.state[key] in ("starting", "running")
+                    assert self.phases[key] in ("starting", "running")
                     assert key not in self.revoked
                     assert epoch > self.epochs[key]
                     self.epochs[key] = epoch
                 case Stop(key, epoch):
-                    assert self.state[key] in ("warm", "running")
-                    self.state[key] = "stopping"
+                    assert self.phases[key] in ("warm", "running")
+                    self.phases[key] = "stopping"
                 case Acknowledge(Outcome.RELEASED, key, epoch):
                     # A released epoch must not be running.
-                    is_running = self.state.get(key) in ("starting", "running", "stopping")
+                    is_running = self.phases.get(key) in ("starting", "running", "stopping")
                     assert not is_running or self.epochs[key] > epoch
                     self.acked[key] = max(epoch, self.acked.get(key, -1))
                 case Acknowledge(Outcome.FAILED, key, epoch):
                     # A failed epoch is final: a late report can still cause a reassignment.
-                    if self.state.get(key) == "stopping":  # the previous stop hangs
+                    if self.phases.get(key) == "stopping":  # the previous stop hangs
                         assert epoch > self.epochs[key] or (
-                            key in self.cut and epoch == self.epochs[key]
+                            key in self.lost_lease and epoch == self.epochs[key]
                         )
                     self.acked[key] = max(epoch, self.acked.get(key, -1))
                 case Acknowledge():
                     pass
 
-    def bar(self, key):
-        """The oldest cursor at which a set may start the shard."""
-        listed = self.listed.get(key)
-        return listed.revision if listed and listed.cluster_id == self.floor.cluster_id else 0
+    def oldest_revision_to_start(self, key):
+        """A set that is older than the shard's last overdue notice must not start it."""
+        listed = self.overdue_at.get(key)
+        return (
+            listed.revision if listed and listed.cluster_id == self.lease_cursor.cluster_id else 0
+        )
 
     # Events
 
@@ -125,14 +136,14 @@ class ReconcilerModel(RuleBasedStateMachine):
         is_late=st.booleans(),
     )
     def renewed(self, ahead, overdue, is_late):
-        cursor = Cursor(f"c{self.clusters}", self.revision + ahead)
+        cursor = Cursor(f"c{self.cluster_number}", self.revision + ahead)
         self.revision += ahead
-        if self.floor is None or self.floor.cluster_id != cursor.cluster_id:
-            self.floor = cursor
+        if self.lease_cursor is None or self.lease_cursor.cluster_id != cursor.cluster_id:
+            self.lease_cursor = cursor
         self.is_connected = not is_late
-        self.listed |= dict.fromkeys(self.machine.withheld(cursor, overdue), cursor)
+        self.overdue_at |= dict.fromkeys(self.reconciler.withheld(cursor, overdue), cursor)
         self.feed(Renewed(cursor, frozenset(overdue), is_late))
-        assert not {k for k in overdue if k in self.listed and self.state.get(k) == "running"}
+        assert not {k for k in overdue if k in self.overdue_at and self.phases.get(k) == "running"}
 
     @rule()
     def suspended(self):
@@ -142,65 +153,70 @@ class ReconcilerModel(RuleBasedStateMachine):
     @rule(is_closed=st.booleans())
     def lost(self, is_closed):
         self.is_connected = False
-        self.floor = None
-        self.cut |= set(self.state)
+        self.lease_cursor = None
+        self.lost_lease |= set(self.phases)
         if is_closed:
-            self.orphans |= set(self.state)
+            self.orphans |= set(self.phases)
         self.feed(Closed() if is_closed else Lost())
-        self.listed.clear()
-        assert not {k for k, s in self.state.items() if s == "starting"} - self.revoked
-        assert not [key for key, state in self.state.items() if state in ("running", "warm")]
+        self.overdue_at.clear()
+        assert not {k for k, s in self.phases.items() if s == "starting"} - self.revoked
+        assert not [key for key, state in self.phases.items() if state in ("running", "warm")]
 
     @rule()
     def new_cluster(self):
-        self.clusters += 1
+        self.cluster_number += 1
         self.revision = 1
         self.epoch += 1_000
 
-    @rule(entries=st.dictionaries(st.sampled_from(KEYS), st.sampled_from(DUTIES)), raises=st.data())
-    def new_set(self, entries, raises):
+    @rule(
+        entries=st.dictionaries(st.sampled_from(KEYS), st.sampled_from(DESIRED_STATES)),
+        data=st.data(),
+    )
+    def new_set(self, entries, data):
         self.revision += 1
         created = {}
-        for key, duty in entries.items():
+        for key, desired in entries.items():
+            # A shard keeps its epoch, or at random gets a new one.
             known = self.epochs.get(key, 0)
-            if duty != "release" and (known == 0 or raises.draw(st.booleans())):
+            if desired != "release" and (known == 0 or data.draw(st.booleans())):
                 self.epoch += 1
                 known = self.epoch
-            created[key] = (known or self.epoch, duty)
-        assigned = AssignmentSet(Cursor(f"c{self.clusters}", self.revision), created)
-        base = self.sent[-1] if self.sent else assigned
+            created[key] = (known or self.epoch, desired)
+        assigned = AssignmentSet(Cursor(f"c{self.cluster_number}", self.revision), created)
+        base = self.sent_sets[-1] if self.sent_sets else assigned
         changed = tuple(key for key in KEYS if base.entries.get(key) != created.get(key))
-        self.sent.append(assigned)
+        self.sent_sets.append(assigned)
         self.feed(SetArrived(assigned), Delta(base.cursor, changed))
 
-    @precondition(lambda self: self.sent)
+    @precondition(lambda self: self.sent_sets)
     @rule(data=st.data())
     def old_set(self, data):
-        self.feed(SetArrived(data.draw(st.sampled_from(self.sent))))
+        """An earlier set arrives again, as a delayed response would."""
+        self.feed(SetArrived(data.draw(st.sampled_from(self.sent_sets))))
 
-    @precondition(lambda self: any(s not in ("warm", "running") for s in self.state.values()))
+    @precondition(lambda self: any(s not in ("warm", "running") for s in self.phases.values()))
     @rule(data=st.data(), fails=st.booleans())
     def callback_ended(self, data, fails):
-        busy = sorted(k for k, s in self.state.items() if s not in ("warm", "running"))
-        self.end(data.draw(st.sampled_from(busy)), fails=fails)
+        busy = sorted(k for k, s in self.phases.items() if s not in ("warm", "running"))
+        self.end_callback(data.draw(st.sampled_from(busy)), fails=fails)
 
-    def end(self, key, *, fails=False):
-        match self.state[key]:
+    def end_callback(self, key, *, fails=False):
+        match self.phases[key]:
             case "stopping":
-                del self.state[key]
+                del self.phases[key]
                 self.revoked.discard(key)
                 self.started.discard(key)
                 self.orphans.discard(key)
-                self.cut.discard(key)
+                self.lost_lease.discard(key)
             case "preparing" | "starting" if fails:
-                del self.state[key]
+                del self.phases[key]
                 self.revoked.discard(key)
                 self.orphans.discard(key)
-                self.cut.discard(key)
+                self.lost_lease.discard(key)
             case "preparing":
-                self.state[key] = "warm"
+                self.phases[key] = "warm"
             case "starting":
-                self.state[key] = "running"
+                self.phases[key] = "running"
                 self.started.add(key)
         self.feed(CallbackEnded(key, "boom" if fails else None))
 
@@ -209,7 +225,7 @@ class ReconcilerModel(RuleBasedStateMachine):
         self.now += seconds
         self.feed(TimePassed())
 
-    @precondition(lambda self: len(self.sent) > 8)
+    @precondition(lambda self: len(self.sent_sets) > 8)  # late, as nothing starts afterwards
     @rule(stops_all=st.booleans())
     def leaving(self, stops_all):
         self.is_leaving = True
@@ -218,37 +234,37 @@ class ReconcilerModel(RuleBasedStateMachine):
     # Invariants
 
     @invariant()
-    def machine_and_model_agree_on_what_is_live(self):
-        assert self.machine.live_count == len(self.state)
+    def reconciler_and_model_agree_on_what_is_live(self):
+        assert self.reconciler.live_count == len(self.phases)
         running = {k: self.epochs[k] for k in self.started if k not in self.orphans}
-        assert self.machine.running() == running
+        assert self.reconciler.running() == running
         starting = {
             k: self.epochs[k]
-            for k, s in self.state.items()
+            for k, s in self.phases.items()
             if s == "starting" and k not in self.revoked | self.orphans
         }
-        assert self.machine.held() == running | starting
-        assert not self.machine.last_held().keys() & self.machine.held().keys()
+        assert self.reconciler.held() == running | starting
+        assert not self.reconciler.last_held().keys() & self.reconciler.held().keys()
 
     def teardown(self):
         """With a stable lease, the executor converges to exactly its assignments."""
         if self.is_leaving:
             return
-        self.clusters += 1
+        self.cluster_number += 1
         self.revision = 1
         self.epoch += 1_000
         self.renewed(0, set(), is_late=False)
         wanted = {key: (self.epoch + at, "run") for at, key in enumerate(KEYS[:2])}
-        assigned = AssignmentSet(Cursor(f"c{self.clusters}", 2), wanted)
-        self.sent.append(assigned)
+        assigned = AssignmentSet(Cursor(f"c{self.cluster_number}", 2), wanted)
+        self.sent_sets.append(assigned)
         self.feed(SetArrived(assigned))
         for _ in range(20):
-            for key in [k for k, s in self.state.items() if s not in ("warm", "running")]:
-                self.end(key)
+            for key in [k for k, s in self.phases.items() if s not in ("warm", "running")]:
+                self.end_callback(key)
             self.now += 60.0
             self.feed(TimePassed())
-        assert self.machine.held() == {key: epoch for key, (epoch, _) in wanted.items()}
-        assert self.machine.live_count == len(wanted)
+        assert self.reconciler.held() == {key: epoch for key, (epoch, _) in wanted.items()}
+        assert self.reconciler.live_count == len(wanted)
 
 
 ReconcilerModel.TestCase.settings = settings(

@@ -1,4 +1,11 @@
-"""Recorded CPU and process measurements in heartbeats."""
+"""Heartbeats report each shard's CPU use from a `LoadRecorder`, and the process's own signals.
+
+The recorder charges CPU time to the shard whose `busy(key)` block is open. The signals, from
+`ProcessMonitor`, are total CPU use, event loop lag and the user's `backlog` figure.
+
+`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+"""
 
 import asyncio
 
@@ -29,7 +36,7 @@ def loads(heartbeat):
     return {key: held.get("load") for key, held in heartbeat["shards"].items()}
 
 
-def reported(fake, since, key):
+def reported_loads(fake, since, key):
     """Return a shard's loads in the heartbeats after the first `since`."""
     return [
         load
@@ -38,56 +45,56 @@ def reported(fake, since, key):
     ]
 
 
-async def test_shards_report_their_share_of_the_cpu_in_cores_and_idle_ones_report_nothing(fake):
+async def test_shards_report_their_share_of_the_cpu_in_cores_and_idle_ones_report_zero(fake):
     clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    async with fake.executor(recorder=clocks.recorder) as executor:
+        await until(lambda: len(executor.running()) == 2)
         await until(lambda: fake.heartbeats and loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
         with clocks.recorder.busy("a"):
             fake.clock.skip(2.0)
             clocks.cpu_s += 1.0
         count_before = len(fake.heartbeats)
-        await until(lambda: any(reported(fake, count_before, "a")))
+        await until(lambda: any(reported_loads(fake, count_before, "a")))
         busy = next(
             heartbeat for heartbeat in fake.heartbeats[count_before:] if loads(heartbeat)["a"]
         )
-        assert loads(busy)["a"] == pytest.approx(0.5, rel=0.1)
+        assert loads(busy)["a"] == pytest.approx(0.5, rel=0.1)  # 1 s of CPU in 2 s
         assert loads(busy)["b"] == 0.0
 
 
 async def test_a_report_that_is_lost_loses_no_load(fake):
     clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    async with fake.executor(recorder=clocks.recorder) as executor:
+        await until(lambda: len(executor.running()) == 2)
         await until(lambda: loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
         fake.is_down = True
         with clocks.recorder.busy("a"):
             fake.clock.skip(1.0)
             clocks.cpu_s += 1.0
         await asyncio.sleep(0.1)  # these heartbeats are lost
-        assert clocks.recorder.take("jobs") == {}
+        assert clocks.recorder.take("jobs") == {}  # the executor has taken the CPU time
         count_before = len(fake.heartbeats)
         fake.is_down = False
-        await until(lambda: any(reported(fake, count_before, "a")))
-        assert max(reported(fake, count_before, "a")) > 0.5
+        await until(lambda: any(reported_loads(fake, count_before, "a")))
+        assert max(reported_loads(fake, count_before, "a")) > 0.5  # 1 s of CPU in about 1.1 s
 
 
 async def test_executors_of_one_process_share_a_recorder(fake):
     clocks = ManualClocks(fake.clock)
     async with (
-        fake.executor(recorder=clocks.recorder) as instance,
-        fake.executor(name="e2", recorder=clocks.recorder) as two,
+        fake.executor(recorder=clocks.recorder) as executor,
+        fake.executor(name="e2", recorder=clocks.recorder) as second,
     ):
         # Both use the same namespace, so one takes all the load and it is counted once.
-        await until(lambda: len(instance.running()) == len(two.running()) == 2)
+        await until(lambda: len(executor.running()) == len(second.running()) == 2)
         await asyncio.sleep(0.05)
         with clocks.recorder.busy("a"):
             fake.clock.skip(1.0)
             clocks.cpu_s += 1.0
         count_before = len(fake.heartbeats)
-        await until(lambda: any(reported(fake, count_before, "a")))
+        await until(lambda: any(reported_loads(fake, count_before, "a")))
         await asyncio.sleep(0.1)
-        assert len([load for load in reported(fake, count_before, "a") if load]) == 1
+        assert len([load for load in reported_loads(fake, count_before, "a") if load]) == 1
 
 
 async def test_loads_and_recorder_are_mutually_exclusive(fake):
@@ -108,18 +115,19 @@ async def test_heartbeats_report_the_backlog(fake):
 
 @pytest.mark.parametrize("nonsense", [float("nan"), float("inf"), -1.0, "many"])
 def test_an_invalid_backlog_is_omitted(nonsense):
-    signals = ProcessMonitor(lambda: 1.0, lambda: nonsense)
-    assert not isinstance(signals.read(2.0).backlog, float)
+    monitor = ProcessMonitor(lambda: 1.0, lambda: nonsense)
+    assert not isinstance(monitor.read(2.0).backlog, float)
 
 
 def test_signals_cover_the_time_since_the_last_report_that_arrived():
     now, cpu_s = 0.0, 10.0
-    signals = ProcessMonitor(lambda: now, cpu_clock=lambda: cpu_s)
-    signals.observe_lag(0.2)
+    monitor = ProcessMonitor(lambda: now, cpu_clock=lambda: cpu_s)
+    monitor.observe_lag(0.2)
     now, cpu_s = 2.0, 11.0
-    assert signals.read(now).cpu_cores == 0.5
-    now, cpu_s = 4.0, 11.0  # that report was lost
-    assert (signals.read(now).cpu_cores, signals.read(now).event_loop_lag_s) == (0.25, 0.2)
-    signals.acknowledge()
+    assert monitor.read(now).cpu_cores == 0.5
+    # That report was lost, so the next covers 1 s of CPU in 4 s, and repeats the lag.
+    now, cpu_s = 4.0, 11.0
+    assert (monitor.read(now).cpu_cores, monitor.read(now).event_loop_lag_s) == (0.25, 0.2)
+    monitor.acknowledge()
     now, cpu_s = 5.0, 12.0
-    assert (signals.read(now).cpu_cores, signals.read(now).event_loop_lag_s) == (1.0, 0.0)
+    assert (monitor.read(now).cpu_cores, monitor.read(now).event_loop_lag_s) == (1.0, 0.0)

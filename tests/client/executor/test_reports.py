@@ -1,4 +1,9 @@
-"""Heartbeats omit unchanged shards, and list them at once when the leader needs them."""
+"""Heartbeats omit unchanged shards, and list them at once when the leader needs them.
+
+A *report* is a heartbeat that lists the shards and their loads. While nothing changes, one is due
+every 10 s, which is every fifth heartbeat. Each test has one executor with four shards of load 0.1,
+and a real node on virtual time.
+"""
 
 import asyncio
 import json
@@ -11,7 +16,10 @@ from shard_coordinator.testing import LocalCluster
 
 
 class Service:
-    """An executor's shards, and a transport that records its heartbeats."""
+    """An executor's callbacks, and its transport, which records (time, heartbeat) in `sent`.
+
+    With `is_old_node`, responses lack the fields that older releases do not send.
+    """
 
     def __init__(self, cluster):
         self.cluster, self.inner = cluster, cluster.transport()
@@ -36,52 +44,56 @@ class Service:
         del body["report_interval_s"], body["release_timeout_s"]
         return replace(response, body=json.dumps(body).encode())
 
-    async def after_report(self):
+    async def wait_for_report(self):
         """Return just after a periodic report, when the next one is furthest away."""
         self.sent.clear()
-        await self.cluster.until(lambda: any(self.listed))
+        await self.cluster.until(lambda: any(self.lists_shards))
         await asyncio.sleep(0.1)
         self.sent.clear()
 
     @property
-    def listed(self):
+    def lists_shards(self):
+        """For each recorded heartbeat, whether it was a report."""
         return ["shards" in body for _, body in self.sent]
 
     @property
-    def totals(self):
+    def reported_totals(self):
+        """The total load in each recorded report."""
         reports = (body["shards"] for _, body in self.sent if "shards" in body)
         return [sum(held.get("load", 0.0) for held in report.values()) for report in reports]
 
 
 @asynccontextmanager
-async def at_rest(**options):
+async def settled_service(**options):
+    """Yield a service in its steady state, just after a periodic report and with `sent` empty."""
     async with LocalCluster(shard_count=4) as cluster:
         service = Service(cluster)
         async with cluster.executor(
             "a", on_start=service.start, on_stop=service.stop, transport=service, **options
         ):
             await asyncio.sleep(40)
-            await service.after_report()
+            await service.wait_for_report()
             yield service
 
 
-async def test_one_heartbeat_in_five_lists_the_shards_and_all_carry_signals():
-    async with at_rest(backlog=lambda: 3.0) as service:
+async def test_one_heartbeat_in_five_lists_the_shards_and_all_carry_the_backlog():
+    async with settled_service(backlog=lambda: 3.0) as service:
         await service.cluster.until(lambda: len(service.sent) == 10)
-        assert service.listed == [False, False, False, False, True] * 2
-        assert service.totals == pytest.approx([0.4, 0.4])
+        assert service.lists_shards == [False, False, False, False, True] * 2
+        assert service.reported_totals == pytest.approx([0.4, 0.4])
         assert {body["process"]["backlog"] for _, body in service.sent} == {3.0}
 
 
 async def test_a_small_change_is_averaged_into_the_periodic_report():
-    level = {"0": 1.0}
-    async with at_rest(loads=lambda: level) as service:
-        level["0"] = 1.05
+    loads_by_key = {"0": 1.0}
+    async with settled_service(loads=lambda: loads_by_key) as service:
+        loads_by_key["0"] = 1.05
         await asyncio.sleep(4.5)
-        level["0"] = 1.0
-        await service.cluster.until(lambda: service.totals)
+        loads_by_key["0"] = 1.0
+        await service.cluster.until(lambda: service.reported_totals)
         assert len(service.sent) == 5
-        assert 1.005 < service.totals[0] < 1.045
+        # The load was 1.05 for about half of the period, and 1.0 for the rest.
+        assert 1.005 < service.reported_totals[0] < 1.045
 
 
 @pytest.mark.parametrize(
@@ -90,39 +102,40 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
     ids=["load", "memory"],
 )
 async def test_a_change_is_reported_in_the_next_heartbeats(change):
-    async with at_rest() as service:
+    async with settled_service() as service:
         change(service.shards["0"])
         await service.cluster.until(lambda: len(service.sent) == 5)
-        assert all(service.listed)
+        assert all(service.lists_shards)
 
 
 async def test_the_leader_learns_of_a_lasting_request_and_of_its_end():
-    async with at_rest() as service:
+    async with settled_service() as service:
         with service.shards["2"].in_use():
             await service.cluster.until(lambda: len(service.sent) == 2)
         await service.cluster.until(lambda: len(service.sent) == 3)
-        assert all(service.listed)
+        assert all(service.lists_shards)
+        # "connected" lists the shards that have an open connection.
         assert [body.get("connected") for _, body in service.sent] == [["2"], ["2"], None]
 
 
 async def test_an_older_node_is_not_sent_connections():
-    async with at_rest() as service:
+    async with settled_service() as service:
         service.is_old_node = True
-        await service.after_report()
+        await service.wait_for_report()
         with service.shards["2"].in_use():
             await asyncio.sleep(10)
         assert {"connected" in body for _, body in service.sent} == {False}
 
 
 async def test_a_nearly_full_executor_always_reports():
-    async with at_rest(capacity=0.45) as service:
+    async with settled_service(capacity=0.45) as service:  # 0.4 is above 85 % of it
         await asyncio.sleep(30)
-        assert set(service.listed) == {True}
+        assert set(service.lists_shards) == {True}
 
 
 @pytest.mark.parametrize("event", ["election", "state loss", "older leader"])
 async def test_a_leader_without_the_list_gets_it_without_waiting_for_a_heartbeat(event):
-    async with at_rest() as service:
+    async with settled_service() as service:
         if event == "election":
             await service.cluster.elect(0.1)
         elif event == "state loss":
@@ -130,16 +143,18 @@ async def test_a_leader_without_the_list_gets_it_without_waiting_for_a_heartbeat
         else:
             service.is_old_node = True
         await asyncio.sleep(30)
-        assert service.listed[:2] == [False, True]
-        assert service.sent[1][0] - service.sent[0][0] < 0.1
-        assert all(service.listed[1:]) == service.is_old_node
+        assert service.lists_shards[:2] == [False, True]
+        (first_at, _), (second_at, _), *_ = service.sent
+        assert second_at - first_at < 0.1
+        # Only an older leader needs the list in every heartbeat.
+        assert all(service.lists_shards[1:]) == service.is_old_node
         assert service.stops == 0
         assert service.cluster.owners() == dict.fromkeys("0123", "a")
 
 
 async def test_a_failed_heartbeat_is_followed_by_a_report():
-    async with at_rest() as service:
+    async with settled_service() as service:
         service.cluster.drop_heartbeats("a")
         await service.cluster.until(lambda: len(service.sent) == 2)
         service.cluster.heal("a")
-        assert service.listed == [False, True]
+        assert service.lists_shards == [False, True]

@@ -1,4 +1,8 @@
-"""Restarted executors get their shards back from a real node."""
+"""A restarted executor gets its shards back from a real node, without waiting for the old lease.
+
+After a crash, that takes a *proof of death*: the new process acquires the file lock in `lock_dir`
+that the old one held. A planned restart announces `back_within_s`, which reserves the shards.
+"""
 
 import asyncio
 import contextlib
@@ -31,7 +35,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @contextlib.asynccontextmanager
-async def process(cluster, namespace, folder):
+async def executor_process(cluster, namespace, folder):
     """Run executor e1 in a subprocess that exits when its pipe closes."""
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PROCESS, cluster.endpoints[0], namespace, str(folder)),
@@ -46,22 +50,23 @@ async def process(cluster, namespace, folder):
         child._transport.close()
 
 
-async def line_with(child, count):
+async def wait_for_running_keys(child, count):
+    """Wait until the subprocess prints that it runs at least `count` shards, and return them."""
     async with asyncio.timeout(15):
         while len(keys := (await child.stdout.readline()).split()) < count:
             assert not child.stdout.at_eof()
         return {key.decode() for key in keys}
 
 
-async def placed(operator, namespace):
+async def owners_and_epochs(operator, namespace):
     """Return each shard's owner and epoch."""
     return {shard.key: (shard.executor, shard.epoch) async for shard in operator.shards(namespace)}
 
 
-async def all_placed(operator, namespace):
+async def wait_until_placed(operator, namespace):
     """Wait until all shards are assigned, and return their owners and epochs."""
     for _ in range(200):
-        placements = await placed(operator, namespace)
+        placements = await owners_and_epochs(operator, namespace)
         owners = {holder for holder, _ in placements.values()}
         if None not in owners:
             break
@@ -88,35 +93,35 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_se
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
-    async with process(cluster, namespace, tmp_path) as crashed:
-        await line_with(crashed, 4)
+    async with executor_process(cluster, namespace, tmp_path) as crashed:
+        await wait_for_running_keys(crashed, 4)
         async with executor("e2") as other:
             await operator.declare_shards(namespace, KEYS)
-            before = await all_placed(operator, namespace)
+            before = await wait_until_placed(operator, namespace)
             owned, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
             await until(lambda: other.running() == unmoved)
-            await line_with(crashed, len(owned))
+            await wait_for_running_keys(crashed, len(owned))
             crashed.kill()
             await crashed.wait()
-            since = time.monotonic()
+            crashed_at = time.monotonic()
             async with executor("e1", lock_dir=tmp_path if is_proven else None) as restarted:
                 if not is_proven:
                     await asyncio.sleep(0.8)
-                    assert restarted.running() == {}
+                    assert restarted.running() == {}  # it has to wait for the old lease
                     return
                 await until(lambda: restarted.running().keys() == owned.keys(), within_s=3)
-                assert time.monotonic() - since < 1.0
+                assert time.monotonic() - crashed_at < 1.0
                 assert all(epoch > owned[key] for key, epoch in restarted.running().items())
                 assert other.running() == unmoved
 
 
-async def test_two_live_processes_under_one_name_never_overlap_whatever_the_lock_says(
+async def test_a_second_process_supersedes_a_live_one_that_holds_the_lock(
     cluster, operator, namespace, executor, tmp_path
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
-    async with process(cluster, namespace, tmp_path) as first:
-        owned = await line_with(first, 4)
+    async with executor_process(cluster, namespace, tmp_path) as first:
+        owned = await wait_for_running_keys(first, 4)
         async with executor("e1", lock_dir=tmp_path) as second:
             # The first process is superseded, stops its shards and deregisters.
             await until(lambda: set(second.running()) == owned, within_s=LEASE_S / 2)

@@ -1,4 +1,12 @@
-"""A shard's stop completes before the key starts again, or an event reports the failure."""
+"""A shard's stop, which saves its state, ends before the key starts again, or is reported.
+
+The report is a `stop_failed` event. Its cause is `error` (the stop raised), `crashed` (the
+generator failed while running), `late` (the lease ended first) or `unfinished` (the time to exit
+ran out).
+
+Most tests run a real node on virtual time, with a lease of 10 s and a release timeout of 30 s. By
+default, 16 stops run at a time. No state was lost if `counters.saved == counters.counted`.
+"""
 
 import asyncio
 import contextlib
@@ -21,22 +29,24 @@ class Counters:
 
     def __init__(self, cluster, save_s):
         self.cluster, self.save_s = cluster, save_s
-        self.live, self.saved, self.counted = {}, {}, {}
-        self.began_at = {}
-        self.saving = self.saving_max = 0
+        self.live = {}  # the count in memory, by shard handle
+        self.saved = {}  # the stored count, by key
+        self.counted = {}  # the true count, by key
+        self.stop_began_at = {}
+        self.saving = self.saving_max = 0  # concurrent stops
 
     async def start(self, shard):
         self.live[shard] = self.saved.get(shard.key, 0)
 
     async def stop(self, shard):
-        self.began_at[shard.key] = self.cluster.now()
+        self.stop_began_at[shard.key] = self.cluster.now()
         self.saving += 1
         self.saving_max = max(self.saving, self.saving_max)
         await asyncio.sleep(self.save_s)
         self.saving -= 1
         self.saved[shard.key] = self.live.pop(shard)
 
-    async def add(self, shard):
+    async def increment(self, shard):
         assert self.live[shard] == self.counted.get(shard.key, 0), "started before its save"
         self.counted[shard.key] = self.live[shard] = self.live[shard] + 1
         shard.touch()
@@ -50,13 +60,14 @@ class Counters:
         await self.cluster.declare(*keys)
         await self.cluster.until(lambda: len(executor.running()) == count)
         for key in keys:
-            await self.add(executor.owned(key))
-            self.cluster.block(1e-5)
+            await self.increment(executor.owned(key))
+            self.cluster.block(1e-5)  # so that no two are last used at the same time
         return keys
 
 
 @contextlib.asynccontextmanager
-async def service(save_s, **policy):
+async def counter_service(save_s, **policy):
+    """Yield a cluster, and counters whose stops each take `save_s` seconds."""
     async with LocalCluster(policy=policy) as cluster:
         yield cluster, Counters(cluster, save_s)
 
@@ -64,7 +75,7 @@ async def service(save_s, **policy):
 @pytest.mark.long
 async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_save():
     async with (
-        service(2, idle_shard_ttl_s=20) as (cluster, counters),
+        counter_service(save_s=2, idle_shard_ttl_s=20) as (cluster, counters),
         counters.executor("a") as a,
         cluster.router() as router,
     ):
@@ -72,12 +83,15 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
 
         async def call(key):
             began_at = cluster.now()
-            await switchboard.call(key, counters.add, pytest.fail)
+            # Runs `increment` on the local owner. Forwarding would fail the test.
+            await switchboard.call(key, counters.increment, pytest.fail)
             return cluster.now() - began_at
 
         keys = [f"k{number}" for number in range(1000)]
         await asyncio.gather(*map(call, keys))
         await cluster.until(lambda: counters.saved)
+        # The idle shards have begun to retire. A call waits for one save of 2 s, not for the queue
+        # of 1,000.
         assert max(await asyncio.gather(*map(call, keys[::3]))) < 2.5
         await cluster.until(lambda: not cluster.owners(), within_s=300)
         assert counters.saved == counters.counted
@@ -86,26 +100,26 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
 
 @pytest.mark.parametrize("has_peer", [False, True])
 async def test_saves_begin_at_once_if_no_executor_remains(has_peer):
-    async with service(1) as (cluster, counters), counters.executor("a") as a:
+    async with counter_service(save_s=1) as (cluster, counters), counters.executor("a") as a:
         await counters.fill(a, 4)
         async with counters.executor("b") if has_peer else contextlib.nullcontext(a) as b:
             began_at = cluster.now()
             await asyncio.gather(a.leave(), b.leave())
         assert counters.saved == counters.counted
-        assert max(counters.began_at.values()) - began_at < 0.6
+        assert max(counters.stop_began_at.values()) - began_at < 0.6
 
 
 async def test_saves_do_not_wait_for_a_reservation():
-    async with service(1) as (cluster, counters), counters.executor("a") as a:
+    async with counter_service(save_s=1) as (cluster, counters), counters.executor("a") as a:
         await counters.fill(a, 4)
         cluster.down()
         began_at = cluster.now()
         await a.leave(back_within_s=20)
-        assert max(counters.began_at.values()) - began_at < 0.1
+        assert max(counters.stop_began_at.values()) - began_at < 0.1
 
 
-async def test_an_evicted_executor_uses_its_whole_time_and_the_rest_of_its_lease():
-    async with service(2) as (cluster, counters):
+async def test_an_evicted_executor_stops_acting_at_once_and_still_saves_every_shard():
+    async with counter_service(save_s=2) as (cluster, counters):
         with pytest.raises(IncarnationClosed, match="evicted"):  # noqa: PT012
             async with counters.executor("a") as a:
                 await counters.fill(a, 100)
@@ -121,17 +135,17 @@ async def test_an_evicted_executor_uses_its_whole_time_and_the_rest_of_its_lease
 
 async def test_a_stop_that_waits_after_a_regained_lease_is_not_reported_as_hung():
     async with (
-        service(2) as (cluster, counters),
+        counter_service(save_s=2) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=1, leave_timeout_s=60) as a,
     ):
         keys = await counters.fill(a, 12)
         async with counters.executor("b"):
             cluster.down()
-            await cluster.advance(11)
+            await cluster.advance(11)  # the lease expires
             cluster.up()
             await cluster.until(lambda: all(map(a.owned, keys)))
             for key in keys:
-                await counters.add(a.owned(key))
+                await counters.increment(a.owned(key))
 
 
 async def test_a_shard_that_is_finished_during_its_start_serves_the_request():
@@ -141,7 +155,7 @@ async def test_a_shard_that_is_finished_during_its_start_serves_the_request():
         starts.append(shard.epoch)
         shard.finish()
 
-    async def here(shard):
+    async def read_epoch(shard):
         return shard.epoch
 
     async with (
@@ -149,11 +163,11 @@ async def test_a_shard_that_is_finished_during_its_start_serves_the_request():
         cluster.executor("a", on_start=start, on_stop=start) as a,
         cluster.router() as router,
     ):
-        assert [await Switchboard(a, router).call("job", here, pytest.fail)] == starts
+        assert [await Switchboard(a, router).call("job", read_epoch, pytest.fail)] == starts
         await cluster.until(lambda: not cluster.owners(), within_s=2)
 
 
-def plain_executor(cluster, run, **options):
+def generator_executor(cluster, run, **options):
     executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
     executor.shard(run)
     return executor
@@ -162,14 +176,15 @@ def plain_executor(cluster, run, **options):
 async def test_both_halves_of_a_plain_generator_share_a_thread_and_a_context():
     saved, threads = [], set()
     variable = contextvars.ContextVar("key")
-    together, turns = threading.Barrier(4), itertools.count()
+    barrier, stop_numbers = threading.Barrier(4), itertools.count()
 
     def run(shard):
         token, database = variable.set(shard.key), sqlite3.connect(":memory:")
         threads.add(threading.current_thread())
         yield
-        if next(turns) < 4:
-            together.wait(30)
+        # The first four stops wait for each other, which proves that they run concurrently.
+        if next(stop_numbers) < 4:
+            barrier.wait(30)
         database.close()
         saved.append(variable.get())
         variable.reset(token)
@@ -177,34 +192,34 @@ async def test_both_halves_of_a_plain_generator_share_a_thread_and_a_context():
     keys = [str(number) for number in range(60)]
     async with (
         LocalCluster(shard_count=len(keys)) as cluster,
-        plain_executor(cluster, run, max_concurrent_callbacks=4) as a,
+        generator_executor(cluster, run, max_concurrent_callbacks=4) as a,
     ):
         await cluster.until(lambda: len(a.running()) == len(keys))
     assert sorted(saved) == sorted(keys)
-    assert len(threads) == 8
+    assert len(threads) == 8  # enough for four starts and four stops
     for thread in threads:
         thread.join(30)
         assert not thread.is_alive()
 
 
 async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(caplog):
-    saved, returns = [], threading.Event()
+    saved, hung_save_may_end = [], threading.Event()
 
     def run(shard):
         yield
         if shard.key == "0":
-            returns.wait(60)
+            hung_save_may_end.wait(60)
         saved.append(shard.key)
 
     async with (
         LocalCluster(shard_count=6) as cluster,
-        plain_executor(cluster, run, max_concurrent_callbacks=1) as a,
+        generator_executor(cluster, run, max_concurrent_callbacks=1) as a,
     ):
         await cluster.until(lambda: len(a.running()) == 6)
         await cluster.advance(1)
-        a.owned("0").touch()
+        a.owned("0").touch()  # the most recently used shard stops first
     assert sorted(saved) == list("12345")
-    returns.set()
+    hung_save_may_end.set()
     assert "stop_changes_thread" in caplog.text
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
 
@@ -216,7 +231,7 @@ async def failed_stops(cluster):
 @pytest.mark.parametrize("mode", ["drain", "pins", "parks", "deletes"])
 async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(mode):
     async with (
-        service(25) as (cluster, counters),
+        counter_service(save_s=25) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=2) as a,
     ):
         keys, operator = await counters.fill(a, 8), cluster.operator()
@@ -230,29 +245,33 @@ async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(m
                     await operator.retire_shard("test", key)
             if mode == "drain":
                 await operator.drain_executor("test", "a", reason="test")
-            await cluster.advance(52)
+            await cluster.advance(52)  # two stops at a time: four have ended, two run, two wait
             await cluster.elect()
             serving = [*filter(None, map(a.owned, keys))]
             assert len(serving) == 2
             for shard in serving:
-                await counters.add(shard)
+                await counters.increment(shard)
             await cluster.until(lambda: "a" not in cluster.owners().values())
             assert counters.saved == counters.counted
             assert counters.saving_max == 2
             assert not (await operator.events("test", kinds=["handoff_overdue"])).events
             for shard in filter(None, map(b.owned, keys)):
-                await counters.add(shard)
+                await counters.increment(shard)
             counters.save_s = 0
 
 
 @pytest.mark.parametrize("has_peer", [False, True])
 async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_peer, caplog):
-    async with service(2) as (cluster, counters), counters.executor("a", leave_timeout_s=5) as a:
+    async with (
+        counter_service(save_s=2) as (cluster, counters),
+        counters.executor("a", leave_timeout_s=5) as a,
+    ):
         keys = await counters.fill(a, 200)
         async with counters.executor("b") if has_peer else contextlib.nullcontext():
             began_at = cluster.now()
             await a.leave()
-            assert min(counters.began_at.values()) - began_at < 0.1
+            assert min(counters.stop_began_at.values()) - began_at < 0.1
+            # In 5 s, two rounds of 16 saves finish. The last keys were used most recently.
             assert sorted(counters.saved) == keys[-32:]
             assert [k for k in keys if cluster.owners()[k] == "b"] == keys[-32:] * has_peer
             events = await failed_stops(cluster)
@@ -263,10 +282,10 @@ async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_p
 
 async def test_hung_stops_are_reported_and_do_not_block_the_others():
     async with (
-        service(1000) as (cluster, counters),
+        counter_service(save_s=1000) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=1) as a,
     ):
-        waiting, hung = await counters.fill(a, 2)
+        waiting, hung = await counters.fill(a, 2)  # the last one used stops first
         async with counters.executor("b"):
             await cluster.operator().drain_executor("test", "a", reason="test")
             await cluster.advance(1)
@@ -277,7 +296,7 @@ async def test_hung_stops_are_reported_and_do_not_block_the_others():
 
 
 async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reported():
-    async with service(4) as (cluster, counters):
+    async with counter_service(save_s=4) as (cluster, counters):
 
         async def run_old():
             async with counters.executor("a", max_concurrent_callbacks=1) as old:
@@ -298,11 +317,11 @@ async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reporte
 
 
 async def test_a_stop_that_is_given_up_after_a_regained_lease_is_reported():
-    async with service(60) as (cluster, counters), counters.executor("a") as a:
+    async with counter_service(save_s=60) as (cluster, counters), counters.executor("a") as a:
         (key,) = await counters.fill(a, 1)
         async with counters.executor("b") as b:
             cluster.down()
-            await cluster.advance(11)
+            await cluster.advance(11)  # the lease expires
             counters.save_s = 0
             cluster.up()
             await cluster.until(b.running)
@@ -310,7 +329,7 @@ async def test_a_stop_that_is_given_up_after_a_regained_lease_is_reported():
 
 
 async def test_shards_are_saved_when_their_namespace_is_deleted():
-    async with service(2) as (cluster, counters), counters.executor("a") as a:
+    async with counter_service(save_s=2) as (cluster, counters), counters.executor("a") as a:
         await counters.fill(a, 100)
         await cluster.operator().delete_namespace("test", force=True)
         await cluster.until(lambda: counters.saved == counters.counted)
@@ -324,7 +343,7 @@ async def failing_save(_shard):
 @pytest.mark.parametrize("mode", ["park", "finish", "exit"])
 async def test_a_save_that_raises_is_an_event(mode, caplog):
     caplog.set_level("CRITICAL", "client")  # xdist cannot send a log that has a surrogate
-    async with LocalCluster() as cluster, plain_executor(cluster, failing_save) as a:
+    async with LocalCluster() as cluster, generator_executor(cluster, failing_save) as a:
         await cluster.declare("k")
         await cluster.until(a.running)
         epoch = a.running()["k"]
@@ -337,7 +356,7 @@ async def test_a_save_that_raises_is_an_event(mode, caplog):
         await cluster.until(lambda: not cluster.owners())
         (event,) = await failed_stops(cluster)
         assert (event.shard, event.epoch, event.executor, event.cause) == ("k", epoch, "a", "error")
-        assert event.detail == "OSError: disk full ?".ljust(256, "!")
+        assert event.detail == "OSError: disk full ?".ljust(256, "!")  # sanitized and truncated
 
 
 async def test_a_generator_that_fails_while_running_is_an_event():
@@ -350,19 +369,24 @@ async def test_a_generator_that_fails_while_running_is_an_event():
             tasks.create_task(fail())
             yield
 
-    async with LocalCluster(shard_count=1) as cluster, plain_executor(cluster, run):
+    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run):
         await cluster.advance(5)
         (event,) = await failed_stops(cluster)
         assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
 
 
 async def test_before_format_3_failed_stops_are_counted_once_and_become_events_later(caplog):
+    """The event needs log format 3, which the cluster uses only once every node supports it.
+
+    The stop of shard "0" raises at once, and that of shard "1" outlasts its lease.
+    """
+
     async def run(shard):
         yield
         await asyncio.sleep(1000 * int(shard.key))
         raise OSError("disk full")
 
-    async with LocalCluster(shard_count=2) as cluster, plain_executor(cluster, run) as a:
+    async with LocalCluster(shard_count=2) as cluster, generator_executor(cluster, run) as a:
         cluster._node.consensus.format_for_all = 2
         await cluster.until(a.running)
         for key in "01":
@@ -386,6 +410,8 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
 
 @pytest.mark.parametrize("is_advertised", [False, True])
 async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_time, is_advertised):
+    """A node advertises that it accepts those fields by sending `release_timeout_s`."""
+
     class OlderNode(FakeCoordinator):
         async def request(self, method, url, *, body, **options):
             if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
@@ -409,5 +435,6 @@ async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_tim
         fake.not_renewed = ["a", "b"]  # its deadline includes the wait, so both stop at once
         await asyncio.sleep(1.6)
         assert {ref["key"] for ack in fake.acks for ref in ack["released"]} == {"a", "b"}
+        # Heartbeats continue.
         sequence = fake.heartbeats[-1]["sequence"]
         await until(lambda: fake.heartbeats[-1]["sequence"] > sequence)

@@ -1,4 +1,10 @@
-"""Executor shutdown: permanent, for a restart, early, and while joining."""
+"""How an executor shuts down: for a restart, early through `leave`, or while still joining.
+
+`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+`fake.left` records deregistrations. `callback_log.of("a")` lists the (executor, callback) pairs of
+shard "a" in order.
+"""
 
 import asyncio
 
@@ -16,19 +22,19 @@ async def fake(virtual_time):
 async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log):
     announcements = []
 
-    def refuse_the_first():
+    def refuse_the_first_two_announcements():
         if fake.heartbeats[-1].get("status") == "leaving":
             announcements.append(fake.heartbeats[-1]["back_within_s"])
             fake.heartbeat_error = (
                 error_response(503, "no_leader") if len(announcements) < 3 else None
             )
 
-    fake.on_heartbeat = refuse_the_first
+    fake.on_heartbeat = refuse_the_first_two_announcements
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log, back_within_s=20.0, leave_timeout_s=10.0) as executor:
         await until(executor.running)
         started_at = fake.clock()
-    assert fake.clock() - started_at < 2.0
+    assert fake.clock() - started_at < 2.0  # far below `leave_timeout_s`
     assert announcements[:3] == [20.0] * 3  # retried until acknowledged
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
     assert fake.acks == []  # kept, not released
@@ -50,7 +56,7 @@ async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
         await executor.leave(back_within_s=7.0)
         assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
         assert not callback_log.shards["e1", "a"].may_act()
-        await executor.leave()
+        await executor.leave()  # a repeated call does nothing
         heartbeat_count = len(fake.heartbeats)
         await asyncio.sleep(0.1)
         assert len(fake.heartbeats) == heartbeat_count
@@ -92,25 +98,27 @@ async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
 
 
 async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log, caplog):
-    ends = asyncio.Event()
+    stop_may_end = asyncio.Event()
 
-    asyncio.get_running_loop().call_later(10.0, ends.set)
+    asyncio.get_running_loop().call_later(10.0, stop_may_end.set)
 
-    async def stubborn(_):
-        while not ends.is_set():
+    async def ignore_cancellation(_):
+        while not stop_may_end.is_set():
             try:
-                await ends.wait()
+                await stop_may_end.wait()
             except asyncio.CancelledError:
                 continue
 
     fake.assign(a=(5, "run"))
     started_at = fake.clock()
-    async with fake.executor(callback_log, on_stop=stubborn, leave_timeout_s=0.2) as executor:
+    async with fake.executor(
+        callback_log, on_stop=ignore_cancellation, leave_timeout_s=0.2
+    ) as executor:
         await until(executor.running)
-    assert fake.clock() - started_at < 4.0
+    assert fake.clock() - started_at < 4.0  # the stop would take 10 s
     assert "tasks_left_behind" in caplog.text
     assert not callback_log.shards["e1", "a"].may_act()
-    ends.set()
+    stop_may_end.set()
 
 
 async def test_cancellation_during_the_join_stops_started_shards(fake, callback_log):

@@ -1,4 +1,10 @@
-"""An executor reports a sibling as exited only if the kernel has released that sibling's lock."""
+"""An executor reports a sibling as exited only if the kernel has released that sibling's lock.
+
+*Siblings* are executors on one machine whose names differ only in their final number. Each holds a
+`MachineLock` file that records its incarnation. `exited_siblings()` returns the incarnations, by
+name, of the files that are no longer locked, so that the leader need not wait for their leases. In
+these tests, closing a lock stands for the death of its process.
+"""
 
 import fcntl
 import os
@@ -18,6 +24,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
+# Holds the lock of e2, with one forked child that lives on and one that closes its copy and exits.
 HOLDER = """
 import multiprocessing, os, sys
 from shard_coordinator.executor.name_lock import MachineLock
@@ -47,7 +54,7 @@ def folder(tmp_path):
 
 
 @pytest.fixture
-def lock(folder):
+def new_lock(folder):
     """Returns a function that creates a lock, and records an incarnation if one is given."""
     locks = []
 
@@ -62,102 +69,108 @@ def lock(folder):
         lock.close()
 
 
-def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(folder, lock):
+def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(folder, new_lock):
     command, pipe = [sys.executable, "-c", HOLDER, str(folder)], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe) as process:
         try:
             assert process.stdout.readline() == b"\n"
-            assert lock("e1").exited_siblings() == {}
+            assert new_lock("e1").exited_siblings() == {}
             process.send_signal(signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)
-            assert lock("e1").exited_siblings() == {}
+            assert new_lock("e1").exited_siblings() == {}
         finally:
             process.kill()
             process.wait()
-        assert lock("e1").exited_siblings() == {"e2": "i2"}
+        assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
-def test_siblings_differ_only_in_their_final_number(lock):
+def test_siblings_differ_only_in_their_final_number(new_lock):
     for name in ("a.b-0", "a.b-12", "axb-1", "a.b-1-1", "other-1"):
-        lock(name, "dead").close()
-    lock("a.b-3", "dead", namespace="other").close()
-    assert lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
+        new_lock(name, "dead").close()
+    new_lock("a.b-3", "dead", namespace="other").close()
+    assert new_lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
 
 
-def test_a_check_leaves_the_proof_to_the_replacement(lock):
-    lock("e2", "i2").close()
-    assert lock("e1").exited_siblings() == lock("e3").exited_siblings() == {"e2": "i2"}
-    replacement = lock("e2")
+def test_a_siblings_check_leaves_the_record_for_the_replacement_to_read(new_lock):
+    new_lock("e2", "i2").close()
+    assert new_lock("e1").exited_siblings() == new_lock("e3").exited_siblings() == {"e2": "i2"}
+    replacement = new_lock("e2")
     assert replacement.take()
     assert replacement.predecessor == "i2"
 
 
-def test_a_replacement_that_meets_a_check_gets_the_lock_afterwards(folder, lock):
-    lock("e2", "i2").close()
+def test_a_replacement_that_starts_during_a_siblings_check_gets_the_lock_afterwards(
+    folder, new_lock
+):
+    new_lock("e2", "i2").close()
     with (folder / "jobs+e2.lock").open() as check:
-        fcntl.flock(check, fcntl.LOCK_SH)
-        replacement = lock("e2", "i3")
+        fcntl.flock(check, fcntl.LOCK_SH)  # as `exited_siblings` does
+        replacement = new_lock("e2", "i3")
         assert not replacement.is_held
     replacement.write("i3")
     replacement.close()
-    assert lock("e1").exited_siblings() == {"e2": "i3"}
+    assert new_lock("e1").exited_siblings() == {"e2": "i3"}
 
 
 @pytest.mark.parametrize("is_copied", [False, True], ids=["deleted", "replaced by a copy"])
-def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(folder, lock, is_copied):
-    holder, moved = lock("e2", "i2"), folder.with_name("moved")
+def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
+    folder, new_lock, is_copied
+):
+    holder, moved = new_lock("e2", "i2"), folder.with_name("moved")
     folder.rename(moved)
     if is_copied:
         shutil.copytree(moved, folder)
-    assert lock("e1").exited_siblings() == {}
-    twin = lock("e2")
-    assert twin.take()
-    assert twin.predecessor == ""
-    twin.close()
+    assert new_lock("e1").exited_siblings() == {}
+    same_name = new_lock("e2")
+    assert same_name.take()
+    assert same_name.predecessor == ""
+    same_name.close()
 
+    # The holder notices at its next write, and locks a new file.
     holder.write("i2")
-    assert lock("e1").exited_siblings() == {}
+    assert new_lock("e1").exited_siblings() == {}
     assert MachineLock(moved, "jobs", "e1").exited_siblings() == {}
     holder.close()
-    assert lock("e1").exited_siblings() == {"e2": "i2"}
+    assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
 @pytest.mark.parametrize("boot_id", ["another", None])
 def test_a_record_from_another_or_an_unknown_kernel_proves_nothing(
-    lock, tmp_path, monkeypatch, boot_id
+    new_lock, tmp_path, monkeypatch, boot_id
 ):
-    lock("e2", "i2").close()
+    new_lock("e2", "i2").close()
     monkeypatch.setattr(name_lock, "_BOOT_ID", tmp_path / "boot_id")
     if boot_id is None:
-        lock("e3", "i3").close()
+        new_lock("e3", "i3").close()
     else:
         (tmp_path / "boot_id").write_text(boot_id)
-    assert lock("e1").exited_siblings() == {}
+    assert new_lock("e1").exited_siblings() == {}
 
 
-def test_a_backup_proves_nothing_even_in_the_original_inode(folder, lock):
-    holder, path, moved = lock("e2", "i2"), folder / "jobs+e2.lock", folder / "moved"
+def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
+    """The holder has moved on to a new file, but it keeps the original one locked too."""
+    holder, path, moved = new_lock("e2", "i2"), folder / "jobs+e2.lock", folder / "moved"
     backup = path.read_bytes()
     path.rename(moved)
     holder.write("i2")
     moved.write_bytes(backup)
     moved.rename(path)
-    assert lock("e1").exited_siblings() == {}
+    assert new_lock("e1").exited_siblings() == {}
     holder.close()
-    assert lock("e1").exited_siblings() == {"e2": "i2"}
+    assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
-def test_other_files_prove_nothing(folder, lock):
-    lock("e2", "i2", kind=NameLock).close()
-    lock("x", "i3").close()
+def test_other_files_prove_nothing(folder, new_lock):
+    new_lock("e2", "i2", kind=NameLock).close()
+    new_lock("x", "i3").close()
     (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
     os.mkfifo(folder / "jobs+e4.lock")
     (folder / "jobs+e5.lock").mkdir()
-    assert lock("e1").exited_siblings() == {}
+    assert new_lock("e1").exited_siblings() == {}
 
 
-class Reports(FakeCoordinator):
-    """Responds to the reports of exits from a list, and then with 204."""
+class ExitReportRecorder(FakeCoordinator):
+    """Records the reports of exits, and responds with `responses` and then with 204."""
 
     def __init__(self, *responses):
         super().__init__()
@@ -169,11 +182,11 @@ class Reports(FakeCoordinator):
         self.reports.append(url.rpartition("/")[2].removesuffix("&exited=true"))
         return self.responses.pop(0) if self.responses else Response(204)
 
-    async def pass_time(self):
+    async def wait_20_heartbeats(self):
         wanted = len(self.heartbeats) + 20
         await until(lambda: len(self.heartbeats) > wanted)
 
-    def watcher(self, folder):
+    def watching_executor(self, folder):
         return self.executor(lock_dir=folder, watch_siblings=True)
 
 
@@ -186,21 +199,22 @@ class Reports(FakeCoordinator):
     ],
     ids=["election", "older node", "limited token"],
 )
-async def test_an_exit_is_reported_until_it_is_done_or_refused(folder, lock, responses, count):
-    fake, sibling = Reports(*responses), lock("e2", "i2")
-    async with fake.watcher(folder):
-        await fake.pass_time()
+async def test_an_exit_is_reported_until_it_is_done_or_refused(folder, new_lock, responses, count):
+    """202 means accepted but not yet done, and an election would forget it. 204 means done."""
+    fake, sibling = ExitReportRecorder(*responses), new_lock("e2", "i2")
+    async with fake.watching_executor(folder):
+        await fake.wait_20_heartbeats()
         assert fake.reports == []
         sibling.close()
         await until(lambda: len(fake.reports) >= count)
-        await fake.pass_time()
+        await fake.wait_20_heartbeats()
     assert fake.reports == ["e2?incarnation=i2"] * count
 
 
-async def test_an_executor_that_deregistered_leaves_nothing_to_report(folder, lock):
-    async with Reports().watcher(folder):
+async def test_an_executor_that_deregistered_leaves_nothing_to_report(folder, new_lock):
+    async with ExitReportRecorder().watching_executor(folder):
         assert (folder / "jobs+e1.lock").read_bytes()
-    assert lock("e2").exited_siblings() == {}
+    assert new_lock("e2").exited_siblings() == {}
 
 
 def test_watching_needs_a_folder():

@@ -1,4 +1,9 @@
-"""After an event loop stall, `on_lease` reports LOST before any other callback runs."""
+"""After an event loop stall, `on_lease` reports LOST before any other callback runs.
+
+No shard may act after that, even one whose start is still running. The executor talks to a
+`FakeCoordinator` with a lease of 0.3 s, and `virtual_time.skip` simulates the stall.
+`fake.assign(a=(5, "run"))` replaces its assignments: run shard "a" under epoch 5.
+"""
 
 import asyncio
 
@@ -11,16 +16,16 @@ from tests.waiting import until
 LEASE_S = 0.3
 
 
-class Log:
-    """Records callbacks in order, with the result of `may_act()` in each."""
+class StallLog:
+    """Records callbacks in order, causes one stall, and checks that no shard acts after it."""
 
     def __init__(self, stall):
         self.stall = stall
         self.lines = []
         self.shards = {}
         self.states = []
-        self.blocks = asyncio.Event()  # the next callback blocks the loop
-        self.woken_at = None
+        self.stall_requested = asyncio.Event()
+        self.stall_index = None  # the index in `lines` at which the stall ended
 
     def record_lease_state(self, state):
         self.states.append(state)
@@ -29,15 +34,15 @@ class Log:
     def record(self, event, shard):
         self.shards[shard.key] = shard
         self.lines.append((event, shard.key))
-        if self.woken_at is not None and self.states[-1] is not LeaseState.CONNECTED:
+        if self.stall_index is not None and self.states[-1] is not LeaseState.CONNECTED:
             assert LeaseState.LOST in self.states
             assert not any(shard.may_act() for shard in self.shards.values())
 
-    def block(self):
-        if self.blocks.is_set() and self.woken_at is None:
+    def stall_if_requested(self):
+        if self.stall_requested.is_set() and self.stall_index is None:
             assert any(shard.may_act() for shard in self.shards.values())
             self.stall(3 * LEASE_S)
-            self.woken_at = len(self.lines)
+            self.stall_index = len(self.lines)
             assert not any(shard.may_act() for shard in self.shards.values())
 
 
@@ -49,10 +54,10 @@ async def fake(virtual_time):
     return coordinator
 
 
-def executor(fake, log, **options):
+def logging_executor(fake, log, **options):
     async def start(shard):
         log.record("start", shard)
-        log.block()
+        log.stall_if_requested()
 
     async def stop(shard):
         log.record("stop", shard)
@@ -66,26 +71,26 @@ def executor(fake, log, **options):
     )
 
 
-def first_after_waking(log):
-    return next(line for line in log.lines[log.woken_at :] if line != ("lease", "suspended"))
+def first_line_after_stall(log):
+    return next(line for line in log.lines[log.stall_index :] if line != ("lease", "suspended"))
 
 
 async def test_a_blocking_callback_loses_the_lease_and_on_lease_runs_first(fake, virtual_time):
-    log = Log(virtual_time.skip)
-    async with executor(fake, log, max_concurrent_callbacks=4) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    log = StallLog(virtual_time.skip)
+    async with logging_executor(fake, log, max_concurrent_callbacks=4) as executor:
+        await until(lambda: len(executor.running()) == 2)
         fake.assign(a=(5, "run"), b=(6, "run"), c=(7, "run"), d=(8, "run"), e=(9, "run"))
-        log.blocks.set()
-        await until(lambda: log.woken_at is not None)
+        log.stall_requested.set()
+        await until(lambda: log.stall_index is not None)
         await until(lambda: LeaseState.LOST in log.states)
-        assert first_after_waking(log) == ("lease", "lost")
+        assert first_line_after_stall(log) == ("lease", "lost")
         await until(lambda: ("stop", "b") in log.lines)
         # Starts that were queued before the stall do not run after it.
         lost_at = log.lines.index(("lease", "lost"))
         await until(lambda: ("lease", "connected") in log.lines[lost_at:])
         back_at = log.lines.index(("lease", "connected"), lost_at)
         assert not [line for line in log.lines[lost_at:back_at] if line[0] == "start"]
-        await until(lambda: len(instance.running()) == 5)
+        await until(lambda: len(executor.running()) == 5)
 
 
 async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tried_again(
@@ -101,39 +106,41 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
-    ) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    ) as executor:
+        await until(lambda: len(executor.running()) == 2)
         assert LeaseState.LOST in states
-    assert len(tries) == 3
+    assert len(tries) == 3  # two shards, and one retry
 
 
 @pytest.mark.parametrize("callback", ["stop", "loads"])
 async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_time, callback):
-    log = Log(virtual_time.skip)
+    log = StallLog(virtual_time.skip)
 
     # A plain function could have been passed to its thread before the stall, and run after it.
     async def loads():
         log.lines.append(("loads", ""))
         # Stall just before the next sample, so that it is the first thing to do afterwards.
-        asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.block)
+        asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.stall_if_requested)
         return {}
 
-    async with executor(fake, log, loads=loads if callback == "loads" else None) as instance:
-        await until(lambda: len(instance.running()) == 2)
-        log.blocks.set()
+    async with logging_executor(
+        fake, log, loads=loads if callback == "loads" else None
+    ) as executor:
+        await until(lambda: len(executor.running()) == 2)
+        log.stall_requested.set()
         if callback == "stop":
             fake.assign(a=(5, "release"), b=(6, "run"))
             # Stall between the decision to stop and the stop callback.
-            runner, act = instance._components.runner, instance._components.runner._perform
+            runner, perform = executor._components.runner, executor._components.runner._perform
 
-            def standing_still(action):
-                act(action)
-                log.block()
+            def perform_and_stall(action):
+                perform(action)
+                log.stall_if_requested()
 
-            runner._perform = standing_still
-        await until(lambda: log.woken_at is not None)
+            runner._perform = perform_and_stall
+        await until(lambda: log.stall_index is not None)
         await until(lambda: LeaseState.LOST in log.states)
-        assert first_after_waking(log) == ("lease", "lost")
+        assert first_line_after_stall(log) == ("lease", "lost")
 
 
 async def test_may_act_is_false_inside_on_lease(fake):
@@ -148,13 +155,14 @@ async def test_may_act_is_false_inside_on_lease(fake):
         on_start=shards.append,
         on_stop=lambda _: None,
         on_lease=on_lease_change,
-    ) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    ) as executor:
+        await until(lambda: len(executor.running()) == 2)
         fake.ttl_s = 2.0  # the stops begin 0.2 s before its end
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
         fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: observed)
+        # Neither shard may act, although a little of the lease is left for the stops.
         assert observed == [[(False, True)] * 2]
 
 
@@ -169,12 +177,12 @@ async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=lambda _: None, on_stop=stop, on_lease=raises
-    ) as instance:
-        await until(lambda: len(instance.running()) == 2)
+    ) as executor:
+        await until(lambda: len(executor.running()) == 2)
         fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: sorted(stopped) == ["a", "b"])
         fake.heartbeat_error = None
-        await until(lambda: len(instance.running()) == 2)
+        await until(lambda: len(executor.running()) == 2)
 
 
 async def test_on_lease_must_be_a_plain_function(fake):
@@ -186,58 +194,58 @@ async def test_on_lease_must_be_a_plain_function(fake):
 
 
 async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
-    hangs, started = asyncio.Event(), []
+    start_may_end, started = asyncio.Event(), []
 
     async def start(shard):
         started.append(shard)
         if len(started) == 1:
-            await hangs.wait()
+            await start_may_end.wait()
 
     fake.assign(a=(5, "run"))
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
-    ) as instance:
+    ) as executor:
         await until(lambda: started)
         assert started[0].may_act()
         fake.heartbeat_error = error_response(503, "no_leader")
-        await until(lambda: instance.lease_state is LeaseState.LOST)
+        await until(lambda: executor.lease_state is LeaseState.LOST)
         fake.heartbeat_error = None
         fake.assign()
-        await until(lambda: instance.lease_state is LeaseState.CONNECTED)
+        await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         # The shard may have another owner, even though the executor's lease is valid.
         assert not started[0].may_act()
         fake.assign(a=(9, "run"))
         await asyncio.sleep(0.1)
         assert not started[0].may_act()
-        hangs.set()
-        await until(lambda: instance.running() == {"a": 9})
+        start_may_end.set()
+        await until(lambda: executor.running() == {"a": 9})
         assert started[1].may_act()
 
 
 async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fake):
-    hangs, started = asyncio.Event(), []
+    start_may_end, started = asyncio.Event(), []
 
     async def start(shard):
         started.append(shard)
-        await hangs.wait()
+        await start_may_end.wait()
 
     fake.assign(a=(5, "run"))
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
-    ) as instance:
+    ) as executor:
         await until(lambda: started)
         fake.assign(a=(5, "release"))
-        fake.not_renewed = ["a"]
+        fake.not_renewed = ["a"]  # the release is overdue, so renewals exclude the shard
         await until(lambda: not started[0].may_act())
         fake.not_renewed = []  # granted to another executor
         fake.assign()
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
-        assert instance.lease_state is LeaseState.CONNECTED
+        assert executor.lease_state is LeaseState.CONNECTED
         assert not started[0].may_act()
         await until(lambda: started[0].lease_left_s == 0.0)  # its own lease is not renewed
-        assert instance.lease_state is LeaseState.CONNECTED
-        hangs.set()
+        assert executor.lease_state is LeaseState.CONNECTED
+        start_may_end.set()
 
 
 async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(fake, virtual_time):
@@ -254,6 +262,6 @@ async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(f
 
     async with fake.executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
-    ) as instance:
+    ) as executor:
         await until(lambda: LeaseState.LOST in states)
-        await until(lambda: len(instance.running()) == 2)
+        await until(lambda: len(executor.running()) == 2)

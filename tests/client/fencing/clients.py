@@ -1,4 +1,9 @@
-"""Opens a test database with each supported driver."""
+"""Opens a test database with each SQL driver that `SqlFence` supports.
+
+`SqlFence.admit` records a shard's epoch in the caller's transaction, and rejects a lower one.
+`kind` is "sqlite", "postgresql" or "mariadb". Each `open_*` generator yields a `Client` for one
+driver, and `CLIENTS` lists every combination that the tests run.
+"""
 
 import contextlib
 import inspect
@@ -25,10 +30,12 @@ def case(kind, *values, name=""):
 
 
 def on(*kinds):
+    """Run the decorated test once for each of these kinds of database."""
     return pytest.mark.parametrize("kind", [case(kind) for kind in kinds])
 
 
 async def resolved(result):
+    """Await `result` if it is awaitable, so that one test serves blocking and async drivers."""
     return await result if inspect.isawaitable(result) else result
 
 
@@ -79,7 +86,7 @@ class Database:
 
 
 class Client:
-    """The same async interface for every driver."""
+    """The same async interface for every driver. `target` is its cursor, connection or session."""
 
     def __init__(self, fence, target, *, is_async=False, text=str):
         self.fence, self.target, self.is_async, self.text = fence, target, is_async, text
@@ -103,32 +110,32 @@ class WrappedCursor:
         return self._cursor.rowcount
 
 
-async def sqlite(db, autocommit, rows):
+async def open_sqlite(db, autocommit, row_type):
     connection = db.connect(autocommit=autocommit)
-    connection.row_factory = rows
+    connection.row_factory = row_type
     yield Client(db.fence, connection.cursor())
 
 
-async def dbapi(db, autocommit, options):
+async def open_dbapi(db, autocommit, options):
     yield Client(SqlFence(db.paramstyle), db.connect(autocommit=autocommit, **options).cursor())
 
 
-async def wrapped(db, autocommit, _):
+async def open_wrapped(db, autocommit, _):
     yield Client(db.fence, WrappedCursor(db.connect(autocommit=autocommit).cursor()))
 
 
-async def psycopg_2(db, autocommit, rows):
-    with contextlib.closing(psycopg2.connect(**db.login, cursor_factory=rows)) as connection:
+async def open_psycopg2(db, autocommit, row_type):
+    with contextlib.closing(psycopg2.connect(**db.login, cursor_factory=row_type)) as connection:
         connection.autocommit = autocommit
         yield Client(db.fence, connection.cursor())
 
 
-async def async_psycopg(db, autocommit, rows):
+async def open_async_psycopg(db, autocommit, row_type):
     async with await psycopg.AsyncConnection.connect(**db.login, autocommit=autocommit) as opened:
-        yield Client(db.fence, opened.cursor(row_factory=rows), is_async=True)
+        yield Client(db.fence, opened.cursor(row_factory=row_type), is_async=True)
 
 
-async def async_pg(db, autocommit, _):
+async def open_asyncpg(db, autocommit, _):
     connection = await asyncpg.connect(**db.login)
     try:
         if not autocommit:
@@ -138,12 +145,12 @@ async def async_pg(db, autocommit, _):
         await connection.close()
 
 
-async def async_mysql(db, autocommit, rows):
+async def open_aiomysql(db, autocommit, row_type):
     async with aiomysql.connect(**db.login, db="fence", autocommit=autocommit) as connection:
-        yield Client(SqlFence("pyformat"), await connection.cursor(rows), is_async=True)
+        yield Client(SqlFence("pyformat"), await connection.cursor(row_type), is_async=True)
 
 
-async def alchemy(db, autocommit, variant):
+async def open_sqlalchemy(db, autocommit, variant):
     driver, form = variant
     is_async = "async" in driver or "aio" in driver
     options = {"isolation_level": "AUTOCOMMIT"} if autocommit else {}
@@ -164,28 +171,29 @@ async def alchemy(db, autocommit, variant):
         await resolved(engine.dispose())
 
 
+# Each entry is (kind of database, test id, opener, the opener's last argument).
 CLIENTS = [
-    ("sqlite", "tuple", sqlite, None),
-    ("sqlite", "row", sqlite, sqlite3.Row),
-    ("sqlite", "dict", sqlite, lambda cursor, row: dict(sqlite3.Row(cursor, row))),
-    ("postgresql", "psycopg", dbapi, {}),
-    ("postgresql", "dict", dbapi, {"row_factory": psycopg.rows.dict_row}),
-    ("postgresql", "scalar", dbapi, {"row_factory": psycopg.rows.scalar_row}),
-    ("postgresql", "object", dbapi, {"row_factory": psycopg.rows.class_row(SimpleNamespace)}),
-    ("postgresql", "wrapped", wrapped, None),
-    ("postgresql", "psycopg2", psycopg_2, None),
-    ("postgresql", "psycopg2-dict", psycopg_2, psycopg2.extras.RealDictCursor),
-    ("postgresql", "async", async_psycopg, None),
-    ("postgresql", "async-dict", async_psycopg, psycopg.rows.dict_row),
-    ("postgresql", "asyncpg", async_pg, None),
-    ("mariadb", "pymysql", dbapi, {}),
-    ("mariadb", "dict", dbapi, {"cursorclass": pymysql.cursors.DictCursor}),
-    ("mariadb", "unbuffered", dbapi, {"cursorclass": pymysql.cursors.SSCursor}),
-    ("mariadb", "wrapped", wrapped, None),
-    ("mariadb", "aiomysql", async_mysql, aiomysql.Cursor),
-    ("mariadb", "aiomysql-dict", async_mysql, aiomysql.DictCursor),
+    ("sqlite", "tuple", open_sqlite, None),
+    ("sqlite", "row", open_sqlite, sqlite3.Row),
+    ("sqlite", "dict", open_sqlite, lambda cursor, row: dict(sqlite3.Row(cursor, row))),
+    ("postgresql", "psycopg", open_dbapi, {}),
+    ("postgresql", "dict", open_dbapi, {"row_factory": psycopg.rows.dict_row}),
+    ("postgresql", "scalar", open_dbapi, {"row_factory": psycopg.rows.scalar_row}),
+    ("postgresql", "object", open_dbapi, {"row_factory": psycopg.rows.class_row(SimpleNamespace)}),
+    ("postgresql", "wrapped", open_wrapped, None),
+    ("postgresql", "psycopg2", open_psycopg2, None),
+    ("postgresql", "psycopg2-dict", open_psycopg2, psycopg2.extras.RealDictCursor),
+    ("postgresql", "async", open_async_psycopg, None),
+    ("postgresql", "async-dict", open_async_psycopg, psycopg.rows.dict_row),
+    ("postgresql", "asyncpg", open_asyncpg, None),
+    ("mariadb", "pymysql", open_dbapi, {}),
+    ("mariadb", "dict", open_dbapi, {"cursorclass": pymysql.cursors.DictCursor}),
+    ("mariadb", "unbuffered", open_dbapi, {"cursorclass": pymysql.cursors.SSCursor}),
+    ("mariadb", "wrapped", open_wrapped, None),
+    ("mariadb", "aiomysql", open_aiomysql, aiomysql.Cursor),
+    ("mariadb", "aiomysql-dict", open_aiomysql, aiomysql.DictCursor),
     *(
-        (kind, f"sqlalchemy-{driver}-{form}", alchemy, (driver, form))
+        (kind, f"sqlalchemy-{driver}-{form}", open_sqlalchemy, (driver, form))
         for kind, driver in [
             ("sqlite", "sqlite"),
             ("postgresql", "postgresql+psycopg"),

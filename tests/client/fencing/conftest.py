@@ -1,4 +1,4 @@
-"""One server of each kind for the package, and empty tables for each test."""
+"""Fixtures for the fencing tests: one server of each kind, and empty tables for each test."""
 
 import pytest
 
@@ -27,7 +27,10 @@ def redis_port():
 
 @pytest.fixture
 def db(request, kind, tmp_path):
-    """A database with empty `shard_fence` and `jobs` tables."""
+    """A database with empty `shard_fence` and `jobs` tables.
+
+    `kind` is the test's parameter: "sqlite", or the name of a server fixture above.
+    """
     is_file = kind == "sqlite"
     login = {"database": str(tmp_path / "db")} if is_file else request.getfixturevalue(kind)
     database = Database(kind, login)

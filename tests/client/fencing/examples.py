@@ -1,4 +1,8 @@
-"""The code blocks of docs/fencing.md, the fence's migration, and tokens to call them with."""
+"""Lets the fencing tests run the manual's own code.
+
+`BLOCKS` has the code blocks of docs/fencing.md, by the name that follows the language in their
+opening line. `MIGRATION` is the SQL in docs/upgrade.md that upgrades the fence's table.
+"""
 
 import re
 from pathlib import Path
@@ -14,10 +18,11 @@ BLOCKS = dict(re.findall(r"```(?:python|sql) (\w+)\n(.*?)```", PAGE, re.DOTALL))
 
 
 def example(name, **variables):
-    """The names that a Python block defines."""
+    """Run the Python block `name` with these globals, and return the names that it defines."""
     exec(compile(BLOCKS[name], f"fencing.md:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables
 
 
 def token(epoch, key="a", namespace="jobs"):
+    """A fencing token: a shard, and the epoch under which a writer owns it."""
     return Token(namespace, key, epoch)

@@ -22,7 +22,7 @@ PASSWORD = secrets.token_hex()
 TIMEOUT_S = 50
 
 
-def program(name, package):
+def find_program(name, package):
     """Return the program's path, or skip the test if it is not installed."""
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", *map(str, debian)])
@@ -32,7 +32,7 @@ def program(name, package):
     return executable
 
 
-def account():
+def unprivileged_user():
     """Popen arguments that drop root, which the database servers refuse to run as."""
     if os.geteuid() != 0:
         return {}
@@ -42,12 +42,15 @@ def account():
 
 @contextlib.contextmanager
 def workspace(setup=""):
-    """A free port, and a folder for the server's user (who cannot enter root's tmp_path)."""
+    """Yield a folder for the server's user, who cannot enter root's tmp_path, and a free port.
+
+    `setup` is written to the file "setup" in it, for the server to read when it initializes.
+    """
     with tempfile.TemporaryDirectory(prefix="fencing-") as name:
         folder = Path(name)
         (folder / "setup").write_text(setup)
         for path in (folder, folder / "setup"):
-            os.chown(path, account().get("user", -1), -1)
+            os.chown(path, unprivileged_user().get("user", -1), -1)
         with socket.create_server((HOST, 0)) as listener:
             port = listener.getsockname()[1]
         yield folder, port
@@ -61,7 +64,7 @@ def initialize(folder, command):
         text=True,
         timeout=TIMEOUT_S,
         check=False,
-        **account(),
+        **unprivileged_user(),
     )
     assert result.returncode == 0, result.stdout + result.stderr
 
@@ -71,7 +74,9 @@ def running(folder, command, connect, stop=signal.SIGKILL):
     """Run a server process, waiting until `connect` succeeds."""
     log = folder / "log"
     with log.open("w") as output:
-        process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, **account())
+        process = subprocess.Popen(
+            command, cwd=folder, stdout=output, stderr=output, **unprivileged_user()
+        )
     try:
         deadline = time.monotonic() + TIMEOUT_S
         while True:
@@ -89,7 +94,8 @@ def running(folder, command, connect, stop=signal.SIGKILL):
 
 @contextlib.contextmanager
 def postgresql():
-    initdb, server = program("initdb", "postgresql"), program("postgres", "postgresql")
+    """Run a server with the database `fence`, and yield the arguments to connect with."""
+    initdb, server = find_program("initdb", "postgresql"), find_program("postgres", "postgresql")
     with workspace(PASSWORD) as (folder, port):
         options = f"-D data -U {USER} -A password --pwfile=setup -E UTF8 --no-locale --no-sync"
         initialize(folder, [initdb, *options.split()])
@@ -107,8 +113,9 @@ def postgresql():
 
 @contextlib.contextmanager
 def mariadb():
-    install = program("mariadb-install-db", "mariadb-server")
-    server = program("mariadbd", "mariadb-server")
+    """Run a server with the database `fence`, and yield the arguments to connect with."""
+    install = find_program("mariadb-install-db", "mariadb-server")
+    server = find_program("mariadbd", "mariadb-server")
     setup = (
         "CREATE DATABASE fence CHARACTER SET utf8mb4;\n"
         f"CREATE USER {USER}@'{HOST}' IDENTIFIED BY '{PASSWORD}';\n"
@@ -134,7 +141,7 @@ def mariadb():
 
 @contextlib.contextmanager
 def redis_server():
-    server = program("redis-server", "redis-server")
+    server = find_program("redis-server", "redis-server")
     with workspace() as (folder, port):
         command = [server, "--bind", HOST, "--port", str(port), "--save", ""]
         with running(folder, command, lambda: socket.create_connection((HOST, port))):

@@ -1,4 +1,9 @@
-"""Isolation, locking and key comparison in real databases."""
+"""`SqlFence` rejects former owners in real databases, whatever their isolation and collation.
+
+`admit` records a shard's epoch in the table `shard_fence`, inside the caller's transaction, and
+raises `FencedOut` if a higher one is there. `db.admit(token(5))` does so for epoch 5 in its own
+transaction. `@on(...)` names the databases on which a test runs.
+"""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -11,6 +16,7 @@ from shard_coordinator.fencing import SqlFence
 from tests.client.fencing.clients import WrappedCursor, on
 from tests.client.fencing.examples import MIGRATION, token
 
+# The table as earlier releases created it. In MariaDB it treats similar keys as equal.
 RELEASED_SCHEMA = (
     "CREATE TABLE IF NOT EXISTS shard_fence (namespace VARCHAR(63) NOT NULL,"
     " shard VARCHAR(256) NOT NULL, epoch BIGINT NOT NULL, PRIMARY KEY (namespace, shard))"
@@ -52,6 +58,7 @@ def test_an_old_snapshot_does_not_admit_the_previous_owner(db, isolation, row_ex
         db.admit(token(5))
     old = db.connect().cursor()
     old.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+    # The first read takes the transaction's snapshot, before the successor is admitted.
     old.execute("SELECT * FROM jobs")
     db.admit(token(7))
     aborts = db.kind == "postgresql" and isolation != "READ COMMITTED"
@@ -117,11 +124,12 @@ def test_connection_character_sets_share_one_row(db):
 def test_the_table_is_transactional_whatever_the_default_engine(db):
     db.run("SET default_storage_engine = MyISAM")
     recreate(db, db.fence.schema)
-    assert "ENGINE=InnoDB" in db.run("SHOW CREATE TABLE shard_fence")[0][1]
+    _, definition = db.run("SHOW CREATE TABLE shard_fence")[0]
+    assert "ENGINE=InnoDB" in definition
 
 
 @on("sqlite", "postgresql", "mariadb")
-def test_a_released_table_keeps_working(db):
+def test_the_table_of_an_earlier_release_keeps_working(db):
     recreate(db, RELEASED_SCHEMA)
     db.run("INSERT INTO shard_fence VALUES ('jobs', 'é', 7)")
     db.run(db.fence.schema)
@@ -137,7 +145,7 @@ def test_the_migration_keeps_epochs_and_separates_keys(db, charset):
     recreate(db, f"{RELEASED_SCHEMA} CHARACTER SET {charset}")
     db.admit(token(7, "acmé"))
     with pytest.raises(FencedOut):
-        db.admit(token(5, "Acmé"))
+        db.admit(token(5, "Acmé"))  # the old table takes this for the same key
     db.run(MIGRATION)
     with pytest.raises(FencedOut):
         db.admit(token(5, "acmé"))
@@ -159,7 +167,7 @@ def test_a_truncated_epoch_is_an_error(db):
 
 @on("postgresql")
 @pytest.mark.parametrize("autocommit", [True, False])
-def test_psycopg_pipeline_mode(db, autocommit):
+def test_psycopg_pipeline_mode_rejects_a_lower_epoch_and_needs_a_transaction(db, autocommit):
     connection = db.connect(autocommit=autocommit)
     with connection.pipeline(), connection.transaction():
         db.fence.admit(connection.cursor(), token(7))

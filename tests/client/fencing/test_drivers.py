@@ -1,4 +1,8 @@
-"""Every supported driver gives the same guarantees."""
+"""`SqlFence` gives the same guarantees with every supported SQL driver.
+
+Its `admit` records a shard's epoch in the table `shard_fence`, and raises `FencedOut` if a higher
+one is there. Every test runs once for each driver and row type in `CLIENTS`.
+"""
 
 import contextlib
 
@@ -11,7 +15,8 @@ from tests.client.fencing.examples import token
 pytestmark = pytest.mark.parametrize(
     ("kind", "opener", "variant"), [case(kind, *rest, name=name) for kind, name, *rest in CLIENTS]
 )
-EPOCH = 2**53 - 3
+EPOCH = 2**53 - 3  # EPOCH + 2 is the largest epoch
+# Quotes, non-ASCII text and every driver's placeholder syntax.
 KEY = "é😀 '\"\\ %s ? {} :p1 $1; --"
 
 
@@ -43,10 +48,11 @@ async def test_autocommit_needs_an_explicit_transaction(db, connect):
         await client.run("ROLLBACK")
         with pytest.raises(RuntimeError, match="begin a transaction"):
             await client.admit(token(6))
+    # In autocommit mode the epoch was recorded before the error. Only the 7 was rolled back.
     assert db.run("SELECT epoch FROM shard_fence") == [(6,)]
 
 
-async def test_the_wrong_method_names_the_right_one(connect):
+async def test_mixing_up_admit_and_admit_async_raises_an_error_that_names_the_right_one(connect):
     async with connect() as client:
         if client.is_async:
             await client.run("SELECT 1")  # leaves a row count that looks like a successful update

@@ -1,4 +1,10 @@
-"""The object store fence, on a simulated store."""
+"""Fencing in an object store such as S3, simulated here by `Bucket`.
+
+Each object begins with its writer's epoch, and is written only if its ETag is unchanged. A new
+owner calls `take_over`, which raises that epoch and returns the payload; a `put` under a lower
+epoch then raises `FencedOut`. `sealed` adds the epoch to a payload, and `opened` splits a body into
+both. `token(5)` stands for the owner under epoch 5.
+"""
 
 import pytest
 
@@ -11,7 +17,7 @@ class Bucket:
     """An object store with ETags, and a hook that runs between a caller's read and write."""
 
     def __init__(self):
-        self.bodies = {}
+        self.bodies = {}  # name -> (body, ETag)
         self.writes = 0
         self.before_put = lambda: None
 
@@ -28,7 +34,9 @@ class Bucket:
         self.bodies[name] = (body, f"etag-{self.writes}")
         return True
 
-    def once(self, act):
+    def before_next_put(self, act):
+        """Run `act` once, between the next writer's read and its write."""
+
         def run():
             self.before_put = lambda: None
             act()
@@ -51,7 +59,7 @@ def test_take_over_locks_out_the_previous_owner():
 def test_take_over_between_read_and_write_rejects_the_write():
     bucket = Bucket()
     objects.put(bucket, "x", token(5), b"one")
-    bucket.once(lambda: objects.take_over(bucket, "x", token(7)))
+    bucket.before_next_put(lambda: objects.take_over(bucket, "x", token(7)))
     with pytest.raises(FencedOut):
         objects.put(bucket, "x", token(5), b"late")
     assert objects.opened(bucket.bodies["x"][0]) == (7, b"one")
@@ -60,9 +68,9 @@ def test_take_over_between_read_and_write_rejects_the_write():
 def test_take_over_reads_again_after_a_conflict():
     bucket = Bucket()
     objects.put(bucket, "x", token(5), b"one")
-    bucket.once(lambda: objects.put(bucket, "x", token(5), b"two"))
+    bucket.before_next_put(lambda: objects.put(bucket, "x", token(5), b"two"))
     assert objects.take_over(bucket, "x", token(7)) == b"two"
-    bucket.once(lambda: objects.take_over(bucket, "x", token(9)))
+    bucket.before_next_put(lambda: objects.take_over(bucket, "x", token(9)))
     with pytest.raises(FencedOut):
         objects.take_over(bucket, "x", token(8))
 
@@ -70,7 +78,7 @@ def test_take_over_reads_again_after_a_conflict():
 def test_the_higher_epoch_wins_the_first_write():
     bucket = Bucket()
     assert objects.take_over(bucket, "x", token(7)) is None
-    bucket.once(lambda: objects.put(bucket, "x", token(9), b"later"))
+    bucket.before_next_put(lambda: objects.put(bucket, "x", token(9), b"later"))
     with pytest.raises(FencedOut):
         objects.put(bucket, "x", token(7), b"earlier")
 
@@ -78,12 +86,12 @@ def test_the_higher_epoch_wins_the_first_write():
 def test_retries_are_bounded():
     bucket = Bucket()
 
-    def meddle():
+    def change_the_etag():
         bucket.bodies["x"] = (b"theirs", f"etag-{len(bucket.bodies['x'][1])}{bucket.writes}")
         bucket.writes += 1
 
     objects.put(bucket, "x", token(5), b"one")
-    bucket.before_put = meddle
+    bucket.before_put = change_the_etag
     for write in (
         lambda: objects.put(bucket, "x", token(5), b"two"),
         lambda: objects.take_over(bucket, "x", token(6)),
@@ -108,15 +116,16 @@ def test_payloads_round_trip():
 
 
 def test_the_objects_example_works():
+    """Runs the "objects" example of docs/fencing.md."""
     bucket = Bucket()
-    page = example("objects", bucket=bucket)
-    assert page["load"](token(5)) is None
-    page["save"](token(5), b"one")
-    assert page["load"](token(7)) == b"one"
+    recipe = example("objects", bucket=bucket)
+    assert recipe["load"](token(5)) is None
+    recipe["save"](token(5), b"one")
+    assert recipe["load"](token(7)) == b"one"
     with pytest.raises(FencedOut):
-        page["save"](token(5), b"late")
-    page["save"](token(7), b"two")
-    assert page["load"](token(8)) == b"two"
+        recipe["save"](token(5), b"late")
+    recipe["save"](token(7), b"two")
+    assert recipe["load"](token(8)) == b"two"
 
 
 class S3:
@@ -158,15 +167,16 @@ class S3:
 def test_the_s3_example_works():
     s3 = S3()
     bucket = example("s3")["Bucket"](s3, "rooms")
-    page = example("objects", bucket=bucket)
-    assert page["load"](token(5)) is None
-    page["save"](token(5), b"one")
-    s3.bucket.once(lambda: page["load"](token(7)))
+    recipe = example("objects", bucket=bucket)
+    assert recipe["load"](token(5)) is None
+    recipe["save"](token(5), b"one")
+    s3.bucket.before_next_put(lambda: recipe["load"](token(7)))
     with pytest.raises(FencedOut):
-        page["save"](token(5), b"late")
+        recipe["save"](token(5), b"late")
+    # Other errors of the store are passed on.
     with pytest.raises(S3.exceptions.ClientError):
-        page["save"](token(9), b"forbidden")
-    assert page["load"](token(7)) == b"one"
+        recipe["save"](token(9), b"forbidden")
+    assert recipe["load"](token(7)) == b"one"
 
 
 def test_the_previous_owner_cannot_create_an_object_found_missing():
@@ -174,6 +184,7 @@ def test_the_previous_owner_cannot_create_an_object_found_missing():
     assert objects.take_over(bucket, "x", token(7)) is None
     with pytest.raises(FencedOut):
         objects.put(bucket, "x", token(5), b"late")
+    # `take_over` left a placeholder, which later owners read as missing, unlike an empty payload.
     assert bucket.get("x")[0] == b"epoch 7\n\x00shard-coordinator:absent\x00"
     for epoch in (7, 8):
         assert objects.take_over(bucket, "x", token(epoch)) is None
@@ -183,9 +194,9 @@ def test_the_previous_owner_cannot_create_an_object_found_missing():
 
 def test_a_create_that_races_with_take_over_is_read_or_rejected():
     bucket = Bucket()
-    bucket.once(lambda: objects.put(bucket, "x", token(5), b"first"))
+    bucket.before_next_put(lambda: objects.put(bucket, "x", token(5), b"first"))
     assert objects.take_over(bucket, "x", token(7)) == b"first"
-    bucket.once(lambda: objects.take_over(bucket, "y", token(7)))
+    bucket.before_next_put(lambda: objects.take_over(bucket, "y", token(7)))
     with pytest.raises(FencedOut):
         objects.put(bucket, "y", token(5), b"late")
 

@@ -1,4 +1,9 @@
-"""The Redis script and its examples, on a real server."""
+"""Fencing in Redis: a Lua script checks a shard's epoch and writes in one step.
+
+The script replies 0 if it wrote, and otherwise the higher epoch that it found; `keyvalue.check`
+turns that into `FencedOut`. Tests with `store` run the "redis" example of docs/fencing.md on a real
+server. `token(5)` stands for the owner of shard "a" in namespace "jobs" under epoch 5.
+"""
 
 import pytest
 import redis
@@ -10,6 +15,7 @@ from tests.client.fencing.examples import example, token
 
 
 def test_script_keys_share_a_hash_tag():
+    """Redis Cluster needs the same text in braces in all keys of a script."""
     _, keys, _ = keyvalue.setting(token(5), "state:{jobs/a}", "x")
     assert keys[0] == "fence:{jobs/a}"
     assert [key[key.index("{") : key.index("}")] for key in keys] == ["{jobs/a"] * 2
@@ -30,26 +36,27 @@ def store(redis_port):
 
 
 def test_the_largest_epochs_are_compared_exactly(store):
-    page = example("redis")
-    assert page["load"](store, token(2**53 - 3)) is None
-    page["save"](store, token(2**53 - 3), "one")
-    assert page["load"](store, token(2**53 - 1)) == "one"
+    """Lua's numbers are doubles, which are exact only up to 2**53."""
+    recipe = example("redis")
+    assert recipe["load"](store, token(2**53 - 3)) is None
+    recipe["save"](store, token(2**53 - 3), "one")
+    assert recipe["load"](store, token(2**53 - 1)) == "one"
     with pytest.raises(FencedOut) as late:
-        page["save"](store, token(2**53 - 2), "late")
+        recipe["save"](store, token(2**53 - 2), "late")
     assert late.value.highest == 2**53 - 1
-    page["save"](store, token(2**53 - 1), "two")
+    recipe["save"](store, token(2**53 - 1), "two")
     assert store.get("state:{jobs/a}") == "two"
     assert store.get("fence:{jobs/a}") == str(2**53 - 1)
 
 
-async def test_async_client(store, redis_port):
-    page = example("redis")
+async def test_an_async_client_is_fenced_and_must_be_awaited(store, redis_port):
+    recipe = example("redis")
     async with redis.asyncio.Redis(host="127.0.0.1", port=redis_port) as client:
-        await page["save_async"](client, token(7), "one")
+        await recipe["save_async"](client, token(7), "one")
         with pytest.raises(FencedOut):
-            await page["save_async"](client, token(5), "late")
+            await recipe["save_async"](client, token(5), "late")
         with pytest.raises(TypeError, match="await"):
-            page["save"](client, token(7), "not awaited")
+            recipe["save"](client, token(7), "not awaited")
     assert store.get("state:{jobs/a}") == "one"
 
 
