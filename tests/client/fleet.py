@@ -1,4 +1,4 @@
-"""Test executors that record their callbacks."""
+"""Helpers for executor tests: a log of callbacks, and a transport that can be disconnected."""
 
 import asyncio
 import threading
@@ -34,7 +34,7 @@ class CallbackLog:
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str, str]] = []  # executor, callback, shard key
-        self.at: dict[tuple[str, str, str], float] = {}
+        self.at: dict[tuple[str, str, str], float] = {}  # when each line was last recorded
         self.shards: dict[tuple[str, str], Shard] = {}  # latest handle by executor and key
         self.threads: set[str] = set()
 
@@ -46,6 +46,7 @@ class CallbackLog:
         self.threads.add(threading.current_thread().name)
 
     def of(self, key: str) -> list[tuple[str, str]]:
+        """Return the executor and callback name of each callback for this shard, in order."""
         return [(executor, event) for executor, event, shard_key in self.lines if shard_key == key]
 
     def executor(self, endpoints: list[str], namespace: str, name: str, **options: Any) -> Executor:

@@ -1,4 +1,8 @@
-"""The processes of a service with short-lived keys, for tests on a `LocalCluster`."""
+"""A sample service with short-lived shards, such as chat rooms, for tests on a `LocalCluster`.
+
+Each process has an executor, a router and a `Switchboard`, which runs a call locally (`here`) or
+forwards it to the shard's owner (`there`).
+"""
 
 import asyncio
 import contextlib
@@ -7,7 +11,10 @@ from shard_coordinator import LoadRecorder, Switchboard
 
 
 class Service:
-    """Processes that forward calls to each other, and check each run of each shard."""
+    """The state shared by all processes. Checks that no shard runs twice and that epochs rise.
+
+    `stop_s` is how long a stop takes. `restarts` counts the starts of keys that have run before.
+    """
 
     def __init__(self, cluster, *, stop_s=0.0):
         self.cluster, self.stop_s = cluster, stop_s
@@ -56,7 +63,10 @@ class Process:
         self.switchboard = Switchboard(executor, router)
 
     async def call(self, key, *, work_s=0.0, finish=False, **options):
-        """Return the epoch under which the call ran. Fails if the shard stops during it."""
+        """Send a request that takes `work_s`, and return the epoch under which it ran.
+
+        With `finish`, the request retires its shard. Fails if the shard stops during the request.
+        """
 
         async def here(shard):
             with self.recorder.busy(shard):

@@ -12,7 +12,7 @@ Handler = Callable[[web.Request], web.StreamResponse] | web.Response
 
 
 def ok(body: Any, **headers: str) -> Callable[[web.Request], web.Response]:
-    """200 with this body."""
+    """Return a handler that responds with 200 and this JSON body. `X_Leader=` sets `X-Leader`."""
     header_values = {name.replace("_", "-"): value for name, value in headers.items()}
     return lambda _: web.Response(
         text=json.dumps(body), content_type="application/json", headers=header_values

@@ -1,4 +1,9 @@
-"""The blocking API with threads, forks and signals."""
+"""`shard_coordinator.blocking`, the kit's API for code without asyncio, against a real node.
+
+Its classes wrap the async ones and run them on an event loop in a background thread. The tests call
+them from a worker thread, because the node runs on the test's own loop. Tests of forks and signals
+use a subprocess.
+"""
 
 import asyncio
 import inspect
@@ -17,12 +22,14 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-def public(kind):
+def public_names(kind):
     return {name for name in vars(kind) if not name.startswith("_")}
 
 
 async def test_every_async_method_has_a_blocking_version():
-    assert public(shard_coordinator.Operator) - {"connection"} <= public(blocking.Operator)
+    assert public_names(shard_coordinator.Operator) - {"connection"} <= public_names(
+        blocking.Operator
+    )
     for kind, facade in (
         (shard_coordinator.Operator, blocking.Operator),
         (shard_coordinator.Router, blocking.Router),
@@ -32,8 +39,8 @@ async def test_every_async_method_has_a_blocking_version():
                 assert inspect.signature(getattr(facade, name)) == inspect.signature(method)
                 assert getattr(facade, name).__doc__ == method.__doc__
         assert inspect.signature(facade) == inspect.signature(kind)
-    assert public(shard_coordinator.Router) - {"cursor"} <= public(blocking.Router)
-    assert public(shard_coordinator.Executor) <= public(blocking.Executor)
+    assert public_names(shard_coordinator.Router) - {"cursor"} <= public_names(blocking.Router)
+    assert public_names(shard_coordinator.Executor) <= public_names(blocking.Executor)
     assert inspect.signature(blocking.Executor) == inspect.signature(shard_coordinator.Executor)
 
 
@@ -64,7 +71,7 @@ async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
             router.refresh()
             assert router.owner("a").address == "here:1"
             while len(router) < 2 or set(executor.running()) != {"a", "b"}:
-                assert not executor.wait(0.01)
+                assert not executor.wait(0.01)  # False: the executor has not ended
             assert router.owner("a") == router.owners()["a"]
             assert router.owner("unknown") is None
             assert {shard.key for shard in operator.shards(namespace)} == {"a", "b"}
@@ -78,7 +85,7 @@ async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
     assert threading.main_thread().name not in threads
 
 
-async def test_a_closed_incarnation_wakes_waiters_and_raises(cluster, namespace, operator):
+async def test_an_eviction_ends_wait_and_raises_from_the_with_block(cluster, namespace, operator):
     entered = threading.Event()
 
     def work():
@@ -114,7 +121,9 @@ async def test_a_failed_join_raises_on_enter(cluster):
         await asyncio.to_thread(work)
 
 
-async def test_a_callback_on_the_kits_own_loop_cannot_wait_for_itself(cluster, namespace):
+async def test_a_blocking_call_from_an_async_callback_raises_instead_of_deadlocking(
+    cluster, namespace
+):
     failures = []
 
     async def start(_):
@@ -142,7 +151,7 @@ async def test_a_callback_on_the_kits_own_loop_cannot_wait_for_itself(cluster, n
     await asyncio.to_thread(operator.close)
 
 
-async def run(program, *arguments):
+async def run_program(program, *arguments):
     """Run a program in a subprocess and return its output."""
     result = await asyncio.to_thread(
         subprocess.run,
@@ -157,7 +166,7 @@ async def run(program, *arguments):
 
 
 async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(cluster):
-    output = await run(
+    output = await run_program(
         """
         import os, sys
         from shard_coordinator import blocking
@@ -167,7 +176,7 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
         router = blocking.Router([sys.argv[1]], namespace="any")
         executor = blocking.Executor([sys.argv[1]], namespace="any", name="e",
                                      on_start=print, on_stop=print)
-        # Those that ask no loop would answer in the child, and never hear of a change.
+        # Even calls that only read local state must raise: the child's copy is never updated.
         asked = [before.namespaces, lambda: router.owner("a"), lambda: router.is_stale,
                  lambda: len(router), lambda: executor.lease_state, lambda: executor.owned("a"),
                  executor.wait]
@@ -194,8 +203,10 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
     assert output[1:4] == ["refused: True", "own: True", "parent: True"]
 
 
-async def test_a_signal_ends_the_body_of_a_worker_which_then_hands_over(cluster, namespace):
-    output = await run(
+async def test_run_until_signalled_returns_the_signal_and_the_executor_exits_cleanly(
+    cluster, namespace
+):
+    output = await run_program(
         """
         import os, signal, sys, threading
         from shard_coordinator import blocking
@@ -212,8 +223,8 @@ async def test_a_signal_ends_the_body_of_a_worker_which_then_hands_over(cluster,
     assert output[:2] == ["SIGTERM", "left"]
 
 
-async def test_an_interrupted_wait_cancels_its_coroutine():
-    output = await run(
+async def test_ctrl_c_interrupts_a_blocking_call():
+    output = await run_program(
         f"""
         import os, signal, threading, time
         from shard_coordinator import blocking
@@ -231,7 +242,7 @@ async def test_an_interrupted_wait_cancels_its_coroutine():
 
 
 async def test_waiting_for_a_signal_without_entering_prints_a_warning(cluster):
-    lines = await run(
+    lines = await run_program(
         """
         import os, signal, sys, threading
         from shard_coordinator import blocking

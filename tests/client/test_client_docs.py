@@ -1,4 +1,9 @@
-"""Runs the code blocks of docs/client.md."""
+"""Runs the code blocks of docs/client.md, the guide to the kit.
+
+Each block has a name after its language, as in "python router". The tests supply the functions that
+a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
+virtual time). Shell blocks run against a real node.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +27,7 @@ PYTHON = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 
-def block(name, **variables):
+def run_block(name, **variables):
     """Execute a code block and return its globals."""
     exec(compile(PYTHON[name], f"client.md:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables
@@ -64,13 +69,14 @@ async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
         queues.append(Queue(key, jobs, done))
         return queues[-1]
 
-    page = block("executor", open_queue=open_queue)
+    page = run_block("executor", open_queue=open_queue)
     async with LocalCluster(namespace="jobs") as cluster:
         running = asyncio.create_task(page["run_jobs"](cluster.endpoints, "a", "a:80"))
         await cluster.settle()
         await cluster.declare("acme", "beta")
         await cluster.until(lambda: len(done) == 3)
         assert sorted(key for key, _ in done) == ["acme", "acme", "beta"]
+        # The jobs got real epochs, which derive from the clock and are therefore large.
         assert all(epoch > 1 << 40 for _, epoch in done)
         os.kill(os.getpid(), signal.SIGTERM)
         await running
@@ -79,7 +85,7 @@ async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
         assert cluster.owners() == {}
 
 
-def executor(cluster, name):
+def new_executor(cluster, name):
     return Executor(
         cluster.endpoints,
         namespace=cluster.namespace,
@@ -93,8 +99,8 @@ def executor(cluster, name):
 async def test_the_caller_finds_the_owner_before_and_after_a_move():
     async with (
         LocalCluster() as cluster,
-        executor(cluster, "a") as a,
-        executor(cluster, "b") as b,
+        new_executor(cluster, "a") as a,
+        new_executor(cluster, "b") as b,
         Router(cluster.endpoints, namespace="test") as router,
     ):
         calls, processes = [], {"a:80": a, "b:80": b}
@@ -103,9 +109,9 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
             calls.append(address)
             return processes[address].owned(tenant) is not None
 
-        page = block("router", call=call)
+        page = run_block("router", call=call)
         await page["submit"](router, "new", 1)
-        assert cluster.owners()["new"] == calls[-1][0]
+        assert cluster.owners()["new"] == calls[-1][0]  # the "a" of the address "a:80"
         await cluster.place({"acme": "a"})
         await page["submit"](router, "acme", 1)
         assert calls[-1] == "a:80"
@@ -123,8 +129,8 @@ async def test_a_room_ends_with_its_last_message():
     async def deliver(room, message):
         delivered.append((room, message))
 
-    handle = block("ending", deliver=deliver)["handle"]
-    async with LocalCluster() as cluster, executor(cluster, "a") as a:
+    handle = run_block("ending", deliver=deliver)["handle"]
+    async with LocalCluster() as cluster, new_executor(cluster, "a") as a:
         await cluster.place({"lobby": "a"})
         await handle(a, "lobby", "close")
         with pytest.raises(Misdirected):
@@ -136,8 +142,8 @@ async def test_a_room_ends_with_its_last_message():
 async def test_the_switchboard_example_serves_or_forwards():
     async with (
         LocalCluster() as cluster,
-        executor(cluster, "a") as a,
-        executor(cluster, "b") as b,
+        new_executor(cluster, "a") as a,
+        new_executor(cluster, "b") as b,
         cluster.router() as router,
     ):
         await cluster.place({"acme": "a", "beta": "b"})
@@ -151,7 +157,7 @@ async def test_the_switchboard_example_serves_or_forwards():
                 raise Misdirected(tenant)
             return f"{tenant} {question} {address}"
 
-        page = block("switchboard", answer=answer, forward=forward)
+        page = run_block("switchboard", answer=answer, forward=forward)
         assert await page["ask"](a, router, "acme", "?") == "acme ? here"
         assert await page["ask"](a, router, "beta", "?") == "beta ? b:80"
 
@@ -181,7 +187,7 @@ class Service:
 async def test_the_example_test_passes():
     (test,) = [
         function
-        for name, function in block("test", Service=Service).items()
+        for name, function in run_block("test", Service=Service).items()
         if name.startswith("test_")
     ]
     cluster = LocalCluster()
@@ -204,10 +210,11 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
         cluster.down()
         router = await stack.enter_async_context(page["hashing_router"](cluster.endpoints, fleet))
         before = {key: router.owner(key) for key in keys}
+        # Epoch 0 marks an owner that was chosen by hashing.
         assert all(isinstance(owner, Owner) and owner.epoch == 0 for owner in before.values())
         cluster.up()
         for name in fleet:
-            await stack.enter_async_context(executor(cluster, name))
+            await stack.enter_async_context(new_executor(cluster, name))
             await cluster.advance(20)
         await cluster.operator().declare_shards("tenants", keys)
         await cluster.until(lambda: len(cluster.owners()) == len(keys), within_s=120)
@@ -216,6 +223,7 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
             now = router.owner(key)
             assert now is not None
             assert now.epoch > 0
+            # The coordinator placed each shard where the router had hashed it.
             assert (now.executor, now.address) == (before[key].executor, before[key].address)
 
 
@@ -255,7 +263,7 @@ async def test_the_commands_do_what_the_guide_says(shell, operator, tmp_path, mo
     assert policy.balancer.mode == "on"
 
 
-def test_every_state_and_role_of_the_table_exists():
+def test_the_documented_lease_states_and_errors_exist():
     for word in ("SUSPENDED", "LOST", "CONTINUED"):
         assert word in PAGE
         assert LeaseState[word]

@@ -1,4 +1,9 @@
-"""Requests to real sockets that respond with errors, late or not at all."""
+"""`Connection`, the kit's HTTP client: choice of node, retries, timeouts and error types.
+
+`serving(...)` starts a real server that gives the listed responses in order and repeats the last;
+`ok` is a success and `problem` an API error. `send` retries until its timeout, and `once` makes one
+attempt. Delays between retries are recorded and skipped.
+"""
 
 import asyncio
 import random
@@ -15,7 +20,7 @@ from tests.ports import free_port
 
 NAMESPACES = {"namespaces": [{"namespace": "jobs"}]}
 READ = calls.namespaces()
-CHANGE = calls.delete_namespace("jobs", force=False)
+WRITE = calls.delete_namespace("jobs", force=False)
 
 
 class FakeSleep:
@@ -40,6 +45,7 @@ class FirstEndpoint(random.Random):
 
 
 def connect(*urls, **options):
+    """Return a connection that starts at the first URL, and the `FakeSleep` with its delays."""
     waits = FakeSleep()
     connection = Connection(
         list(urls), "secret", rng=FirstEndpoint(7), sleep=waits, monotonic=waits.now, **options
@@ -65,6 +71,7 @@ async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
         async with connection:
             await connection.send(READ, timeout_s=5)
             await connection.send(READ, timeout_s=5)
+    # Only the first request needed a retry, and it switched nodes almost at once.
     assert len(waits.taken) == 1
     assert waits.taken[0] <= 0.05
 
@@ -76,8 +83,9 @@ async def test_writes_go_directly_to_the_known_leader():
         connect(follower.url)[0] as connection,
     ):
         await connection.send(calls.cluster(), timeout_s=5)
-        await connection.send(CHANGE, timeout_s=5)
-    assert [request.method for request in leader.requests] == ["GET", "DELETE"]  # a probe first
+        await connection.send(WRITE, timeout_s=5)
+    # The GET is a probe, which checks an advertised address before its first use.
+    assert [request.method for request in leader.requests] == ["GET", "DELETE"]
     assert [request.method for request in follower.requests] == ["GET"]
 
 
@@ -88,7 +96,7 @@ async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
         async with connection:
             await connection.send(calls.cluster(), timeout_s=5)
             assert connection.leader == dead
-            await connection.send(CHANGE, timeout_s=5)
+            await connection.send(WRITE, timeout_s=5)
             assert connection.leader is None
 
 
@@ -101,7 +109,7 @@ async def test_transient_errors_are_retried_with_the_same_idempotency_key(status
         serving(problem(status, reason), problem(status, reason), ok({})) as node,
         connect(node.url)[0] as connection,
     ):
-        await connection.send(CHANGE, timeout_s=30)
+        await connection.send(WRITE, timeout_s=30)
     keys = node.header("Idempotency-Key")
     assert len(keys) == 3
     assert len(set(keys)) == 1
@@ -110,8 +118,8 @@ async def test_transient_errors_are_retried_with_the_same_idempotency_key(status
 
 async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
     async with serving(ok({})) as node, connect(node.url)[0] as connection:
-        await connection.send(CHANGE, timeout_s=5)
-        await connection.send(CHANGE, timeout_s=5)
+        await connection.send(WRITE, timeout_s=5)
+        await connection.send(WRITE, timeout_s=5)
         await connection.send(READ, timeout_s=5)
     first, second, third = node.header("Idempotency-Key")
     assert first != second
@@ -141,7 +149,7 @@ async def test_a_rejection_raises_immediately_with_its_details(status, reason, k
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(kind) as raised:
-            await connection.send(CHANGE, timeout_s=30)
+            await connection.send(WRITE, timeout_s=30)
     error = raised.value
     assert type(error) is kind
     assert (error.reason, error.status, error.request_id) == (reason, status, "r-1")
@@ -166,7 +174,7 @@ async def test_retry_after_is_honoured():
         connection, waits = connect(node.url)
         async with connection:
             await connection.send(READ, timeout_s=30)
-    assert 3.0 <= waits.taken[0] <= 4.5
+    assert 3.0 <= waits.taken[0] <= 4.5  # up to 50 % jitter
 
 
 async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
@@ -185,16 +193,17 @@ async def test_retries_end_at_the_deadline_with_the_last_error():
         async with connection:
             with pytest.raises(errors.Unassigned):
                 await connection.send(calls.owner("jobs", "a"), timeout_s=2)
-    assert 2 <= len(node.requests) <= 11
+    assert 2 <= len(node.requests) <= 11  # one attempt, and a budget of 10 retries
     assert sum(waits.taken) < 2
 
 
-async def test_an_outage_spends_the_budget_and_then_fails_fast():
+async def test_the_retry_budget_limits_retries_during_an_outage():
     connection, waits = connect(dead_url())
     async with connection:
         for _ in range(30):
             with pytest.raises(errors.Unreachable):
                 await connection.send(READ, timeout_s=1)
+    # The budget allows 10 retries, plus one per five requests and one per two seconds.
     assert len(waits.taken) < 40
 
 
@@ -220,7 +229,7 @@ async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
 async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
     async with serving(hang) as slow, connect(slow.url, attempt_timeout_s=0.2)[0] as connection:
         with pytest.raises(errors.OutcomeUnknown):
-            await connection.send(CHANGE, timeout_s=0.3)
+            await connection.send(WRITE, timeout_s=0.3)
 
 
 async def test_a_read_with_a_lost_response_times_out():
@@ -232,7 +241,7 @@ async def test_a_read_with_a_lost_response_times_out():
 async def test_a_write_that_was_never_sent_has_a_known_outcome():
     async with connect(dead_url())[0] as connection:
         with pytest.raises(errors.Unreachable):
-            await connection.send(CHANGE, timeout_s=0.3)
+            await connection.send(WRITE, timeout_s=0.3)
 
 
 @pytest.mark.parametrize("body", ["<html>", '{"namespaces": 7}', "[]", '{"namespaces": [{}]}'])
@@ -283,12 +292,12 @@ async def test_any_shard_key_arrives_unchanged(key):
         with pytest.raises(errors.NotFound):
             await connection.send(calls.shard("jobs", key), timeout_s=5)
     segments = node.requests[0].rel_url.raw_parts
-    assert len(segments) == 6
+    assert len(segments) == 6  # "/", v1, namespaces, jobs, shards, and the key as one segment
     assert node.requests[0].match_info["path"] == f"v1/namespaces/jobs/shards/{key}"
 
 
 async def test_a_custom_transport_needs_only_request_and_close():
-    class Carrier:
+    class CustomTransport:
         tries = 0
 
         async def request(self, *_, **__):
@@ -300,8 +309,8 @@ async def test_a_custom_transport_needs_only_request_and_close():
         async def close(self):
             self.tries = -1
 
-    carrier = Carrier()
-    connection, _ = connect("http://nowhere", transport=carrier)
+    transport = CustomTransport()
+    connection, _ = connect("http://nowhere", transport=transport)
     async with connection:
         assert (await connection.send(READ, timeout_s=5)).namespaces == []
-    assert carrier.tries == -1
+    assert transport.tries == -1  # set by `close`

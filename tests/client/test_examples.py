@@ -1,4 +1,8 @@
-"""Runs several processes of each example program against a real node."""
+"""Runs the programs in `shard_coordinator/examples` as subprocesses against a real node.
+
+They are a rate limiter, task lists stored in SQLite, a runner of per-tenant job files, and an
+executor written in shell. The Python examples run as two processes, named "a" and "b".
+"""
 
 import asyncio
 import contextlib
@@ -23,8 +27,11 @@ on_nodes_loop = pytest.mark.asyncio(loop_scope="session")
 
 
 @contextlib.asynccontextmanager
-async def running(*command, ends_well=True):
-    """Run a program that must exit cleanly on SIGTERM, unless the test kills it."""
+async def running(*command, exits_cleanly=True):
+    """Run a program that must stay alive during the block.
+
+    With `exits_cleanly`, it then gets SIGTERM and must exit with status 0. Otherwise it is killed.
+    """
     process = await asyncio.create_subprocess_exec(
         *map(str, command), stdout=asyncio.subprocess.PIPE
     )
@@ -33,14 +40,14 @@ async def running(*command, ends_well=True):
         assert process.returncode is None
     finally:
         with contextlib.suppress(ProcessLookupError):
-            process.terminate() if ends_well else process.kill()
+            process.terminate() if exits_cleanly else process.kill()
         async with asyncio.timeout(20):
             status = await process.wait()
-    assert status == 0 or not ends_well
+    assert status == 0 or not exits_cleanly
 
 
 @contextlib.asynccontextmanager
-async def services(cluster, module, count, folder, *, ends_well=False):
+async def services(cluster, module, count, folder, *, exits_cleanly=False):
     """Start several processes of an example and yield their URLs by name."""
     async with contextlib.AsyncExitStack() as stack:
         started = [
@@ -49,7 +56,7 @@ async def services(cluster, module, count, folder, *, ends_well=False):
                     *(sys.executable, "-m", f"shard_coordinator.examples.{module}", "--name", name),
                     *("--endpoints", ",".join(cluster.endpoints), "--folder", folder),
                     # The last executor has no handoff target and waits for a timeout.
-                    ends_well=ends_well and name != "a",
+                    exits_cleanly=exits_cleanly and name != "a",
                 )
             )
             for name in "abc"[:count]
@@ -89,17 +96,16 @@ async def make_namespace(cluster):
 async def test_the_rate_limit_holds_across_all_servers(cluster, make_namespace, tmp_path):
     operator = await make_namespace("limits", shard_count=64)
     async with (
-        services(cluster, "rate_limiter", 2, tmp_path, ends_well=True) as urls,
+        services(cluster, "rate_limiter", 2, tmp_path, exits_cleanly=True) as urls,
         aiohttp.ClientSession() as http,
     ):
 
         async def take(caller):
-            url = urls["ab"[next_one() % 2]]
+            url = urls["ab"[next(request_numbers) % 2]]  # alternate between the processes
             async with http.post(f"{url}/take/{caller}") as response:
                 return response.status
 
-        turns = iter(range(10_000))
-        next_one = turns.__next__
+        request_numbers = iter(range(10_000))
         for caller in ("alice", "bob"):
             # All processes share one bucket: a burst of ten, then one per second.
             statuses = [await take(caller) for _ in range(20)]
@@ -122,40 +128,39 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
     ):
         added, taken_ids = set(), []
 
-        async def add(at, number):
-            url, task = urls["ab"[number % 2]], f"{names[at]}/{number}"
+        async def add(list_index, number):
+            url, task = urls["ab"[number % 2]], f"{names[list_index]}/{number}"
             while True:
-                async with http.post(f"{url}/lists/{names[at]}", data=task) as response:
+                async with http.post(f"{url}/lists/{names[list_index]}", data=task) as response:
                     if response.status == 201:
                         return added.add(task)
                 await asyncio.sleep(0.05)
 
-        async def work(at):
+        async def take_tasks(list_index):
             while True:
-                async with http.get(f"{urls['ba'[at % 2]]}/lists/{names[at]}") as response:
+                async with http.get(
+                    f"{urls['ba'[list_index % 2]]}/lists/{names[list_index]}"
+                ) as response:
                     if response.status == 200:
                         taken_ids.append((await response.text()).strip())
                     else:
                         await asyncio.sleep(0.05)
 
-        workers = [asyncio.create_task(work(at)) for at in range(len(names))]
+        workers = [asyncio.create_task(take_tasks(list_index)) for list_index in range(len(names))]
         for number in range(12):
-            await asyncio.gather(*(add(at, number) for at in range(len(names))))
+            await asyncio.gather(*(add(list_index, number) for list_index in range(len(names))))
             if number % 4 == 2:
                 key = names[number % len(names)]
                 owner = (await operator.shard("lists", key)).executor
-                await operator.move_shard("lists", key, "ab"[owner == "a"], reason="test")
-        assert await until(lambda: _true(len(taken_ids) >= len(added)))
+                other = "b" if owner == "a" else "a"
+                await operator.move_shard("lists", key, other, reason="test")
+        assert await until(lambda: len(taken_ids) >= len(added))
         assert sorted(taken_ids) == sorted(added)
-        assert len(added) == 48
+        assert len(added) == 48  # 12 tasks in each of 4 lists
         for worker in workers:
             worker.cancel()
     with sqlite3.connect(tmp_path / "tasks.sqlite") as database:
         assert database.execute("SELECT count(*) FROM tasks").fetchone() == (0,)
-
-
-async def _true(value):
-    return value
 
 
 @on_nodes_loop
@@ -169,7 +174,7 @@ async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
             milliseconds = 300 if tenant == "acme" else 10
             (tmp_path / tenant / f"{number}.job").write_text(f"{milliseconds}\n")
     async with services(cluster, "tenant_jobs", 2, tmp_path):
-        assert await until(lambda: _true(len(list(tmp_path.glob("*/*.done"))) == 12))
+        assert await until(lambda: len(list(tmp_path.glob("*/*.done"))) == 12)
         assert not list(tmp_path.glob("*/*.job"))
 
         async def loads():
@@ -196,12 +201,12 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
         return log_file.read_text().splitlines() if log_file.exists() else []
 
     async with running("sh", script, cluster.endpoints[0], "shell", "sh-1", work):
-        await until(lambda: _true(len(lines()) == 2))
+        await until(lambda: len(lines()) == 2)
         owner = await operator.shard("shell", "orders")
         assert owner.executor == "sh-1"
         assert f"work.sh start orders {owner.epoch}" in lines()
         async with running("sh", script, cluster.endpoints[0], "shell", "sh-2", work):
-            await until(lambda: _true_of(operator, "shell", "sh-2"))
+            await until(lambda: has_joined(operator, "shell", "sh-2"))
             await operator.move_shard("shell", "orders", "sh-2", reason="test")
 
             async def moved():
@@ -209,7 +214,7 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
                 return view if view.executor == "sh-2" and view.epoch > owner.epoch else None
 
             new_owner = await until(moved)
-            await until(lambda: _true(f"work.sh start orders {new_owner.epoch}" in lines()))
+            await until(lambda: f"work.sh start orders {new_owner.epoch}" in lines())
             stop, start = f"stop orders {owner.epoch}", f"start orders {new_owner.epoch}"
             assert lines().index(f"work.sh {stop}") < lines().index(f"work.sh {start}")
     assert sum(" start " in line for line in lines()) == sum(" stop " in line for line in lines())
@@ -225,6 +230,7 @@ async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
     log_file = tmp_path / "calls.log"
     programs = {
         "work": f'echo "$1 $2" >> {log_file}',
+        # Once the shard has started, this `curl` sends the script SIGTERM before each request.
         "curl": f'[ ! -e {log_file} ] || kill $PPID; exec {shutil.which("curl")} "$@"',
     }
     for name, text in programs.items():
@@ -241,7 +247,7 @@ async def test_a_shell_executor_that_is_ended_during_a_request_stops_its_shards(
     assert (process.returncode, log_file.read_text()) == (0, "start orders\nstop orders\n")
 
 
-async def _true_of(operator, namespace, name):
+async def has_joined(operator, namespace, name):
     return any(executor.executor == name for executor in await operator.executors(namespace))
 
 

@@ -13,7 +13,7 @@ def test_every_exported_name_exists_and_is_documented():
         assert getattr(shard_coordinator, name).__doc__, name
 
 
-def test_every_error_is_exported_and_drawn_in_the_tree():
+def test_every_error_is_exported_and_in_the_class_tree_of_the_errors_docstring():
     kinds = {
         name
         for name, value in vars(errors).items()
@@ -24,7 +24,7 @@ def test_every_error_is_exported_and_drawn_in_the_tree():
     assert drawn == kinds
 
 
-def imported(statement):
+def packages_loaded_by(statement):
     code = f"import sys; {statement}; print(*sorted({{m.partition('.')[0] for m in sys.modules}}))"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True
@@ -33,6 +33,8 @@ def imported(statement):
 
 
 def test_importing_the_kit_loads_neither_server_nor_command_line():
-    beyond = imported("import shard_coordinator") - imported("import aiohttp, msgspec")
-    assert not beyond & {"click", "coordinator", "msgpack", "pysyncobj", "rich", "uvloop"}
-    assert beyond - set(sys.stdlib_module_names) <= {"shard_coordinator"}
+    added_by_kit = packages_loaded_by("import shard_coordinator") - packages_loaded_by(
+        "import aiohttp, msgspec"
+    )
+    assert not added_by_kit & {"click", "coordinator", "msgpack", "pysyncobj", "rich", "uvloop"}
+    assert added_by_kit - set(sys.stdlib_module_names) <= {"shard_coordinator"}

@@ -1,6 +1,8 @@
 """Nothing on a node or in the kit grows with the number of keys or executor names ever seen.
 
-The bounded logs are shrunk, so that they are full after the first round.
+The test runs four rounds on a `LocalCluster`, each with 32 new shard keys or executor names that
+then disappear. After each round it counts the items in every container that the node or a client
+can reach. `LIMITS` shrinks the bounded logs, so that they are full after the first round.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ POLICY = {
     "balancer": {"mode": "on", "interval_s": 5},
 }
 CONTAINERS = (dict, list, set, frozenset, tuple, deque)
-OUTSIDE = (
+NOT_TRAVERSED = (
     *(type, types.ModuleType, types.FunctionType, logging.Logger),
     *(asyncio.AbstractEventLoop, asyncio.Task, Service),
 )
@@ -45,7 +47,7 @@ def count_items(*roots):
     counts, seen, stack = Counter(), set(), [(root, "") for root in roots]
     while stack:
         value, holder = stack.pop()
-        if id(value) in seen or isinstance(value, OUTSIDE):
+        if id(value) in seen or isinstance(value, NOT_TRAVERSED):
             continue
         seen.add(id(value))
         kind = type(value)
@@ -60,11 +62,12 @@ def count_items(*roots):
     return counts
 
 
-async def use_key(_cluster, process, number):
+async def use_new_key(_cluster, process, number):
+    """Call a new shard. Every third one is finished explicitly; the others end when idle."""
     await process.call(f"key-{number}", work_s=0.6, finish=number % 3 == 0)
 
 
-async def use_name(cluster, process, number):
+async def use_new_executor_name(cluster, process, number):
     """Run an executor that leaves, announces a restart, or is cut off."""
 
     async def start(shard):
@@ -84,7 +87,7 @@ async def use_name(cluster, process, number):
     cluster.heal(name)
 
 
-@pytest.mark.parametrize("use", [use_key, use_name])
+@pytest.mark.parametrize("use", [use_new_key, use_new_executor_name])
 async def test_memory_stays_flat(use, monkeypatch):
     for name, limit in LIMITS.items():
         monkeypatch.setattr(name, limit)
@@ -97,8 +100,10 @@ async def test_memory_stays_flat(use, monkeypatch):
             await cluster.advance(10)
             gc.collect()
             rounds.append(count_items(cluster._node, process))
-    _, first, second, third = rounds
+    _warm_up, first, second, third = rounds
+    # The count reached the internals of the node, the router and the load recorder.
     assert {"EventRing._routine", "RoutingTable._executors", "LoadRecorder._handles"} <= {*third}
+    # A leak is a container that grew in both rounds, by at least one item per four uses.
     assert {
         name: (first[name], second[name], third[name])
         for name in third

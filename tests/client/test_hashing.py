@@ -1,4 +1,8 @@
-"""The key hash is stable across versions and machines."""
+"""The hash that maps a user's key to one of a fixed namespace's shards must never change.
+
+`place_of(key, count)` is the shard's number, and `shard_for` the same as a string. `hashed` picks
+an executor for a key, as a router does when it has no routing table.
+"""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,8 @@
-"""Integers and UUIDs name the same shards as their strings."""
+"""Shard keys as arguments: an integer or UUID names the same shard as its string form.
+
+`calls` builds the kit's requests. `freeze` and `LoneShard` are the kit's test doubles for a router
+and a shard.
+"""
 
 from uuid import UUID
 
@@ -57,7 +61,7 @@ def test_hashing_and_test_doubles_agree_with_the_string(key):
         (calls.events, "kinds"),
     ],
 )
-def test_a_string_is_not_split_into_letters(build, argument):
+def test_a_string_in_place_of_a_list_is_rejected(build, argument):
     with pytest.raises(TypeError, match=rf"{argument} must be a list.*\['acme'\]"):
         build("jobs", **{argument: "acme"})
 

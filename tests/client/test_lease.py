@@ -1,4 +1,11 @@
-"""Lease deadlines and state transitions."""
+"""`Lease`, an executor's local view of its lease.
+
+By default a test renews at time 100 for 10 s, with a heartbeat interval of 2 s. The lease is then
+CONNECTED until 103 (the interval plus half of it), then SUSPENDED, and LOST from 1 s before
+`EXPIRES_AT`, so that shards have time to stop. `may_act` holds until `EXPIRES_AT`, which is 1 %
+early to allow for clock error. `go_on` allows acting past `EXPIRES_AT` (CONTINUED) until `end`
+undoes it, and `close` ends the lease for good.
+"""
 
 import pytest
 
@@ -6,10 +13,10 @@ from shard_coordinator.lease import CLOCK_ERROR, Lease, LeaseState
 
 TTL_S = 10.0
 INTERVAL_S = 2.0
-END = 100.0 + TTL_S * (1 - CLOCK_ERROR)
+EXPIRES_AT = 100.0 + TTL_S * (1 - CLOCK_ERROR)
 
 
-def renewed(sent_at=100.0, ttl_s=TTL_S, interval_s=INTERVAL_S):
+def renewed_lease(sent_at=100.0, ttl_s=TTL_S, interval_s=INTERVAL_S):
     lease = Lease()
     lease.renew(sent_at, ttl_s, interval_s)
     return lease
@@ -22,90 +29,91 @@ def test_a_new_lease_is_neither_valid_nor_lost():
 
 
 def test_the_lease_counts_from_the_send_and_ends_a_clock_error_early():
-    lease = renewed()
-    assert lease.may_act(END - 0.001)
-    assert not lease.may_act(END)
-    assert lease.act_until == pytest.approx(END)
+    lease = renewed_lease()
+    assert lease.may_act(EXPIRES_AT - 0.001)
+    assert not lease.may_act(EXPIRES_AT)
+    assert lease.act_until == pytest.approx(EXPIRES_AT)
 
 
 def test_a_late_renewal_suspends_after_an_interval_and_its_grace():
-    lease = renewed()
+    lease = renewed_lease()
     assert lease.state(102.9) is LeaseState.CONNECTED
     assert lease.state(103.0) is LeaseState.SUSPENDED
     assert lease.changes_at(100.0) == 103.0
 
 
 def test_the_lease_is_lost_early_enough_for_stops_to_finish():
-    lease = renewed()
-    assert lease.state(END - 1.001) is LeaseState.SUSPENDED
-    assert lease.state(END - 1.0) is LeaseState.LOST
-    assert lease.may_act(END - 1.0)
-    assert lease.changes_at(103.0) == pytest.approx(END - 1.0)
-    assert lease.changes_at(END) is None
+    lease = renewed_lease()
+    assert lease.state(EXPIRES_AT - 1.001) is LeaseState.SUSPENDED
+    assert lease.state(EXPIRES_AT - 1.0) is LeaseState.LOST
+    assert lease.may_act(EXPIRES_AT - 1.0)
+    assert lease.changes_at(103.0) == pytest.approx(EXPIRES_AT - 1.0)
+    assert lease.changes_at(EXPIRES_AT) is None
 
 
 def test_a_short_lease_keeps_a_short_margin():
-    lease = renewed(ttl_s=1.0, interval_s=0.2)
+    # It expires at 100.99, and the margin for stops is a tenth of the lease: LOST from 100.89.
+    lease = renewed_lease(ttl_s=1.0, interval_s=0.2)
     assert lease.state(100.88) is LeaseState.SUSPENDED
     assert lease.state(100.90) is LeaseState.LOST
 
 
 def test_with_an_interval_longer_than_the_lease_suspension_comes_no_later_than_the_loss():
-    lease = renewed(ttl_s=1.0, interval_s=5.0)
+    lease = renewed_lease(ttl_s=1.0, interval_s=5.0)
     assert lease.state(100.88) is LeaseState.CONNECTED
     assert lease.state(100.90) is LeaseState.LOST
 
 
 def test_a_renewal_moves_the_end_even_after_a_loss():
-    lease = renewed()
+    lease = renewed_lease()
     lease.renew(109.5, TTL_S, INTERVAL_S)
     assert lease.state(110.0) is LeaseState.CONNECTED
-    assert lease.may_act(119.3)
+    assert lease.may_act(119.3)  # it now expires at 109.5 + 9.9
 
 
 def test_a_shorter_lease_applies_from_its_first_response():
-    lease = renewed()
+    lease = renewed_lease()
     lease.renew(101.0, 2.0, 0.5)
     assert not lease.may_act(103.0)
 
 
 def test_a_continued_lease_lasts_until_end_is_called():
-    lease = renewed()
-    lease.go_on(END - 0.5)
-    assert lease.state(END - 0.5) is LeaseState.CONTINUED
-    assert lease.state(END + 100.0) is LeaseState.CONTINUED
-    assert lease.may_act(END + 100.0)
-    assert lease.act_until == END  # continuing does not extend the grant
+    lease = renewed_lease()
+    lease.go_on(EXPIRES_AT - 0.5)
+    assert lease.state(EXPIRES_AT - 0.5) is LeaseState.CONTINUED
+    assert lease.state(EXPIRES_AT + 100.0) is LeaseState.CONTINUED
+    assert lease.may_act(EXPIRES_AT + 100.0)
+    assert lease.act_until == EXPIRES_AT  # continuing does not extend the grant
     lease.end()
-    assert lease.state(END + 100.0) is LeaseState.LOST
-    assert not lease.may_act(END + 100.0)
+    assert lease.state(EXPIRES_AT + 100.0) is LeaseState.LOST
+    assert not lease.may_act(EXPIRES_AT + 100.0)
 
 
 def test_a_renewal_clears_the_continued_state():
-    lease = renewed()
-    lease.go_on(END - 0.5)
+    lease = renewed_lease()
+    lease.go_on(EXPIRES_AT - 0.5)
     lease.renew(150.0, TTL_S, INTERVAL_S)
     assert lease.state(150.0) is LeaseState.CONNECTED
     assert lease.state(160.0) is LeaseState.LOST
 
 
-@pytest.mark.parametrize("now", [END, END + 100.0])
+@pytest.mark.parametrize("now", [EXPIRES_AT, EXPIRES_AT + 100.0])
 def test_an_expired_lease_cannot_continue(now):
-    lease = renewed()
+    lease = renewed_lease()
     lease.go_on(now)
     assert lease.state(now) is LeaseState.LOST
     assert not lease.may_act(now)
 
 
 def test_a_closed_lease_cannot_continue():
-    lease = renewed()
+    lease = renewed_lease()
     lease.close()
     lease.go_on(100.0)
     assert not lease.may_act(100.0)
 
 
 def test_a_closed_lease_ignores_renewals():
-    lease = renewed()
+    lease = renewed_lease()
     lease.close()
     lease.renew(101.0, TTL_S, INTERVAL_S)
     assert not lease.may_act(101.0)

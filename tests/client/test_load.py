@@ -1,4 +1,10 @@
-"""`LoadRecorder` shares add up to the process's CPU, even when sections overlap."""
+"""`LoadRecorder` splits the process's CPU time among shards by their `busy` sections.
+
+A *section* is a `with recorder.busy(key, namespace)` block. Each shard's share is proportional to
+the wall time for which its sections were open. `window()` returns the shares since its last call,
+by `(namespace, key)`, where the default namespace is "". `take(namespace)` returns and resets one
+namespace's CPU seconds by key.
+"""
 
 import asyncio
 import math
@@ -13,23 +19,24 @@ from shard_coordinator.load import LoadRecorder
 
 
 class ManualClocks:
-    """The two clocks of a recorder, moved by hand."""
+    """A recorder whose wall clock and CPU clock move only when the test calls `advance`."""
 
     def __init__(self):
         self.now = 100.0
         self.cpu_s = 7.0
         self.recorder = LoadRecorder(clock=lambda: self.now, cpu_clock=lambda: self.cpu_s)
 
-    def work(self, wall_s, cpu_s=0.0):
+    def advance(self, wall_s, cpu_s=0.0):
         self.now += wall_s
         self.cpu_s += cpu_s
 
 
 # Multiples of a power of two, so that the clocks of the test themselves do not round.
 seconds = st.integers(0, 40_000).map(lambda ticks: ticks / 1024)
+# A step is an action, a shard number, and the wall and CPU seconds that pass before the action.
 steps = st.lists(
     st.tuples(
-        st.sampled_from(["open", "close", "look"]),
+        st.sampled_from(["open", "close", "read"]),
         st.integers(0, 5),
         seconds,
         seconds,
@@ -41,39 +48,39 @@ steps = st.lists(
 @given(steps)
 def test_shares_sum_to_process_cpu_in_proportion_to_open_time(steps):
     clocks = ManualClocks()
-    opened = [0] * 6
-    walls = [0.0] * 6
-    used = looked_at = 0.0
-    for event, shard, wall_s, cpu_s in [*steps, ("look", 0, 1.0, 3.0)]:
-        clocks.work(wall_s, cpu_s)
+    open_sections = [0] * 6
+    open_s_by_shard = [0.0] * 6
+    used = windows_wall_s = 0.0
+    for event, shard, wall_s, cpu_s in [*steps, ("read", 0, 1.0, 3.0)]:
+        clocks.advance(wall_s, cpu_s)
         used += cpu_s
-        for index, count in enumerate(opened):
-            walls[index] += count * wall_s
+        for index, count in enumerate(open_sections):
+            open_s_by_shard[index] += count * wall_s
         if event == "open":
             clocks.recorder.busy(f"s{shard}").__enter__()
-            opened[shard] += 1
-        elif event == "close" and opened[shard]:
+            open_sections[shard] += 1
+        elif event == "close" and open_sections[shard]:
             clocks.recorder.busy(f"s{shard}").__exit__(None, None, None)
-            opened[shard] -= 1
-        elif event == "look":
+            open_sections[shard] -= 1
+        elif event == "read":
             window = clocks.recorder.window()
-            total = sum(walls)
+            total = sum(open_s_by_shard)
             assert math.isclose(window.cpu_s, used, abs_tol=1e-9)
             assert abs(sum(window.shares.values()) + window.unattributed_s - used) <= 1e-9 * (
                 1.0 + used
             )
-            for index, wall_s_of in enumerate(walls):
+            for index, open_s in enumerate(open_s_by_shard):
                 share = window.shares.get(("", f"s{index}"), 0.0)
-                expected = used * wall_s_of / total if total else 0.0
+                expected = used * open_s / total if total else 0.0
                 assert math.isclose(share, expected, rel_tol=1e-6, abs_tol=1e-9)
-            used, walls = 0.0, [0.0] * 6
-            looked_at += window.wall_s
-    assert math.isclose(looked_at, clocks.now - 100.0, abs_tol=1e-6)
+            used, open_s_by_shard = 0.0, [0.0] * 6
+            windows_wall_s += window.wall_s
+    assert math.isclose(windows_wall_s, clocks.now - 100.0, abs_tol=1e-6)
 
 
 def test_an_idle_window_is_unattributed():
     clocks = ManualClocks()
-    clocks.work(2.0, 0.5)
+    clocks.advance(2.0, 0.5)
     window = clocks.recorder.window()
     assert (window.cpu_s, window.wall_s, window.shares, window.unattributed_s) == (0.5, 2, {}, 0.5)
 
@@ -81,39 +88,42 @@ def test_an_idle_window_is_unattributed():
 def test_a_section_that_is_open_over_several_windows_counts_in_each():
     clocks = ManualClocks()
     with clocks.recorder.busy("a"):
-        clocks.work(1.0, 0.2)
+        clocks.advance(1.0, 0.2)
         assert clocks.recorder.window().shares == {("", "a"): pytest.approx(0.2)}
-        clocks.work(1.0, 0.4)
+        clocks.advance(1.0, 0.4)
         assert clocks.recorder.window().shares == {("", "a"): pytest.approx(0.4)}
-    clocks.work(1.0, 0.1)
-    assert clocks.recorder.window().shares == {("", "a"): 0.0}  # it ended at the very beginning
+    clocks.advance(1.0, 0.1)
+    # The section closed at the very start of this window.
+    assert clocks.recorder.window().shares == {("", "a"): 0.0}
     assert clocks.recorder.window().shares == {}
 
 
 def test_each_namespace_takes_its_own_load_in_any_order():
     clocks = ManualClocks()
     with clocks.recorder.busy("a", "mail"):
-        clocks.work(3.0, 3.0)
+        clocks.advance(3.0, 3.0)
     with clocks.recorder.busy("a", "jobs"), clocks.recorder.busy("b"):
-        clocks.work(1.0, 1.0)
+        clocks.advance(1.0, 1.0)
+    # 4 CPU seconds are split over 5 s of sections, 3:1:1. "b" has no namespace, so the first `take`
+    # gets it.
     assert clocks.recorder.take("mail") == pytest.approx({"a": 2.4, "b": 0.8})
     assert clocks.recorder.take("jobs") == pytest.approx({"a": 0.8})
     assert clocks.recorder.take("jobs") == {}
 
 
-def test_a_section_ends_with_an_error_too():
+def test_an_exception_closes_the_section():
     clocks = ManualClocks()
 
     def broken():
         with clocks.recorder.busy("a"):
-            clocks.work(1.0, 1.0)
+            clocks.advance(1.0, 1.0)
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         broken()
-    clocks.work(5.0)
+    clocks.advance(5.0)
     with clocks.recorder.busy("b"):
-        clocks.work(1.0)
+        clocks.advance(1.0)
     assert clocks.recorder.window().shares == pytest.approx({("", "a"): 0.5, ("", "b"): 0.5})
 
 
@@ -123,25 +133,26 @@ def test_handles_and_unreported_loads_are_bounded(monkeypatch):
     with clocks.recorder.busy("kept"):
         for number in range(10):
             with clocks.recorder.busy(f"s{number}"):
-                clocks.work(0.0)
-        clocks.work(1.0, 1.0)
+                clocks.advance(0.0)
+        clocks.advance(1.0, 1.0)
     assert len(clocks.recorder._handles) <= 3
     assert clocks.recorder.window().shares["", "kept"] == pytest.approx(1.0)
     for number in range(10):
         with clocks.recorder.busy(f"s{number}", "nobody"):
-            clocks.work(1.0, 1.0)
+            clocks.advance(1.0, 1.0)
         clocks.recorder.take("jobs")
     assert len(clocks.recorder._unreported["nobody"]) == 3
 
 
-def test_evicting_sections_loses_no_load(monkeypatch):
+def test_shards_within_the_limit_keep_their_load_when_handles_are_evicted(monkeypatch):
     monkeypatch.setattr("shard_coordinator.load.HANDLES_MAX", 3)
     clocks = ManualClocks()
     for number in range(20):
         with clocks.recorder.busy(f"s{number}", "jobs"):
-            clocks.work(1.0, 1.0)
+            clocks.advance(1.0, 1.0)
     assert len(clocks.recorder._handles) <= 3
     assert len(clocks.recorder._busy) <= 3
+    # The limit of 3 also applies to unreported loads, so later shards are not tracked.
     assert clocks.recorder.take("jobs") == pytest.approx({"s0": 1.0, "s1": 1.0, "s2": 1.0})
 
 
@@ -151,7 +162,7 @@ async def test_tasks_that_interleave_on_one_loop_share_by_the_time_they_were_ope
     async def work(key, turns):
         for _ in range(turns):
             with clocks.recorder.busy(key):
-                clocks.work(0.25, 0.125)
+                clocks.advance(0.25, 0.125)
             await asyncio.sleep(0)
 
     await asyncio.gather(work("light", 10), work("heavy", 30))
@@ -170,7 +181,7 @@ def test_shares_are_consistent_with_real_clocks():
     assert window.unattributed_s == 0.0
 
 
-def test_concurrent_threads_lose_no_measured_time():
+def test_concurrent_threads_leave_no_section_open():
     clocks = ManualClocks()
     barrier = threading.Barrier(4)
 
@@ -185,10 +196,10 @@ def test_concurrent_threads_lose_no_measured_time():
         thread.start()
     for thread in threads:
         thread.join()
-    clocks.work(5.0, 1.0)
+    clocks.advance(5.0, 1.0)
     assert all(handle._open == 0 for handle in clocks.recorder._handles.values())
     with clocks.recorder.busy("last"):
-        clocks.work(1.0)
+        clocks.advance(1.0)
     assert clocks.recorder.window().shares["", "last"] == pytest.approx(1.0)
 
 

@@ -1,4 +1,9 @@
-"""Concurrent lookups share requests, with the results that each would have had alone."""
+"""A router combines concurrent lookups, with the results that each would have had alone.
+
+The first lookup uses the single-key route `owner`. Those that begin while it is in progress share
+requests to `owners`, with up to `KEYS_MAX` keys each. A key that a batch leaves without an owner
+falls back to `owner`, and a failed batch pauses batching for `PAUSE_S`.
+"""
 
 import asyncio
 from collections import Counter
@@ -10,7 +15,9 @@ from shard_coordinator.lookups import KEYS_MAX, PAUSE_S
 from shard_coordinator.testing import LocalCluster
 
 
-class Transport:
+class CountingTransport:
+    """Counts requests by route. The batch route can hang, or be missing as on an old node."""
+
     def __init__(self, cluster):
         self.inner, self.requests = cluster.transport(), Counter()
         self.close = self.inner.close
@@ -32,13 +39,13 @@ async def nothing(_shard):
 @pytest.fixture
 async def kit():
     async with LocalCluster(policy={"max_shards": 400}) as cluster:
-        node = Transport(cluster)
+        transport = CountingTransport(cluster)
         async with (
             cluster.executor("a", on_start=nothing, on_stop=nothing),
-            cluster.router(transport=node) as router,
+            cluster.router(transport=transport) as router,
         ):
             await router.ready(timeout_s=5)
-            yield cluster, node, router
+            yield cluster, transport, router
 
 
 def look_up(router, keys, **options):
@@ -46,12 +53,12 @@ def look_up(router, keys, **options):
 
 
 async def test_concurrent_lookups_share_requests(kit):
-    cluster, node, router = kit
-    keys = [f"k/{number}" for number in range(2 * KEYS_MAX)] + ["k/200"]
+    cluster, transport, router = kit
+    keys = [f"k/{number}" for number in range(2 * KEYS_MAX)] + ["k/200"]  # one duplicate
     owners = await look_up(router, keys)
     assert [(owner.key, owner.executor) for owner in owners] == [(key, "a") for key in keys]
     assert cluster.owners().keys() == set(keys)
-    assert (node.requests["owner"], node.requests["owners"]) == (1, 2)
+    assert (transport.requests["owner"], transport.requests["owners"]) == (1, 2)
 
 
 @pytest.mark.parametrize(
@@ -60,14 +67,14 @@ async def test_concurrent_lookups_share_requests(kit):
     ids=["parked", "long", "control character"],
 )
 async def test_one_key_fails_alone(kit, key, error):
-    cluster, node, router = kit
+    cluster, transport, router = kit
     await cluster.declare("parked")
     await cluster.operator().drain_shard("test", "parked", reason="test")
     await cluster.advance(1)
     first, failed, last = await look_up(router, ["first", key, "last"])
     assert (first.key, type(failed), last.key) == ("first", error, "last")
     await look_up(router, "abc")
-    assert node.requests["owners"] == 2
+    assert transport.requests["owners"] == 2  # the bad key did not pause batching
 
 
 async def test_a_batch_fills_the_namespace_and_the_other_keys_get_the_error(kit):
@@ -78,26 +85,27 @@ async def test_a_batch_fills_the_namespace_and_the_other_keys_get_the_error(kit)
 
 
 async def test_a_node_without_the_route_is_rarely_asked_again(kit):
-    cluster, node, router = kit
-    node.is_old = True
+    cluster, transport, router = kit
+    transport.is_old = True
     for keys in ("abc", "def"):
         assert [owner.key for owner in await look_up(router, keys)] == [*keys]
-    assert (node.requests["owner"], node.requests["owners"]) == (6, 1)
-    node.is_old = False
+    assert (transport.requests["owner"], transport.requests["owners"]) == (6, 1)
+    transport.is_old = False
     await cluster.advance(PAUSE_S)
     await look_up(router, "ghi")
-    assert (node.requests["owner"], node.requests["owners"]) == (7, 2)
+    assert (transport.requests["owner"], transport.requests["owners"]) == (7, 2)
 
 
 async def test_a_batch_without_a_response_leaves_time_for_single_lookups(kit):
-    _, node, router = kit
-    node.hangs = True
+    _, transport, router = kit
+    transport.hangs = True
     assert [owner.key for owner in await look_up(router, "abc", timeout_s=0.5)] == [*"abc"]
 
 
 async def test_a_cancelled_caller_does_not_affect_the_others(kit):
     _, _, router = kit
     lookups = [asyncio.create_task(router.lookup(key)) for key in "abc"]
+    # Let "b" and "c" join a batch.
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     lookups.pop(1).cancel()

@@ -1,4 +1,10 @@
-"""Clients fall back to the members that the cluster advertises, and stay with that cluster."""
+"""Clients fall back to the members that the cluster advertises, and stay with that cluster.
+
+Every response lists the cluster's nodes in `X-Members`. Before a client sends its token to such an
+address, it probes `/livez` to check that the same cluster answers there. The tests simulate the
+hosts in front of one `LocalCluster` (an in-process coordinator on virtual time). The host "service"
+is a load balancer.
+"""
 
 import asyncio
 import contextlib
@@ -19,7 +25,7 @@ OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]
 
 
 class Hosts:
-    """Serves one node under the names of three members. Other hosts drop all packets."""
+    """A transport that serves one node under the name of each member. Other hosts time out."""
 
     def __init__(self, cluster, members):
         self.cluster, self.inner = cluster, cluster.transport()
@@ -61,8 +67,12 @@ class Hosts:
         return {"transport": self, "token": "secret", "rng": random.Random(seed)}
 
     @contextlib.asynccontextmanager
-    async def fleet(self, hosts, seed=0):
-        """Yield a function that checks that a new shard is started and routed, and none stopped."""
+    async def clients(self, hosts, seed=0):
+        """Run an executor and a router that are configured with these hosts.
+
+        Yields a check that, 15 s later, a new shard with the given key is started and routed, and
+        that no shard has stopped.
+        """
         urls, stopped = [f"https://{host}" for host in hosts], []
         options = {"namespace": self.cluster.namespace, **self.options(seed)}
 
@@ -76,7 +86,7 @@ class Hosts:
             self.cluster.router() as direct,
         ):
 
-            async def follows(key):
+            async def assert_clients_work(key):
                 await asyncio.sleep(15)
                 await direct.lookup(key)
                 await asyncio.sleep(1)
@@ -85,30 +95,30 @@ class Hosts:
                 assert not router.is_stale
                 assert not stopped
 
-            await follows("first")
-            yield follows
+            await assert_clients_work("first")
+            yield assert_clients_work
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_clients_with_their_first_urls_follow_the_replacement_of_all_members(seed):
+async def test_clients_keep_working_while_every_configured_member_is_replaced(seed):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
-        async with hosts.fleet(OLD, seed) as follows:
+        async with hosts.clients(OLD, seed) as assert_clients_work:
             for count in (1, 2, 3):
                 hosts.members = OLD[count:] + NEW[:count]
                 hosts.leader = hosts.members[0]
-                await follows(f"replaced-{count}")
+                await assert_clients_work(f"replaced-{count}")
             hosts.down, hosts.leader = {hosts.leader}, NEW[2]
-            await follows("elected")
+            await assert_clients_work("elected")
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_clients_of_a_service_that_still_routes_to_a_lost_leader_keep_their_shards(seed):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
-        async with hosts.fleet(["service"], seed) as follows:
+        async with hosts.clients(["service"], seed) as assert_clients_work:
             hosts.down, hosts.leader, hosts.service = {"old1"}, "old2", itertools.repeat("old1")
-            await follows("elected")
+            await assert_clients_work("elected")
 
 
 async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balancers():
@@ -119,54 +129,57 @@ async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balanc
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
         hosts.others = dict.fromkeys(OLD, firewall)
-        async with hosts.fleet(["service"]) as follows:
+        async with hosts.clients(["service"]) as assert_clients_work:
             hosts.others["service"] = firewall
             await asyncio.sleep(3)
             del hosts.others["service"]
-            await follows("again")
+            await assert_clients_work("again")
         assert set(hosts.tokens_sent) == {"service"}
 
 
 async def web_server(*_, **__):
+    """An unrelated server that responds with 200 to everything."""
     return Response(200, {}, b"ok\n")
 
 
-async def other_tokens(_method, target, **_):
+async def cluster_with_other_tokens(_method, target, **_):
+    """Another cluster, which rejects the client's token."""
     if target in ("/livez", "/readyz"):
         return Response(200, {"x-cluster-hash": "other"}, b"ok\n")
     return error_response(401, "unauthenticated")
 
 
 async def other_cluster(method, target, **options):
-    response = await other_tokens(method, target, **options)
+    """Another cluster, which accepts the token but lacks the namespace."""
+    response = await cluster_with_other_tokens(method, target, **options)
     hints = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
     missing = Response(404, hints, error_response(404, "namespace_not_found").body)
     return response if response.status == 200 else missing
 
 
-@pytest.mark.parametrize("stranger", [web_server, other_tokens, other_cluster])
+@pytest.mark.parametrize("stranger", [web_server, cluster_with_other_tokens, other_cluster])
 async def test_a_reused_address_of_a_member_gets_no_token(stranger):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, [*OLD, *NEW])
         hosts.service = itertools.repeat("old1")
         hosts.others = dict.fromkeys(["old2", "old3", "new1", "new2"], stranger)
-        async with hosts.fleet(["service"]) as follows:
+        async with hosts.clients(["service"]) as assert_clients_work:
             hosts.down, hosts.leader = {"old1"}, "new3"
-            await follows("elected")
+            await assert_clients_work("elected")
         assert set(hosts.tokens_sent) == {"service", "old1", "new3"}
 
 
 @pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
-@pytest.mark.parametrize("stranger", [other_tokens, other_cluster])
+@pytest.mark.parametrize("stranger", [cluster_with_other_tokens, other_cluster])
 async def test_another_cluster_at_an_address_in_use_stops_no_shard(stranger, endpoints):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
-        async with hosts.fleet(endpoints) as follows:
+        async with hosts.clients(endpoints) as assert_clients_work:
             hosts.others, hosts.leader = dict.fromkeys(["old1", "service"], stranger), "old2"
-            await follows("reused")
+            await assert_clients_work("reused")
             hosts.tokens_sent.clear()
             hosts.down, hosts.leader = {"old2"}, "old3"
-            await follows("elected")
+            await assert_clients_work("elected")
             assert "old1" not in hosts.tokens_sent
 
 
@@ -197,6 +210,7 @@ async def test_a_rebuilt_cluster_is_accepted_once_the_former_has_no_leader(has_f
 
         hosts.others = dict.fromkeys(OLD, leaderless if has_former_node else other_cluster)
         hosts.others["service"] = other_cluster
+        # While a node of the former cluster still responds, the client needs several attempts.
         for _ in range(10 if has_former_node else 1):
             with contextlib.suppress(errors.ShardCoordinatorError):
                 await operator.namespaces()

@@ -1,4 +1,8 @@
-"""Frozen nodes, unreachable leader addresses and errors from proxies."""
+"""The kit with frozen nodes, unreachable leader addresses and errors from proxies.
+
+A *frozen* node accepts requests but never responds, so only a timeout reveals it. The tests run on
+virtual time. Clients start at the first endpoint that they are given.
+"""
 
 import asyncio
 import random
@@ -17,6 +21,8 @@ LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
 
 
 class FirstNode(random.Random):
+    """A random generator that selects the first endpoint."""
+
     def randrange(self, *_):
         return 0
 
@@ -68,6 +74,8 @@ async def test_polls_leave_a_frozen_follower_within_a_lease(lease_s):
             assert "b" in executor.running()
             assert router.owner("b") is not None
             assert not router.is_stale
+            # With both nodes frozen, the router also notices within a lease that its table is
+            # stale.
             network.frozen.add(LEADER)
             await asyncio.sleep(0.85 * lease_s)
             assert router.is_stale
@@ -92,27 +100,27 @@ async def test_an_advertised_leader_is_used_only_once_it_is_reachable():
             await asyncio.sleep(70)
             assert set(network.heartbeats) == {FOLLOWER}
             network.frozen.clear()
-            await asyncio.sleep(35)
+            await asyncio.sleep(35)  # an unreachable address is probed every 30 s
             assert network.heartbeats[-1] == LEADER
-            assert states == [LeaseState.CONNECTED]
+            assert states == [LeaseState.CONNECTED]  # the lease was never suspended
 
 
-class Script:
-    """Returns its responses in order and repeats the last."""
+class ScriptedTransport:
+    """A transport that returns its responses in order and repeats the last."""
 
     def __init__(self, *responses):
-        self.responses, self.keys, self.urls = responses, [], []
+        self.responses, self.idempotency_keys, self.urls = responses, [], []
 
     async def request(self, _method, url, *, headers, **_):
         self.urls.append(url)
-        self.keys.append(headers.get("Idempotency-Key"))
-        return self.responses[min(len(self.keys), len(self.responses)) - 1]
+        self.idempotency_keys.append(headers.get("Idempotency-Key"))
+        return self.responses[min(len(self.idempotency_keys), len(self.responses)) - 1]
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_a_client_with_a_certificate_follows_the_leader_without_a_probe():
+async def test_a_client_with_a_tls_context_follows_the_leader_without_probing_it_first():
     redirect = Response(503, {"x-leader": LEADER}, error_response(503, "no_leader").body)
-    script = Script(redirect, Response(200, {}, b"{}"))
+    script = ScriptedTransport(redirect, Response(200, {}, b"{}"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     await Operator(FOLLOWER, transport=script, tls=tls).transfer_leadership()
     assert script.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
@@ -121,17 +129,20 @@ async def test_a_client_with_a_certificate_follows_the_leader_without_a_probe():
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("status", [502, 503, 504])
 async def test_a_proxy_error_is_retried_and_leaves_the_outcome_unknown(status):
-    script = Script(Response(status, {}, b"<html>"))
+    script = ScriptedTransport(Response(status, {}, b"<html>"))
     operator = Operator(FOLLOWER, transport=script)
     with pytest.raises(errors.OutcomeUnknown):
         await operator.transfer_leadership()
-    assert len(script.keys) > len(set(script.keys)) == 1
+    # Several attempts, all with the same key.
+    assert len(script.idempotency_keys) > len(set(script.idempotency_keys)) == 1
+    # A read changes nothing, so its error is only that the node is unreachable.
     with pytest.raises(errors.Unreachable, match="proxy"):
         await operator.cluster()
 
 
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_node_at_its_connection_limit_has_applied_nothing():
-    operator = Operator(FOLLOWER, transport=Script(Response(503, {"retry-after": "1"})))
+    # Such a node sends an empty 503. The error is `Unreachable`, not `OutcomeUnknown`.
+    operator = Operator(FOLLOWER, transport=ScriptedTransport(Response(503, {"retry-after": "1"})))
     with pytest.raises(errors.Unreachable):
         await operator.transfer_leadership()

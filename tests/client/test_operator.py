@@ -1,4 +1,8 @@
-"""Every request of an operator, against a real node."""
+"""The methods of `Operator`, the kit's client for the operator routes.
+
+Most tests share one real node, and each has an empty open `namespace` of its own. Tests of retries
+use `serving(...)`, a server that gives the listed responses in order.
+"""
 
 import asyncio
 import re
@@ -76,7 +80,7 @@ async def test_the_balancer_is_paused_and_resumed(operator, namespace):
     assert not (await operator.resume_balance(namespace)).paused
 
 
-async def test_balance_previews(operator, namespace):
+async def test_balancer_previews_and_explanations_work_without_executors(operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     assert (await operator.balance_plan(namespace, level="tight")).stopped == "no_executors"
     result = await operator.what_if(namespace, executors=3, policy={"balancer": {"stop_gap": 0.05}})
@@ -97,19 +101,19 @@ async def test_events_are_read_filtered_and_watched(operator, namespace):
     page = await operator.events(namespace, after=first_page.cursor, wait_s=5.0)
     assert [(e.kind, e.shard, e.reason) for e in page.events] == [("shard_parked", "bad", "poison")]
 
-    async def orders():
+    async def act():
         await operator.undrain_shard(namespace, "bad")
         await operator.pause_balance(namespace, reason="x")
         await operator.drain_shard(namespace, "good", reason="poison")
 
-    ordering = asyncio.ensure_future(orders())
+    acting = asyncio.ensure_future(act())
     events = []
     kinds = ("shard_parked", "shard_unparked")
     async for later in operator.watch_events(namespace, after=page.cursor, kinds=kinds):
         events += [(event.kind, event.shard) for event in later.events]
         if len(events) >= 2:
             break
-    await ordering
+    await acting
     assert events == [("shard_unparked", "bad"), ("shard_parked", "good")]
 
 
@@ -134,19 +138,23 @@ async def test_watch_starts_with_retained_events_and_retries():
         await pages.aclose()
     assert first == second
     assert first.missed
-    assert len(waits) == 2
+    assert len(waits) == 2  # one backoff for each 503
+    # The first request has no cursor. Once a page has arrived, requests poll after its cursor.
     assert node.requests[0].query_string == "kind=executor_lost"
     for request in node.requests[2:]:
         assert re.fullmatch(r"after=c:9&wait=[0-9.]+s&kind=executor_lost", request.query_string)
 
 
-async def test_undo_and_past_owner(cluster, operator, namespace):
+async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
+    cluster, operator, namespace
+):
     await operator.declare_shards(namespace, ["a"])
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
         pinned = await operator.shard(namespace, "a")
         assert (pinned.pin_reason, pinned.pinned_until is not None) == ("oops", True)
+        # `orders` selects the events that record operator actions.
         (action,) = (await operator.events(namespace, orders=True, shard="a")).events
         undone = await operator.undo(namespace, action.id, reason="wrong shard")
         assert (undone.undoes, undone.kind) == (action.id, "shard_unpinned")
@@ -155,6 +163,7 @@ async def test_undo_and_past_owner(cluster, operator, namespace):
         with pytest.raises(NotFound) as missing:
             await operator.undo(namespace, 1)
         assert missing.value.reason == "event_not_found"
+        # With `at`, the field `then` holds the owner at that time.
         now = await operator.shard(namespace, "a", at=action.at)
         assert (now.pinned, now.then.executor, now.then.epoch) == (None, "e1", now.epoch)
         cordoned = await operator.cordon_executor(
@@ -165,7 +174,7 @@ async def test_undo_and_past_owner(cluster, operator, namespace):
         assert host.cordon.target == "host/host-e1"
 
 
-async def test_proceeding_without_an_outage_is_rejected(operator, namespace):
+async def test_proceeding_without_a_mass_failure_changes_nothing(operator, namespace):
     view = await operator.mass_failure(namespace)
     assert (view.state, view.silent, view.executors) == ("none", 0, [])
     assert await operator.proceed_mass_failure(namespace, reason="x") == view
@@ -194,7 +203,7 @@ async def test_unknown_targets_raise_not_found(operator, namespace):
         await operator.cordon_executor(namespace, "nobody")
 
 
-async def test_executor_host_and_shard_actions(cluster, operator, namespace):
+async def test_cordons_moves_and_pins_take_effect_and_can_be_reversed(cluster, operator, namespace):
     callback_log = CallbackLog()
     await operator.declare_shards(namespace, ["a"])
     first = callback_log.executor(cluster.endpoints, namespace, "e1")
@@ -220,6 +229,7 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
     await operator.declare_shards(namespace, ["a"])
     async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
         await until(first.running)
+        # No other executor could take the shard, so the drain needs `force` and stays blocked.
         with pytest.raises(Conflict, match="would_overload"):
             await operator.drain_executor(namespace, "e1", reason="test")
         drain = await operator.drain_executor(namespace, "e1", reason="test", force=True)
@@ -251,6 +261,6 @@ async def test_waiting_for_a_drain_survives_an_outage():
     assert view.state == "drained"
 
 
-async def test_waiting_for_a_removed_drain_raises(operator, namespace):
+async def test_waiting_for_an_unknown_drain_raises(operator, namespace):
     with pytest.raises(NotFound):
         await operator.wait_drained(namespace, "d-none", timeout_s=5)

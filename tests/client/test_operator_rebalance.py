@@ -1,4 +1,9 @@
-"""`balance_now`, plans and holds through the public kit, in virtual time."""
+"""`Operator.balance_now`, plan previews and balancer status, on a `LocalCluster` in virtual time.
+
+`balance_now` requests an *urgent* rebalance, and with `wait=True` waits for its end. `by` says
+whether shards are weighed by load or by count. An executor is *saturated* from 95 % of its
+capacity, and *quiet* up to 25 %; the balancer takes no load off a quiet one by itself.
+"""
 
 import asyncio
 import contextlib
@@ -13,8 +18,12 @@ NS = "jobs"
 
 
 @contextlib.asynccontextmanager
-async def uneven(load=None, **options):
-    """Twelve shards on one of two executors. The gap is too wide for any automatic move."""
+async def uneven_cluster(load=None, **options):
+    """Yield a cluster and its operator, with 12 shards on executor "a" and none on "b".
+
+    Each shard reports `load`. The huge `start_gap` prevents automatic moves. Moves run one at a
+    time and a start takes 3 s, so a rebalance can be observed in progress.
+    """
 
     async def start(shard):
         await asyncio.sleep(3)
@@ -33,17 +42,17 @@ async def uneven(load=None, **options):
             )
             await stack.enter_async_context(executor)
             await cluster.advance(25)
-        assert counts(cluster) == {"a": 12}
+        assert shard_counts(cluster) == {"a": 12}
         yield cluster, cluster.operator()
 
 
-def counts(cluster):
+def shard_counts(cluster):
     return Counter(cluster.owners(NS).values())
 
 
 @pytest.mark.parametrize(("load", "by"), [(None, "count"), (40.0, "load")])
 async def test_the_wait_survives_an_election(load, by):
-    async with uneven(load) as (cluster, operator):
+    async with uneven_cluster(load) as (cluster, operator):
         waiting = asyncio.create_task(operator.balance_now(NS, wait=True))
         await cluster.advance(2)
         before = await operator.balance(NS)
@@ -52,22 +61,22 @@ async def test_the_wait_survives_an_election(load, by):
         assert (plan.urgent, plan.by) == (True, by)
         await cluster.elect()
         assert (await waiting).term > before.term
-        assert counts(cluster) == {"a": 6, "b": 6}
+        assert shard_counts(cluster) == {"a": 6, "b": 6}
 
 
 @pytest.mark.parametrize("mode", ["off", "dry_run"])
 async def test_a_refused_request_is_not_kept(mode):
-    async with uneven() as (cluster, operator):
+    async with uneven_cluster() as (cluster, operator):
         await operator.change_policy(NS, {"balancer": {"mode": mode}})
         with pytest.raises(Conflict, match=rf"{mode}.*balancer\.mode=on"):
             await operator.balance_now(NS)
         await operator.change_policy(NS, {"balancer": {"mode": "on"}})
         await cluster.advance(20)
-        assert counts(cluster) == {"a": 12}
+        assert shard_counts(cluster) == {"a": 12}
 
 
 async def test_the_wait_ends_with_a_timeout_or_a_pause():
-    async with uneven() as (cluster, operator):
+    async with uneven_cluster() as (cluster, operator):
         with pytest.raises(TimedOut, match="within 2 s"):
             await operator.balance_now(NS, wait=True, timeout_s=2)
         waiting = asyncio.create_task(operator.balance_now(NS, wait=True))
@@ -78,7 +87,9 @@ async def test_the_wait_ends_with_a_timeout_or_a_pause():
 
 
 async def test_what_if_uses_the_weights_of_the_tried_policy():
-    async with uneven(40.0) as (_, operator):
+    async with uneven_cluster(40.0) as (_, operator):
+        # Three executors get 4 shards each, so 8 move. Each then has a load of 4 * 40, or a count
+        # of 4.
         for by, hottest in (("load", 160), ("count", 4)):
             policy = {"balancer": {"by": by, "start_gap": 0.2}}
             view = await operator.what_if(NS, executors=3, policy=policy)
@@ -87,7 +98,8 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
 
 
 async def test_a_saturated_fleet_is_not_called_level():
-    async with uneven(1.0, capacity=6.0) as (cluster, operator):
+    # Six shards fill an executor, so both are saturated once the shards are even.
+    async with uneven_cluster(1.0, capacity=6.0) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
         await cluster.advance(610)  # fine tuning pauses after an overload
         view = await operator.balance(NS)
@@ -99,22 +111,24 @@ async def test_a_saturated_fleet_is_not_called_level():
 
 
 async def test_a_silent_executor_is_marked():
-    async with uneven() as (cluster, operator):
+    async with uneven_cluster() as (cluster, operator):
         cluster.cut("b")
         await cluster.advance(7)
+        # Only "b" is silent: it has sent no heartbeat for more than half of its 10 s lease.
         assert [executor.silent for executor in await operator.executors(NS)] == [False, True]
         cluster.heal("b")
 
 
 async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
-    async with uneven(1.0, capacity=100.0) as (cluster, operator):
+    async with uneven_cluster(1.0, capacity=100.0) as (cluster, operator):
+        # Restore the default gap. Now only the low utilisation of "a", 12 %, prevents moves.
         await operator.change_policy(NS, {"balancer": {"start_gap": 0.2}})
         await cluster.advance(20)
         view = await operator.balance(NS)
-        assert (counts(cluster), view.last_pass.stopped) == ({"a": 12}, "quiet")
+        assert (shard_counts(cluster), view.last_pass.stopped) == ({"a": 12}, "quiet")
         assert [(hold.reason, hold.needs_attention) for hold in view.holds] == [("quiet", False)]
         assert (await operator.what_if(NS, executors=3)).plan.moves == 0
         eager = await operator.what_if(NS, executors=3, policy={"balancer": {"quiet_mark": 0.001}})
         assert eager.plan.moves == 8
         await operator.balance_now(NS, wait=True)
-        assert counts(cluster) == {"a": 6, "b": 6}
+        assert shard_counts(cluster) == {"a": 6, "b": 6}

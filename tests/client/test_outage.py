@@ -1,4 +1,8 @@
-"""Fleets of executors and routers during coordinator outages, on virtual time."""
+"""Fleets of executors and routers during coordinator outages, on virtual time.
+
+The policy `on_lease_loss` says whether an executor that cannot renew its lease stops its shards or
+keeps running them. Routers keep their last table in either case.
+"""
 
 import contextlib
 import json
@@ -14,11 +18,11 @@ pytestmark = pytest.mark.long
 
 OUTAGE_S = 600.0
 STEADY_S = 20.0
-HERD_MAX = 3.0
+SPIKE_RATIO_MAX = 3.0
 """Limit on the request rate after an election, relative to the steady rate."""
 
 
-async def fleet(stack, cluster, executors, routers):
+async def start_fleet(stack, cluster, executors, routers):
     """Start a fleet with its joins spread over one poll interval."""
     members = [
         cluster.executor(f"e{number}", on_start=noop, on_stop=noop, leave_timeout_s=0.1)
@@ -36,11 +40,11 @@ async def fleet(stack, cluster, executors, routers):
 
 
 @pytest.mark.parametrize("on_lease_loss", ["stop", "continue"])
-async def test_ten_minutes_without_a_coordinator(on_lease_loss):
+async def test_routes_and_owners_survive_ten_minutes_without_a_coordinator(on_lease_loss):
     keys = [f"tenant-{number}" for number in range(20)]
     policy = {"initial_hold_s": 0, "on_lease_loss": on_lease_loss, "balancer": {"mode": "off"}}
     async with LocalCluster(policy=policy) as cluster, contextlib.AsyncExitStack() as stack:
-        executors, routers = await fleet(stack, cluster, 6, 4)
+        executors, routers = await start_fleet(stack, cluster, executors=6, routers=4)
         await cluster.declare(*keys)
         await cluster.settle()
         owners = cluster.owners()
@@ -76,7 +80,7 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         LocalCluster(time_limit_s=7200) as cluster,
         contextlib.AsyncExitStack() as stack,
     ):
-        await fleet(stack, cluster, executors, routers)
+        await start_fleet(stack, cluster, executors, routers)
         await cluster.declare(*(f"tenant-{number}" for number in range(executors)))
         by_second, refused = Counter(), Counter()
 
@@ -93,4 +97,4 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         await cluster.advance(STEADY_S)
         cluster.wire.observe = lambda _request, _response: None
         assert set(refused) == {"no_leader"}
-        assert max(by_second.values()) <= HERD_MAX * steady_per_s, (by_second, steady_per_s)
+        assert max(by_second.values()) <= SPIKE_RATIO_MAX * steady_per_s, (by_second, steady_per_s)

@@ -1,4 +1,10 @@
-"""Shards that end because they are idle or finished, and the calls that race with that."""
+"""Shards that end because they are idle or finished, and the calls that race with that.
+
+In an open namespace, a shard that a lookup created is retired after `idle_shard_ttl_s` without use.
+Its owner can also retire it with `shard.finish()`. The next call creates it again under a higher
+epoch. The tests use the two-process service of `rooms.py` on virtual time: `a.call(key)` sends a
+request through process "a" and returns the epoch that served it.
+"""
 
 import asyncio
 import contextlib
@@ -14,11 +20,11 @@ from shard_coordinator.transfer.records import ShardRecord
 from tests.client.rooms import Service
 
 TTL_S = 4.0
-TTL = {"idle_shard_ttl_s": TTL_S}
+TTL_POLICY = {"idle_shard_ttl_s": TTL_S}
 
 
 @contextlib.asynccontextmanager
-async def rooms(policy, *, stop_s=0.0, **options):
+async def two_processes(policy, *, stop_s=0.0, **options):
     """Yield a cluster, its service, and the processes "a" and "b"."""
     async with LocalCluster(policy=policy, **options) as cluster:
         service = Service(cluster, stop_s=stop_s)
@@ -27,7 +33,7 @@ async def rooms(policy, *, stop_s=0.0, **options):
 
 
 async def test_an_idle_shard_ends_and_returns_with_a_higher_epoch():
-    async with rooms(TTL) as (cluster, service, a, b):
+    async with two_processes(TTL_POLICY) as (cluster, service, a, b):
         epoch = await a.call("room")
         await cluster.advance(TTL_S - 0.1)
         assert "room" in service.running
@@ -37,7 +43,7 @@ async def test_an_idle_shard_ends_and_returns_with_a_higher_epoch():
 
 
 async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards():
-    async with rooms({}) as (cluster, service, a, _):
+    async with two_processes({}) as (cluster, service, a, _):
         operator = cluster.operator()
         for key in ("room", "pinned", "parked", "declared later"):
             await a.call(key)
@@ -47,8 +53,9 @@ async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards(
         await operator.drain_shard("test", "parked", reason="test")
         await cluster.advance(60)
         before = {key: shard.epoch for key, shard in service.running.items()}
+        # Only "room" may end. Declared, imported, pinned and parked shards are exempt.
         del before["room"]
-        await operator.change_policy("test", TTL)
+        await operator.change_policy("test", TTL_POLICY)
         await cluster.advance(10 * TTL_S)
         assert {key: shard.epoch for key, shard in service.running.items()} == before
         assert await a.call("declared") == before["declared"]
@@ -58,9 +65,12 @@ async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards(
 
 
 async def test_each_kind_of_use_keeps_a_shard():
-    async with rooms(TTL) as (cluster, service, a, _):
+    async with two_processes(TTL_POLICY) as (cluster, service, a, _):
         keys = ("touched", "loaded", "found", "held", "gauge")
-        handles = {key: (await a.call(key), service.running[key])[1] for key in keys}
+        handles = {}
+        for key in keys:
+            await a.call(key)
+            handles[key] = service.running[key]
         stream = asyncio.create_task(a.call("stream", work_s=5 * TTL_S))
         with handles["held"].in_use():
             for _ in range(4 * round(TTL_S)):
@@ -69,15 +79,17 @@ async def test_each_kind_of_use_keeps_a_shard():
                 handles["gauge"].set_load(1)
                 service.processes[cluster.owners()["found"]].switchboard.find("found")
                 await cluster.advance(1)
+        # "gauge" has ended, because `set_load` does not count as a use.
         assert set(service.running) == {"touched", "loaded", "found", "held", "stream"}
         await stream
         await cluster.until(lambda: not cluster.owners())
+        # The handle of a retired shard cannot be used again.
         with pytest.raises(Misdirected), handles["held"].in_use():
             pass
 
 
 async def test_a_finished_shard_completes_its_requests_and_admits_no_more():
-    async with rooms({}) as (cluster, _, a, b):
+    async with two_processes({}) as (cluster, _, a, b):
         await cluster.declare("job")
         epoch = await a.call("job")
         slow = asyncio.create_task(b.call("job", work_s=2))
@@ -88,7 +100,7 @@ async def test_a_finished_shard_completes_its_requests_and_admits_no_more():
 
 
 async def test_an_endless_stream_does_not_keep_a_finished_shard():
-    async with rooms({}) as (cluster, service, a, _):
+    async with two_processes({}) as (cluster, service, a, _):
         await a.call("job")
         with service.running["job"].in_use():
             service.running["job"].finish()
@@ -112,9 +124,14 @@ async def test_a_shard_can_finish_during_its_start():
 
 @pytest.mark.parametrize("reason", ["fixed", "pinned", "old node"])
 async def test_a_shard_that_cannot_finish_keeps_serving(reason, caplog):
-    async with rooms({}, shard_count=1 if reason == "fixed" else None) as (cluster, _, a, _):
+    async with two_processes({}, shard_count=1 if reason == "fixed" else None) as (
+        cluster,
+        _,
+        a,
+        _,
+    ):
         if reason == "old node":
-            cluster._node.consensus.format_for_all = 1
+            cluster._node.consensus.format_for_all = 1  # finishing needs a newer log format
         epoch = await a.call("0")
         if reason == "pinned":
             await cluster.place(cluster.owners(), is_pinned=True)
@@ -124,7 +141,7 @@ async def test_a_shard_that_cannot_finish_keeps_serving(reason, caplog):
 
 
 async def test_idle_shards_serve_through_an_outage_and_a_finish_survives_it():
-    async with rooms(TTL) as (cluster, service, a, _):
+    async with two_processes(TTL_POLICY) as (cluster, service, a, _):
         epoch = await a.call("room")
         await a.call("job")
         await cluster.settle()
@@ -137,12 +154,12 @@ async def test_idle_shards_serve_through_an_outage_and_a_finish_survives_it():
 
 
 async def test_after_a_state_loss_a_backup_tells_which_shards_were_declared(tmp_path):
-    async with rooms({"idle_shard_ttl_s": 60}) as (cluster, service, a, _):
+    async with two_processes({"idle_shard_ttl_s": 60}) as (cluster, service, a, _):
         await a.call("room")
         await cluster.declare("declared")
         await cluster.operator().save_backup(tmp_path / "backup")
         await a.call("later")
-        await cluster.forget()
+        await cluster.forget()  # the cluster recovers all three shards from claims
         await cluster.until(lambda: len(cluster.owners()) == 3)
         await cluster.operator().restore_backup(tmp_path / "backup")
         await cluster.advance(120)
@@ -151,7 +168,7 @@ async def test_after_a_state_loss_a_backup_tells_which_shards_were_declared(tmp_
 
 @pytest.mark.parametrize("stop_s", [0.0, 3.0])
 async def test_calls_around_the_moment_of_retirement_are_all_served(stop_s):
-    async with rooms(TTL, stop_s=stop_s) as (_, service, a, b):
+    async with two_processes(TTL_POLICY, stop_s=stop_s) as (_, service, a, b):
 
         async def visit(number):
             await a.call(f"room-{number}")
@@ -161,11 +178,12 @@ async def test_calls_around_the_moment_of_retirement_are_all_served(stop_s):
             )
 
         await asyncio.gather(*map(visit, range(80)))
+        # The second calls fell on both sides of the retirement: some shards restarted, not all.
         assert 0 < service.restarts < 80
 
 
 async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
-    async with rooms({"max_shards": 1}) as (cluster, _, a, _):
+    async with two_processes({"max_shards": 1}) as (cluster, _, a, _):
         await a.call("first")
         began_at = cluster.now()
         with pytest.raises(RateLimited, match="max_shards"):
@@ -179,7 +197,7 @@ async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
 )
 async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards):
     policy = {"idle_shard_ttl_s": 1, "max_shards": max_shards}
-    async with rooms(policy) as (cluster, service, a, b):
+    async with two_processes(policy) as (cluster, service, a, b):
         rng, sizes = random.Random(1), set()
 
         async def call(number, *, finish=False):
@@ -187,17 +205,20 @@ async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards)
             sizes.add(len(cluster._node.state.namespaces["test"].shards))
 
         for first in range(0, keys, max_shards):  # each wave has more keys than there is room for
-            earlier = rng.sample(range(first), min(first, max_shards // 20))
+            revisited = rng.sample(range(first), min(first, max_shards // 20))
             await asyncio.gather(
                 *(call(n, finish=n % 4 == 0) for n in range(first, first + max_shards)),
-                *map(call, earlier),
+                *map(call, revisited),
             )
             await cluster.advance(rng.uniform(1.0, 1.5))  # around the time at which they end
         await cluster.until(lambda: not cluster.owners() and not len(a.router))
+        # Every key ran, and the namespace filled up but never exceeded its limit.
         assert (len(service.epochs), max(sizes)) == (keys, max_shards)
+        # Many revisited keys had ended and were started again.
         assert service.restarts > keys // 50
         events = cluster._node.state.namespaces["test"].events
         ended = [event.count for event in events if event.kind == "shards_ended"]
+        # Retirements are batched: an event covers more than three shards on average.
         assert sum(ended) > 3 * len(ended)
         assert not [event for event in events if event.kind.startswith("handoff")]
 
@@ -217,6 +238,7 @@ async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
                 shard.finish()
                 return shard.epoch
 
+            # The only executor is local, so forwarding a call fails the test.
             return [switchboard.call("job", here, pytest.fail, timeout_s=30) for _ in range(5)]
 
     epochs = await asyncio.to_thread(run)

@@ -1,4 +1,10 @@
-"""Routers against a real node and against misbehaving servers."""
+"""`Router`, which keeps a local routing table current by long polling.
+
+`owner(key)` reads the local table, and `lookup(key)` asks the coordinator. `misdirected(key,
+epoch)` returns the owner to try after an executor rejected a request that was routed with that
+epoch. The first tests use a real node. The others use `serving(...)`, a server that gives the
+listed responses in order and repeats the last.
+"""
 
 import asyncio
 import socket
@@ -17,14 +23,14 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-def router(cluster, namespace, **options):
+def new_router(cluster, namespace, **options):
     return Router(cluster.endpoints, namespace=namespace, **options)
 
 
 async def test_the_table_follows_every_move(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a", "b"])
     changes = []
-    async with router(cluster, namespace, on_change=lambda: changes.append(1)) as routes:
+    async with new_router(cluster, namespace, on_change=lambda: changes.append(1)) as routes:
         await routes.ready(timeout_s=5)
         assert routes.is_ready
         assert routes.owner("a") is None
@@ -46,7 +52,7 @@ async def test_the_table_follows_every_move(cluster, namespace, operator, callba
 async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a"])
     async with (
-        router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as routes,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: routes.owner("a"))
@@ -60,7 +66,7 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
 
 async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
     async with (
-        router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as routes,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         owners = await asyncio.gather(*(routes.lookup("new/1") for _ in range(5)))
@@ -71,7 +77,7 @@ async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespac
 
 async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, callback_log):
     async with (
-        router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as routes,
         callback_log.executor(cluster.endpoints, namespace, "e1", zone="eu"),
     ):
         await routes.lookup("a")
@@ -82,7 +88,7 @@ async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, 
 
 @pytest.mark.parametrize("fleet", [None, {"e1": "e1:80"}])
 async def test_a_lookup_without_executors_ends_with_its_deadline(cluster, namespace, fleet):
-    async with router(cluster, namespace, fallback_fleet=fleet) as routes:
+    async with new_router(cluster, namespace, fallback_fleet=fleet) as routes:
         await routes.ready(timeout_s=5)
         with pytest.raises(TimedOut, match="shard 'new' has no owner"):
             await routes.lookup("new", timeout_s=1)
@@ -99,7 +105,7 @@ async def test_a_lookup_reports_a_coordinator_that_never_responds():
 @pytest.mark.parametrize("key", [3.0, True, None, ["a"]])
 async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, operator, key):
     message = f"must be a str.*, got {type(key).__name__}"
-    async with router(cluster, namespace) as routes:
+    async with new_router(cluster, namespace) as routes:
         with pytest.raises(TypeError, match=message):
             await routes.lookup(key)
     with pytest.raises(TypeError, match=message):
@@ -109,7 +115,7 @@ async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, op
 
 
 async def test_lookup_and_ready_report_an_unknown_namespace(cluster):
-    async with router(cluster, "nowhere") as routes:
+    async with new_router(cluster, "nowhere") as routes:
         with pytest.raises(NotFound):
             await routes.lookup("a")
         with pytest.raises(TimedOut, match="namespace_not_found"):
@@ -117,21 +123,21 @@ async def test_lookup_and_ready_report_an_unknown_namespace(cluster):
         assert routes.is_stale
 
 
-async def test_during_an_outage_the_last_table_is_served_and_marked(
+async def test_during_an_outage_the_last_table_is_served_and_marked_stale(
     cluster, namespace, operator, callback_log
 ):
     await operator.declare_shards(namespace, ["a"])
-    cable = DisconnectableTransport()
+    transport = DisconnectableTransport()
     async with (
-        router(cluster, namespace, transport=cable) as routes,
+        new_router(cluster, namespace, transport=transport) as routes,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: routes.owner("a"))
         assert not routes.is_stale
-        cable.is_cut = True
+        transport.is_cut = True
         await until(lambda: routes.is_stale)
         assert routes.owner("a").executor == "e1"
-        cable.is_cut = False
+        transport.is_cut = False
         await until(lambda: not routes.is_stale)
 
 
@@ -147,7 +153,8 @@ async def test_the_table_is_empty_and_stale_before_the_first_response():
 # Misbehaving servers
 
 
-def table(revision, epoch, cluster="c1", kind="snapshot", moving_to=None, **headers):
+def snapshot(revision, epoch, cluster="c1", kind="snapshot", moving_to=None, **headers):
+    """Return a handler that responds with a whole table, in which e1 owns "a" at `epoch`."""
     body = {
         "moving": {"a": moving_to} if moving_to else {},
         "kind": kind,
@@ -158,7 +165,8 @@ def table(revision, epoch, cluster="c1", kind="snapshot", moving_to=None, **head
     return ok(body, **headers)
 
 
-async def idle(_):
+async def hang(_):
+    """A handler that keeps the request open, like a long poll without changes."""
     await asyncio.sleep(30)
 
 
@@ -166,12 +174,13 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
     monkeypatch.setattr("shard_coordinator.router._REFRESH_TIMEOUT_S", 0.05)
     monkeypatch.setattr("shard_coordinator.router._TIMEOUT_PER_SHARD_S", 20.0)
 
+    # The retry after the 503 takes 0.2 s: beyond the base timeout, within that for one shard.
     async def slow(request):
         await asyncio.sleep(0.2)
-        return table(6, 6)(request)
+        return snapshot(revision=6, epoch=6)(request)
 
     async with (
-        serving(table(5, 5), problem(503, "recovering"), slow, idle) as node,
+        serving(snapshot(revision=5, epoch=5), problem(503, "recovering"), slow, hang) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
@@ -179,7 +188,12 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
 
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
-        serving(table(5, 5), table(4, 4), table(6, 6), idle) as node,
+        serving(
+            snapshot(revision=5, epoch=5),
+            snapshot(revision=4, epoch=4),
+            snapshot(revision=6, epoch=6),
+            hang,
+        ) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
@@ -188,7 +202,9 @@ async def test_an_older_table_never_replaces_a_newer_one():
 
 async def test_the_table_of_a_new_cluster_replaces_the_old_one():
     async with (
-        serving(table(5, 5), table(1, 9, "c2"), idle) as node,
+        serving(
+            snapshot(revision=5, epoch=5), snapshot(revision=1, epoch=9, cluster="c2"), hang
+        ) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.cursor and routes.cursor.cluster_id == "c2")
@@ -198,10 +214,11 @@ async def test_the_table_of_a_new_cluster_replaces_the_old_one():
 
 
 async def test_the_router_leaves_a_node_without_a_leader():
-    cut_off = table(5, 5, X_Leader_Contact_Seconds="9.5")
+    # This node last heard from a leader 9.5 s ago. Routers tolerate 3 s.
+    cut_off = snapshot(revision=5, epoch=5, X_Leader_Contact_Seconds="9.5")
     async with (
-        serving(cut_off, idle) as behind,
-        serving(table(6, 6), idle) as node,
+        serving(cut_off, hang) as behind,
+        serving(snapshot(revision=6, epoch=6), hang) as node,
         Router([behind.url, node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
@@ -212,61 +229,61 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
         return web.Response(status=304, headers={"X-Leader-Contact-Seconds": "9.5"})
 
     async with (
-        serving(table(5, 5), not_modified) as behind,
-        serving(table(6, 6), idle) as node,
+        serving(snapshot(revision=5, epoch=5), not_modified) as behind,
+        serving(snapshot(revision=6, epoch=6), hang) as node,
         Router([behind.url, node.url], namespace="jobs") as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
 
 
-def set_endpoints(router, *urls):
+def set_endpoints(routes, *urls):
     """Replace the endpoints of a running router. Its next read goes to the first."""
-    endpoints = router._connection._endpoints
+    endpoints = routes._connection._endpoints
     endpoints._urls, endpoints._queue = urls, list(urls)
 
 
 async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     async with (
-        serving(table(5, 5), idle) as first,
-        serving(table(6, 7)) as second,
+        serving(snapshot(revision=5, epoch=5), hang) as first,
+        serving(snapshot(revision=6, epoch=7)) as second,
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.requests) == 2)
+        await until(lambda: len(first.requests) == 2)  # the long poll is open
         set_endpoints(routes, first.url, second.url)
-        owners = await asyncio.gather(*(routes.misdirected("a", 5) for _ in range(10)))
+        owners = await asyncio.gather(*(routes.misdirected("a", epoch=5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
         assert len(second.requests) == 1
         # The table is newer than the rejected epoch, so no request is sent.
-        assert (await routes.misdirected("a", 5)).epoch == 7
+        assert (await routes.misdirected("a", epoch=5)).epoch == 7
         assert len(second.requests) == 1
 
 
 async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
     async with (
-        serving(table(5, 5), idle) as first,
-        serving(table(6, 5)) as second,
+        serving(snapshot(revision=5, epoch=5), hang) as first,
+        serving(snapshot(revision=6, epoch=5)) as second,
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.requests) == 2)
+        await until(lambda: len(first.requests) == 2)  # the long poll is open
         set_endpoints(routes, second.url)
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         for _ in range(4):
-            await routes.misdirected("a", 5)
+            await routes.misdirected("a", epoch=5)
         assert loop.time() - started_at >= 3 * REFRESH_EVERY_S - 0.05
         assert len(second.requests) == 4
 
 
 async def test_misdirected_returns_the_handoff_target_without_a_request():
     async with (
-        serving(table(5, 5, moving_to="e2"), idle) as node,
+        serving(snapshot(revision=5, epoch=5, moving_to="e2"), hang) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
         await until(lambda: len(node.requests) == 2)
-        owner = await routes.misdirected("a", 5)
+        owner = await routes.misdirected("a", epoch=5)
         assert (owner.epoch, owner.moving_to, owner.moving_to_address) == (5, "e2", "e2:80")
         assert len(node.requests) == 2
 
@@ -276,17 +293,17 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
 
     async def polled(request):
         await notified.wait()
-        return table(6, 7)(request)
+        return snapshot(revision=6, epoch=7)(request)
 
     async with (
-        serving(table(5, 5), polled, idle) as first,
-        serving(idle) as second,
+        serving(snapshot(revision=5, epoch=5), polled, hang) as first,
+        serving(hang) as second,
         Router([first.url], namespace="jobs") as routes,
     ):
         await routes.ready(timeout_s=5)
-        await until(lambda: len(first.requests) == 2)
+        await until(lambda: len(first.requests) == 2)  # the long poll is open
         set_endpoints(routes, first.url, second.url)
-        task = asyncio.create_task(routes.misdirected("a", 5))
+        task = asyncio.create_task(routes.misdirected("a", epoch=5))
         await until(lambda: len(second.requests) == 1)  # the refresh hangs at the other node
         assert not task.done()
         notified.set()
@@ -295,11 +312,11 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
 
 async def test_a_refresh_that_fails_leaves_the_last_table():
     async with (
-        serving(table(5, 5), idle, problem(503, "no_leader")) as node,
+        serving(snapshot(revision=5, epoch=5), hang, problem(503, "no_leader")) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
         await until(lambda: len(node.requests) == 2)
-        assert (await routes.misdirected("a", 5)).epoch == 5
+        assert (await routes.misdirected("a", epoch=5)).epoch == 5
 
 
 @pytest.mark.parametrize("fault", [ZeroDivisionError, asyncio.CancelledError])
@@ -308,7 +325,7 @@ async def test_an_error_in_on_change_does_not_stop_routing(fault):
         raise fault
 
     async with (
-        serving(table(5, 5), table(6, 6), idle) as node,
+        serving(snapshot(revision=5, epoch=5), snapshot(revision=6, epoch=6), hang) as node,
         Router([node.url], namespace="jobs", on_change=broken) as routes,
     ):
         await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
@@ -316,10 +333,11 @@ async def test_an_error_in_on_change_does_not_stop_routing(fault):
 
 async def test_rapid_responses_are_rate_limited():
     def newer(request):
-        return table(1_000 + len(node.requests), 5)(request)
+        return snapshot(1_000 + len(node.requests), 5)(request)
 
     async with serving(newer) as node, Router([node.url], namespace="jobs"):
         await asyncio.sleep(0.6)
+        # The limit is a burst of 8 polls and then 50 per second: about 38 in 0.6 s.
         assert len(node.requests) < 60
 
 
@@ -328,7 +346,7 @@ async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
     response = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
     async with (
         serving(response) as leader,
-        serving(table(1, 1, X_Leader=leader.url), idle, response) as follower,
+        serving(snapshot(revision=1, epoch=1, X_Leader=leader.url), hang, response) as follower,
         Router([follower.url], namespace="jobs") as routes,
     ):
         await until(lambda: len(follower.requests) == 2)

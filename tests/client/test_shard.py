@@ -1,4 +1,9 @@
-"""Handles of shards: permission and load, on a clock that the test sets."""
+"""`Shard`, the handle that callbacks receive: when it may act, and how it measures load.
+
+`HandleState` is the executor's mutable state behind a handle. `LoadMeter` takes counts (`add`) and
+a gauge (`set`). Its `report(now, window_min_s)` returns the mean load per second since the last
+acknowledged report, or None if that period is shorter than `window_min_s`. Time starts at 0.
+"""
 
 import threading
 
@@ -30,7 +35,7 @@ def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
     shard, _, clock = granted()
     assert shard.may_act()
     shard.require_owned()
-    clock.now = 9.9
+    clock.now = 9.9  # the lease ends 1 % early, to allow for clock error
     assert not shard.may_act()
     with pytest.raises(LeaseLost, match="jobs/a"):
         shard.require_owned()
@@ -38,6 +43,7 @@ def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
 
 def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
     shard, state, clock = granted()
+    # The executor fixes the end of a shard that later renewals do not cover.
     state.ends_at = state.lease.act_until
     state.lease.renew(8.0, 10.0, 2.0)
     assert shard.may_act()
@@ -48,10 +54,10 @@ def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
 
 def test_a_stopping_shard_may_not_act_but_reports_its_remaining_lease():
     shard, handle, clock = granted()
-    handle.is_granted = False
+    handle.is_granted = False  # as when its stop begins
     clock.now = 4.9
     assert not shard.may_act()
-    assert shard.lease_left_s == pytest.approx(5.0)
+    assert shard.lease_left_s == pytest.approx(5.0)  # until 9.9
 
 
 def test_a_handle_shows_the_current_epoch():
@@ -74,12 +80,12 @@ def test_a_gauge_is_time_weighted():
     shard.set_load(1.0)
     clock.now = 3.0
     shard.set_load(0.0)
-    assert handle.meter.report(4.0, 1.0) == pytest.approx(0.75)
+    assert handle.meter.report(4.0, 1.0) == pytest.approx(0.75)  # 1.0 for 3 s out of 4
 
 
 def test_a_gauge_counts_only_from_its_first_value():
     meter = LoadMeter(0.0)
-    meter.set(0.5, 10.0)
+    meter.set(0.5, now=10.0)
     assert meter.report(12.0, 1.0) == pytest.approx(0.5)
 
 
@@ -88,7 +94,7 @@ def test_a_report_that_was_lost_is_covered_by_the_next():
     meter.add(4.0)
     assert meter.report(2.0, 1.0) == pytest.approx(2.0)
     meter.add(4.0)
-    assert meter.report(4.0, 1.0) == pytest.approx(2.0)
+    assert meter.report(4.0, 1.0) == pytest.approx(2.0)  # 8 in 4 s: no acknowledgement yet
     meter.acknowledge()
     assert meter.report(6.0, 1.0) == pytest.approx(0.0)
 

@@ -1,4 +1,10 @@
-"""Switchboard dispatch before, during and after moves."""
+"""`Switchboard` sends each request to its shard's owner, before, during and after moves.
+
+`call(key, here, there)` runs `here` if this process owns the shard. Otherwise it runs `there` to
+forward the request, and retries if that raises `Misdirected`. The receiver of a forwarded request
+uses `owned(key)`, which never forwards. The tests run on a `LocalCluster`, an in-process
+coordinator on virtual time.
+"""
 
 import asyncio
 
@@ -18,11 +24,14 @@ from shard_coordinator.testing import LocalCluster
 
 
 class Process:
-    """One process of a service, which handles requests or forwards them to its peers."""
+    """One process of a service, which handles requests or forwards them to its peers.
+
+    `start_s` is how long it takes to start a shard.
+    """
 
     def __init__(self, cluster, name, peers, start_s=0.0):
         self.cluster, self.name, self.peers, self.start_s = cluster, name, peers, start_s
-        self.calls, self.resent = 0, 0
+        self.calls, self.forwarded = 0, 0
         peers[f"{name}:80"] = self
 
     async def __aenter__(self):
@@ -58,17 +67,19 @@ class Process:
         return self.name, shard.epoch
 
     async def there(self, owner):
-        self.resent += 1
+        self.forwarded += 1
         await asyncio.sleep(0.001)
         peer = self.peers[owner.address]
         return await peer.here(await peer.switchboard.owned(owner.key))
 
     async def call(self, key, **options):
+        """Return the name of the process that served the request, and the epoch."""
         return await self.switchboard.call(key, self.here, self.there, **options)
 
 
 @pytest.fixture
 async def peers():
+    """The test's processes by address, in place of a network."""
     return {}
 
 
@@ -81,7 +92,7 @@ async def test_a_request_is_handled_locally_or_forwarded(peers):
         await cluster.place({"orders": "a", "mail": "b"})
         assert (await a.call("orders"))[0] == (await b.call("orders"))[0] == "a"
         assert (await a.call("mail"))[0] == (await b.call("mail"))[0] == "b"
-        assert (a.resent, b.resent) == (1, 1)
+        assert (a.forwarded, b.forwarded) == (1, 1)
         assert isinstance(a.switchboard.find("orders"), Shard)
         remote_owner = a.switchboard.find("mail")
         assert isinstance(remote_owner, Owner)
@@ -148,7 +159,7 @@ async def test_a_request_for_an_unserved_shard_times_out(peers):
         with pytest.raises((TimedOut, Misdirected)):
             await b.call("orders", timeout_s=0.5)
         assert cluster.now() - began_at < 2
-        assert b.resent < 40
+        assert b.forwarded < 40  # retries back off
         cluster.heal("a")
 
 
@@ -164,6 +175,7 @@ async def test_a_forwarded_request_is_not_forwarded_again(peers):
         moved = asyncio.create_task(cluster.move("orders", "b"))
         await cluster.advance(0.1)
         assert b.executor.owned("orders") is None
+        # The shard is still starting on "b", so the request waits for it there.
         shard = await b.switchboard.owned("orders", timeout_s=2)
         assert shard.may_act()
         await moved

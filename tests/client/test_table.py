@@ -1,4 +1,9 @@
-"""Applying snapshots and deltas to the routing table."""
+"""`RoutingTable`, a router's local copy of the shard owners.
+
+It applies *snapshots* (the whole table) and *deltas* (the changes after a cursor). `apply` returns
+whether it accepted the response. In a response, `owners` maps a key to `(executor, epoch)`, and
+`moving` maps it to the target of its handoff.
+"""
 
 import sys
 import threading
@@ -19,7 +24,7 @@ def routing_response(kind, revision, cluster="c1", **parts):
     return RoutingAnswer(kind=kind, cursor=f"{cluster}:{revision}", **parts)
 
 
-def table():
+def table_at_revision_5():
     routing_table = RoutingTable()
     routing_table.apply(
         routing_response("snapshot", 5, owners={"a": ("e1", 1), "b": ("e2", 2)}, parked=["p"])
@@ -28,21 +33,21 @@ def table():
 
 
 def test_an_owner_comes_with_its_address():
-    assert table().owner("a") == Owner("a", "e1", 1, "10.0.0.1:1", "h1", "z1")
-    assert table().owner("unknown") is None
-    assert len(table()) == 2
-    assert set(table().owners()) == {"a", "b"}
+    assert table_at_revision_5().owner("a") == Owner("a", "e1", 1, "10.0.0.1:1", "h1", "z1")
+    assert table_at_revision_5().owner("unknown") is None
+    assert len(table_at_revision_5()) == 2
+    assert set(table_at_revision_5().owners()) == {"a", "b"}
 
 
 def test_a_delta_changes_only_the_listed_shards():
-    routes = table()
+    routes = table_at_revision_5()
     assert routes.apply(routing_response("delta", 6, owners={"a": ("e2", 3)}))
     assert routes.owner("a") == Owner("a", "e2", 3, "10.0.0.2:1", "h2", "z2")
     assert routes.owner("b").epoch == 2
 
 
 def test_a_moving_shard_shows_its_target():
-    routes = table()
+    routes = table_at_revision_5()
     routes.apply(routing_response("delta", 6, owners={"a": ("e1", 1)}, moving={"a": "e2"}))
     assert (routes.owner("a").moving_to, routes.owner("a").moving_to_address) == ("e2", E2.address)
     routes.apply(routing_response("delta", 7, owners={"a": ("e2", 3)}))
@@ -50,7 +55,7 @@ def test_a_moving_shard_shows_its_target():
 
 
 def test_removed_and_parked_shards_have_no_owner():
-    routes = table()
+    routes = table_at_revision_5()
     routes.apply(routing_response("delta", 6, removed=["a"], parked=["b"]))
     assert routes.owner("a") is None
     assert routes.owner("b") is None
@@ -62,7 +67,7 @@ def test_removed_and_parked_shards_have_no_owner():
 
 
 def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards():
-    routes = table()
+    routes = table_at_revision_5()
     assert routes.owner("a").address == "10.0.0.1:1"
     routes.apply(routing_response("delta", 6, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
     assert routes.owner("a").address == "10.0.0.9:1"
@@ -70,14 +75,14 @@ def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards():
 
 
 def test_an_older_response_of_the_same_cluster_is_dropped():
-    routes = table()
+    routes = table_at_revision_5()
     assert not routes.apply(routing_response("snapshot", 4, owners={}))
     assert not routes.apply(routing_response("delta", 4, owners={"a": ("e2", 0)}))
     assert routes.owner("a").executor == "e1"
 
 
 def test_a_snapshot_of_another_cluster_replaces_the_table_and_a_delta_does_not():
-    routes = table()
+    routes = table_at_revision_5()
     assert not routes.apply(routing_response("delta", 1, "c2", owners={"a": ("e2", 9)}))
     assert routes.apply(routing_response("snapshot", 1, "c2", owners={"a": ("e2", 9)}))
     assert routes.owners() == {"a": Owner("a", "e2", 9, "10.0.0.2:1", "h2", "z2")}
@@ -88,7 +93,7 @@ def test_a_delta_before_the_first_snapshot_is_ignored():
 
 
 def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard():
-    routes = table()
+    routes = table_at_revision_5()
     routes.apply(routing_response("delta", 6, owners={"b": ("e1", 3)}, moving={"b": "e2"}))
     routes.prune()
     assert set(routes._executors) == {"e1", "e2"}
@@ -100,10 +105,11 @@ def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard():
 
 def test_an_invalid_cursor_is_rejected():
     with pytest.raises(ValueError, match="not a cursor"):
-        table().apply(RoutingAnswer(kind="snapshot", cursor="7"))
+        table_at_revision_5().apply(RoutingAnswer(kind="snapshot", cursor="7"))
 
 
 KEYS = st.sampled_from("abcd")
+# The new state of a shard. An owned one has an executor and perhaps a handoff target.
 ROWS = st.one_of(
     st.tuples(st.just("owned"), st.sampled_from(["e1", "e2"]), st.sampled_from([None, "e1"])),
     st.tuples(st.just("parked")),
@@ -114,13 +120,15 @@ ROWS = st.one_of(
 @settings(deadline=None)
 @given(st.lists(st.tuples(KEYS, ROWS), max_size=30), st.data())
 def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
-    """Read a server's history at random cursors, including repeats."""
+    """Read a server's history at random revisions, and apply old responses again in between."""
     owners, history = {}, [{}]
     for epoch, (key, row) in enumerate(changes, 1):
         owners = owners | {key: (*row, epoch)}
         history.append(owners)
 
     def read(after, revision):
+        """Build the response at `revision`: a delta since `after`, or without it a snapshot."""
+        # The row of an owned shard is ("owned", executor, handoff target, epoch).
         rows = history[revision]
         base = None if after is None else history[after]
         changed = {k: r for k, r in rows.items() if base is None or base.get(k) != r}
@@ -134,13 +142,13 @@ def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
             removed=[k for k, r in changed.items() if r[0] == "gone" and base is not None],
         )
 
-    routes, reads, at = RoutingTable(), [], None
+    routes, reads, applied_revision = RoutingTable(), [], None
     for revision in range(len(history)):
         if not data.draw(st.booleans()) and revision < len(history) - 1:
             continue
-        reads.append(read(at, revision))
+        reads.append(read(applied_revision, revision))
         assert routes.apply(reads[-1])
-        at = revision
+        applied_revision = revision
         routes.apply(data.draw(st.sampled_from(reads)))
     from_snapshot = RoutingTable()
     from_snapshot.apply(read(None, len(history) - 1))
@@ -157,14 +165,14 @@ def test_owners_can_be_listed_while_another_thread_updates_them():
     )
     is_over = threading.Event()
 
-    def answers():
+    def apply_deltas():
         for revision in range(2, 400):
             routing_table.apply(
                 routing_response("delta", revision, owners={f"new-{revision}": ("e2", revision)})
             )
         is_over.set()
 
-    writer = threading.Thread(target=answers)
+    writer = threading.Thread(target=apply_deltas)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:

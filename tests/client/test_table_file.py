@@ -1,4 +1,9 @@
-"""The router's saved table and its static-hashing fallback."""
+"""Two ways for a router to work without the coordinator: a saved table, and static hashing.
+
+With `table_file`, a router saves its table and loads it at the next start. With `fallback_fleet`, a
+map of executor names to addresses, it hashes keys that have no usable entry over those executors.
+Such an owner has epoch 0.
+"""
 
 import logging
 import stat
@@ -29,14 +34,14 @@ TABLE = RoutingAnswer(
 FLEET = {"e1": "10.0.0.1:1", "e2": "10.0.0.2:1", "e3": "10.0.0.3:1"}
 
 
-def table(**options):
+def loaded_table(**options):
     routing_table = RoutingTable(**options)
     routing_table.apply(TABLE)
     return routing_table
 
 
 def test_a_table_round_trips(tmp_path):
-    write_table(tmp_path / "t", "jobs", table().snapshot())
+    write_table(tmp_path / "t", "jobs", loaded_table().snapshot())
     assert read_table(tmp_path / "t", "jobs") == TABLE
     assert stat.S_IMODE((tmp_path / "t").stat().st_mode) == 0o600
     assert [path.name for path in tmp_path.iterdir()] == ["t"]
@@ -53,7 +58,7 @@ def test_a_table_round_trips(tmp_path):
          "expected a snapshot of 'jobs'"),
         (b'{"format": 1, "namespace": "jobs", "table": {"kind": "delta", "cursor": "c:1"}}',
          "expected a snapshot of 'jobs'"),
-        (b"[" * 100_000, "path="),
+        (b"[" * 100_000, "path="),  # deep nesting; any logged reason will do
     ],
 )  # fmt: skip
 def test_an_invalid_file_is_ignored_and_logged(tmp_path, caplog, body, reason):
@@ -90,7 +95,7 @@ def test_a_write_that_fails_leaves_the_older_table_and_no_other_file(tmp_path):
 
 
 def test_only_unknown_keys_fall_back_to_hashing():
-    routes = table(fallback_fleet=FLEET)
+    routes = loaded_table(fallback_fleet=FLEET)
     assert (routes.owner("a").executor, routes.owner("a").epoch) == ("e1", 5)
     owner = routes.owner("unknown")
     expected = hashed("unknown", sorted(FLEET))
@@ -98,8 +103,8 @@ def test_only_unknown_keys_fall_back_to_hashing():
     assert routes.owner("bad") is None  # parked shards have no fallback
 
 
-def test_an_owner_outside_the_readers_fleet_falls_back_to_hashing():
-    routes = table(fallback_fleet={"e1": "10.0.0.1:1"})
+def test_a_key_whose_owner_is_not_in_the_fallback_fleet_is_hashed():
+    routes = loaded_table(fallback_fleet={"e1": "10.0.0.1:1"})
     assert routes.owner("b").executor == "e1"
     assert routes.owner("b").epoch == 0
     assert routes.owner("a").executor == "e1"
@@ -147,7 +152,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
 async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_path, caplog):
     path = tmp_path / "routes"
 
-    def written():
+    def is_saved():
         return path.exists() and "a" in read_table(path, "test").owners
 
     async with (
@@ -158,6 +163,6 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
     ):
         await cluster.declare("a")
         await cluster.until(lambda: unwritable.owner("a"))
-        await cluster.until(written, within_s=SAVE_EVERY_S + 1.0)
+        await cluster.until(is_saved, within_s=SAVE_EVERY_S + 1.0)
         await cluster.until(lambda: "table_file_not_written" in caplog.text)
         assert unwritable.owner("a")

@@ -1,4 +1,10 @@
-"""The routing table matches the server's state across gaps, restarts, lag and new clusters."""
+"""A router's `RoutingTable` converges to the server's state under random histories.
+
+The server applies random commands to the real state machine. The router polls it, gets old
+responses again, and reads from a lagging node, while the server restarts or is replaced by a new
+cluster. After a normal poll the table must equal the server's, and within one cluster it must never
+go back.
+"""
 
 import random
 
@@ -26,7 +32,6 @@ class Server:
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._clusters = 0
-        self.lost: list[bytes] = []
         self.replace_cluster()
 
     def replace_cluster(self) -> None:
@@ -48,7 +53,7 @@ class Server:
             self.state.apply(command)
 
     def lag(self) -> None:
-        """One node falls behind from here on."""
+        """Copy the state for a lagging node, which responds when `is_behind` is set."""
         self.behind = self._copy()
 
     async def respond(self, cursor: str | None, *, is_behind: bool = False) -> bytes:
@@ -80,6 +85,7 @@ class Server:
 
 
 def view_of(table: RoutingTable) -> object:
+    """Return the owners and parked keys, in the form of `Server.expected_view`."""
     snapshot = table.snapshot()
     assert snapshot is not None
     owners = {
@@ -100,7 +106,15 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
         server, table = Server(seed), RoutingTable()
         for _ in range(STEPS):
             match rng.choices(
-                ("change", "read", "late", "lag", "behind", "restart", "forget"),
+                (
+                    "change",
+                    "read",
+                    "repeat an old response",
+                    "let a node lag",
+                    "read from the lagging node",
+                    "restart",
+                    "replace the cluster",
+                ),
                 (60, 25, 5, 3, 5, 1, 1),
             )[0]:
                 case "change":
@@ -113,26 +127,27 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
                     assert view_of(table) == server.expected_view()
                     table.prune()
                     assert view_of(table) == server.expected_view()
-                case "late" if server.responses:
+                case "repeat an old response" if server.responses:
                     before = table.cursor
                     apply_response(table, rng.choice(server.responses))
                     assert before is None or not _has_gone_back(before, table)
-                case "lag":
+                case "let a node lag":
                     server.lag()
-                case "behind":
+                case "read from the lagging node":
                     before = table.cursor
                     await server.respond(None if before is None else str(before), is_behind=True)
                     apply_response(table, server.responses[-1])
                     assert before is None or not _has_gone_back(before, table)
                 case "restart":
                     server.restart()
-                case "forget":
+                case "replace the cluster":
                     server.replace_cluster()
         cursor = None if table.cursor is None else str(table.cursor)
         assert apply_response(table, await server.respond(cursor))
         assert view_of(table) == server.expected_view()
+    # Both kinds of response were exercised, and snapshots not only as each seed's first response.
     assert kinds["delta"] > SEEDS
-    assert kinds["snapshot"] > 2 * SEEDS  # gaps, restarts and clusters, not only the first of each
+    assert kinds["snapshot"] > 2 * SEEDS
 
 
 def _has_gone_back(before, table: RoutingTable) -> bool:

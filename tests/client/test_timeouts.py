@@ -1,4 +1,7 @@
-"""Timeouts work in a task that is cleaning up after a cancellation."""
+"""The kit's `timeout` works in a task that is cleaning up after a cancellation.
+
+Before Python 3.11.3, `asyncio.timeout` raises CancelledError there instead of TimeoutError.
+"""
 
 import asyncio
 
@@ -7,7 +10,7 @@ import pytest
 from shard_coordinator._support.timeouts import timeout
 
 
-async def clean_up(*, is_cancelled_again):
+async def cancel_self_then_time_out_in_cleanup(*, is_cancelled_again):
     task = asyncio.current_task()
     task.cancel()
     try:
@@ -21,9 +24,9 @@ async def clean_up(*, is_cancelled_again):
 
 async def test_an_expired_timeout_raises_timeout_error():
     with pytest.raises(TimeoutError):
-        await asyncio.create_task(clean_up(is_cancelled_again=False))
+        await asyncio.create_task(cancel_self_then_time_out_in_cleanup(is_cancelled_again=False))
 
 
 async def test_a_second_cancellation_wins_over_the_timeout():
     with pytest.raises(asyncio.CancelledError):
-        await asyncio.create_task(clean_up(is_cancelled_again=True))
+        await asyncio.create_task(cancel_self_then_time_out_in_cleanup(is_cancelled_again=True))

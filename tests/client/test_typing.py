@@ -9,14 +9,15 @@ import pytest
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 
+# By description, a line of user code that mypy must reject.
 WRONG = {
-    "an epoch is no text": "shard.epoch.upper()",
+    "an epoch is not a string": "shard.epoch.upper()",
     "an owner may be missing": "router.owner('orders').address",
     "a misspelt option": "Executor([], namespace='n', name='e', on_begin=print)",
     "a key is text": "router.owner(7)",
-    "the same without a loop": "blocking.Executor([], namespace='n', name='e', on_begin=print)",
-    "a router of no namespace": "blocking.Router([])",
-    "what is no filter": "blocking.Operator([]).shards('n', by='load')",
+    "a blocking option typo": "blocking.Executor([], namespace='n', name='e', on_begin=print)",
+    "a router without a namespace": "blocking.Router([])",
+    "an unknown filter": "blocking.Operator([]).shards('n', by='load')",
 }
 
 
@@ -50,4 +51,5 @@ def test_type_errors_are_reported(tmp_path):
     wrong.write_text("\n".join([*head, *(f"    {line}" for line in WRONG.values()), ""]))
     output = run_mypy(wrong).stdout.splitlines()
     error_lines = {int(line.split(":")[1]) for line in output if ": error:" in line}
+    # Every wrong line has an error, and no other line does.
     assert error_lines == {len(head) + 1 + at for at in range(len(WRONG))}, output

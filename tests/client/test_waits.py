@@ -1,4 +1,9 @@
-"""No timer lies on the path of a first request or a handoff: they take no virtual time."""
+"""A shard's first request and a handoff wait only for the user's callbacks, never for a timer.
+
+The tests run three processes on a `LocalCluster`, where virtual time passes only while everything
+waits for a timer. Any backoff or polling delay in the kit would therefore add to the measured wait.
+`load_s` and `save_s` are how long a shard takes to start and to stop.
+"""
 
 import asyncio
 import contextlib
@@ -28,6 +33,7 @@ class Fleet:
         await self.inner.close()
 
     async def join(self, name, stack):
+        # The code before `yield` starts the shard, and the code after it stops the shard.
         async def run(shard):
             await asyncio.sleep(self.load_s)
             yield
@@ -73,10 +79,11 @@ async def test_a_first_request_waits_only_for_the_start(fleet, load_s):
     for number in range(40):  # more than the rate limit of polls allows at once
         waited_s, _ = await fleet.ask("a", f"k{number}")
         assert waited_s - load_s == NO_TIME
-    assert fleet.requests["owner"] == 40
+    assert fleet.requests["owner"] == 40  # one lookup per key
 
 
 async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rate(fleet):
+    # Polls for these waiting requests skip the rate limit. That must not disable it afterwards.
     for number in range(60):
         await fleet.ask("a", f"asked{number}")
     fleet.requests.clear()
@@ -84,6 +91,8 @@ async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rat
     for number in range(200):
         await fleet.cluster.declare(f"declared{number}")
     took_s = fleet.cluster.now() - began_at
+    # Each of 3 executors may poll 8 times at once and then 50 times per second. They reach at least
+    # half of that rate.
     assert 3 * 50 * took_s / 2 < fleet.requests["assignments"] <= 3 * (8 + 50 * took_s)
 
 
@@ -97,6 +106,7 @@ async def test_a_handoff_pauses_only_for_the_last_request_the_save_and_the_load(
     await cluster.advance(0.001)
     waited_s, epoch = await fleet.ask(caller, "x")
     assert epoch > (await last)[1]
+    # The remaining 12 ms of the last request, then the save, then the load.
     assert waited_s - (0.012 + 0.047 + 0.033) == NO_TIME
 
 

@@ -1,4 +1,9 @@
-"""The SQL examples of docs/fencing.md, on real servers."""
+"""Runs the SQL examples of docs/fencing.md on real PostgreSQL and MariaDB servers.
+
+A fence stores the highest epoch of each shard, and `admit` raises `FencedOut` for a lower one.
+`example(name)` executes the page's block of that name and returns what it defines. `token(5)` is a
+shard at epoch 5, and `@on(...)` selects the server behind the `db` fixture.
+"""
 
 import asyncpg
 import psycopg
@@ -14,11 +19,12 @@ from tests.client.fencing.examples import BLOCKS, PAGE, example, token
 def test_the_page_has_no_untested_block():
     python = {"sql", "async", "conditional", "redis", "objects", "s3", "service"}
     assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout"}
+    # Each block has two fences, so no block lacks a name.
     assert PAGE.count("```") == 2 * len(BLOCKS)
 
 
 @on("postgresql")
-def test_psycopg(db):
+def test_the_psycopg_example_rejects_a_former_owner(db):
     page, connection = example("sql"), db.connect()
     assert page["load"](connection, token(5)) == []
     page["save"](connection, token(5), "begun")
@@ -30,25 +36,27 @@ def test_psycopg(db):
 
 
 @on("postgresql")
-async def test_asyncpg(db):
+async def test_the_asyncpg_example_rejects_a_former_owner(db):
     save = example("async")["save_with_asyncpg"]
     async with asyncpg.create_pool(**db.login, min_size=1) as pool:
         await save(pool, token(7), "one")
         with pytest.raises(FencedOut):
             await save(pool, token(5), "late")
+        # Passing the pool in place of a connection gets an error that says what to pass.
         with pytest.raises(TypeError, match=r"Pool.*asyncpg connection"):
             await db.fence.admit_async(pool, token(7))
     assert db.run("SELECT state FROM jobs") == [("one",)]
 
 
 @on("postgresql")
-async def test_sqlalchemy(db):
+async def test_the_sqlalchemy_example_rejects_a_former_owner(db):
     save = example("async")["save_with_sqlalchemy"]
     engine = create_async_engine(db.url("postgresql+asyncpg"))
     try:
         await save(async_sessionmaker(engine), token(7), "one")
         with pytest.raises(FencedOut):
             await save(async_sessionmaker(engine), token(5), "late")
+        # Passing the engine in place of a session gets an error that says what to pass.
         with pytest.raises(TypeError, match=r"AsyncEngine.*session"):
             await db.fence.admit_async(engine, token(7))
     finally:
@@ -60,10 +68,11 @@ async def test_sqlalchemy(db):
 def test_the_idle_timeout_unblocks_the_successor_of_a_paused_owner(db):
     paused = db.connect()
     cursor = paused.cursor()
+    # Shorten the page's idle timeout from 10 s to 1 s.
     cursor.execute(BLOCKS[f"{db.kind}_timeout"].replace("10", "1"))
     db.fence.admit(cursor, token(5))
     cursor.execute("INSERT INTO jobs VALUES ('a', 'late')")
-    db.admit(token(7))
+    db.admit(token(7))  # waits for the row lock until the server ends the paused transaction
     with pytest.raises((psycopg.Error, pymysql.OperationalError)):
         paused.commit()
     assert db.run("SELECT * FROM jobs") == []

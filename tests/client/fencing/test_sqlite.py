@@ -1,4 +1,10 @@
-"""SqlFence arguments and behaviour that need no server."""
+"""`SqlFence` on SQLite: its arguments, and the behaviour that needs no database server.
+
+The fence stores each shard's highest epoch in a table. `admit`, called inside the writer's
+transaction, raises `FencedOut` for a lower epoch. `token(5)` is shard "a" at epoch 5.
+`FencingStore` is a test helper that logs fenced writes, and its `faults()` lists fencing
+violations.
+"""
 
 import sqlite3
 import threading
@@ -23,7 +29,7 @@ def test_lower_epochs_are_rejected(database):
     fence, cursor = SqlFence(), database.cursor()
     for epoch in (5, 5, 7, 7):
         fence.admit(cursor, token(epoch))
-    fence.admit(cursor, token(1, key="b"))
+    fence.admit(cursor, token(1, key="b"))  # each shard has its own epoch
     with pytest.raises(FencedOut) as late:
         fence.admit(cursor, token(6))
     assert late.value.highest == 7
@@ -49,11 +55,14 @@ def test_rollback_discards_the_epoch(database):
     cursor.execute("BEGIN")
     fence.admit(cursor, token(9))
     cursor.execute("ROLLBACK")
-    fence.admit(cursor, token(6))
+    fence.admit(cursor, token(6))  # would raise if epoch 9 had been kept
 
 
 class OtherDialect:
-    """SQLite as other databases behave: `%s` marks, and only changed values count as changed."""
+    """Makes a SQLite cursor behave like that of another database.
+
+    Placeholders are `%s`, and an UPDATE that writes the existing value has a `rowcount` of 0.
+    """
 
     def __init__(self, cursor):
         self._cursor = cursor
@@ -119,7 +128,7 @@ def test_concurrent_writers_never_lower_the_epoch(tmp_path):
 
 def test_the_test_store_detects_unfenced_writes(tmp_path):
     with FencingStore(tmp_path / "open.sqlite") as store:
-        store._fence.admit = lambda *_: None
+        store._fence.admit = lambda *_: None  # disable the fence
         for epoch, writer in ((5, "x"), (7, "y"), (6, "x"), (6, "y")):
             store.write(token(epoch), writer)
         kinds = [fault.split(":")[0] for fault in store.faults()]

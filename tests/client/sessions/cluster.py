@@ -1,4 +1,9 @@
-"""Three nodes from the files of `init`, three executors, and their state as facts."""
+"""The cluster for random operator sessions: three real nodes with TLS, and three executors.
+
+The nodes use the files that the `init` command writes. `facts()` returns everything that operators
+can set, as a dict from `(namespace, subject, name)` to a value, so that `session.py` can compare
+the state before and after a command.
+"""
 
 import asyncio
 import contextlib
@@ -33,11 +38,15 @@ POLICY = {
 
 
 def hours_left(until_ms):
+    """Return the time until an expiry in whole hours, which stays constant during a session."""
     return "never" if until_ms is None else round((until_ms / 1000 - time.time()) / 3600)
 
 
 def facts_of(namespace):
-    """Yield the subject, name and value of everything that operators set in a namespace."""
+    """Yield the subject, name and value of everything that operators set in a namespace.
+
+    A value of None means that the fact is absent.
+    """
     info = namespace.info
     yield from (("policy", name, getattr(info.policy, name)) for name in POLICY_VALUES)
     yield from (("pool", pool.name, *pool.zones) for pool in info.policy.pools)
@@ -62,11 +71,15 @@ class SessionCluster:
         self.files = {}
         """By name, the exported namespace (None for a backup) and the facts when it was saved."""
         self.inverses = defaultdict(dict)
-        """By namespace and event, the effect and the moves of its undo."""
+        """By namespace and event ID, the `Plan.effect` and `Plan.moves` of undoing that event."""
+        # Three API addresses, the Raft addresses of n1 to n3, and two that nothing listens on. n4,
+        # which never starts, has the first of those two.
         addresses = [f"127.0.0.1:{port}" for port in free_ports(8)]
         self.endpoints = [f"https://{address}" for address in addresses[:3]]
         self.raft = dict(zip(("n1", "n2", "n3", "n4"), addresses[3:], strict=False))
         self.free_addresses = addresses[6:]
+        # `init` gets placeholder ports and folders, which are then replaced in its files. The Raft
+        # port is the API port plus one.
         hosts = [f"127.0.0.1:{port}" for port in (7070, 7080, 7090)]
         assert init.main([*hosts, "--config-dir", "/N", "--data-dir", "/N/journal"]) == 0
         for number in range(3):
@@ -149,6 +162,7 @@ class SessionCluster:
         }
 
     def placement(self):
+        """Return the keys that each executor runs."""
         return {name: set(member.running()) for name, member in self.executors.items()}
 
     def epochs(self):
@@ -179,6 +193,8 @@ class SessionCluster:
             return False
         records = served.executors.values()
         return (
+            # All nodes have applied the same entries, the controller is idle, no handoff is in
+            # progress, and all three executors have joined and run exactly what they own.
             len({node.consensus.status().applied_index for node in self.nodes}) == 1
             and self.leader.leader.current().soft_state(served, 0).idle_revision == served.revision
             and not served.in_flight

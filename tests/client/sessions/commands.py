@@ -1,7 +1,9 @@
-"""Draws each changing `shardctl` command with random arguments, and states what it must do.
+"""Generates random arguments for each `shardctl` command that changes something.
 
-The cluster is modelled as *facts*: a dict from `(namespace, subject, name)` to a value. An effect
-is the facts that a command sets, with None for those that it removes.
+Each function in `COMMANDS` takes a `Draw`, the source of random choices, and returns a `Plan`: the
+arguments and what the command must do. The cluster is modelled as *facts*, a dict from `(namespace,
+subject, name)` to a value, such as `("jobs", "park", "a"): True`. An *effect* is the facts that a
+command sets, with None for those that it removes.
 """
 
 import random
@@ -14,6 +16,7 @@ SERVED, SPARE = NAMESPACES = ("jobs", "spare")
 ZONES = {"e1": "eu", "e2": "eu", "e3": "us"}
 KEYS = ("a", "b", "c", "d", "eu/a", "eu/b")
 BACKUPS, EXPORTS = ("monday", "tuesday"), ("shards.csv", "shards.jsonl")
+# The values to choose from. Some are invalid or too small, so that the command is refused.
 POLICY_VALUES = {
     "lease_ttl_s": (120, 180, -1),
     "max_shards_per_executor": (1, 2, 4, None),
@@ -29,7 +32,7 @@ class Plan:
     arguments: str
     effect: dict = field(default_factory=dict)
     moves: Callable[[str, str], bool] = lambda _executor, _key: False
-    """The running shards that it stops explicitly, apart from those that `displaces` covers."""
+    """Whether the command may stop this shard on this executor, beyond what `displaces` allows."""
     is_done: Callable[[], bool] = lambda: True
     """Checks results that are not facts."""
     writes: str | None = None
@@ -56,35 +59,40 @@ class Draw:
     def flip(self, probability=0.5):
         return self.rng.random() < probability
 
-    def having(self, subject):
+    def names_with(self, subject):
+        """Return the names in this namespace that have a fact of this subject, such as "pin"."""
         return [name for *scope, name in self.known if scope == [self.namespace, subject]]
 
     def key(self, likely="shard"):
-        return self.name(KEYS, self.having(likely))
+        """Pick a shard key, preferably one that has a fact of the subject `likely`."""
+        return self.name(KEYS, self.names_with(likely))
 
     def file(self, usual, other):
+        """Pick a file name, sometimes one of the wrong kind."""
         return self.rng.choice(other if self.flip(2 * MISTAKE_RATIO) else usual)
 
     def expiry(self, option="--expires-in"):
+        """Pick an expiry, and return it as a fact's value and as arguments."""
         hours = self.rng.choice(("never", 1, 2))
         return hours, "" if hours == "never" else f"{option} {hours}h"
 
     def target(self, likely=None):
         """Return an executor, host or zone as a fact's name and as arguments."""
         targets = [f"executor/{name}" for name in ZONES] + ["host/host-e1", "zone/eu", "zone/us"]
-        target = self.name(targets, self.having(likely))
+        target = self.name(targets, self.names_with(likely))
         return target, "--{} {}".format(*target.split("/"))
 
     def sets(self, subject, name, value):
+        """Return the effect that sets one fact in this namespace."""
         return {(self.namespace, subject, name): value}
 
 
-def close_target(draw, subject):
+def drain_or_cordon(draw, subject):
     (target, arguments), (hours, expiry) = draw.target(), draw.expiry()
     return Plan(f"{arguments} {expiry} --reason r", draw.sets(subject, target, hours))
 
 
-def open_target(draw, subject):
+def undrain_or_uncordon(draw, subject):
     target, arguments = draw.target(subject)
     return Plan(arguments, draw.sets(subject, target, None))
 
@@ -118,7 +126,7 @@ def park(draw):
     return Plan(f"{key} --reason r", draw.sets("park", key, value=True))
 
 
-def unmark(draw, subject):
+def unpark_or_unpin(draw, subject):
     key = draw.key(subject)
     return Plan(key, draw.sets(subject, key, None))
 
@@ -164,6 +172,11 @@ def import_(draw):
 
 
 def restore(draw, file=None, *, replace=None):
+    """Restore a backup, which brings back the facts from when the file was saved.
+
+    Policies and pools are always replaced. Other newer facts remain unless `--replace` is given,
+    and the shards of the namespace with executors remain even then.
+    """
     file = file or draw.file(BACKUPS, EXPORTS)
     replace = draw.flip() if replace is None else replace
     _, facts = draw.cluster.files.get(file, (None, {}))
@@ -231,6 +244,7 @@ def undo(draw):
 
 
 def raise_floor(draw):
+    # A floor that is already exceeded, a higher one, or an absurdly high one.
     floor = draw.cluster.state.next_epoch + draw.rng.choice((-1, 1000, 2**62))
     return Plan(str(floor), is_done=lambda: all(epoch > floor for epoch in draw.cluster.epochs()))
 
@@ -272,11 +286,11 @@ COMMANDS = {
     "cluster remove-member": remove_member,
     "cluster transfer-leader": transfer,
     "events undo": undo,
-    "executor cordon": partial(close_target, subject="cordon"),
-    "executor drain": partial(close_target, subject="drain"),
+    "executor cordon": partial(drain_or_cordon, subject="cordon"),
+    "executor drain": partial(drain_or_cordon, subject="drain"),
     "executor evict": evict,
-    "executor uncordon": partial(open_target, subject="cordon"),
-    "executor undrain": partial(open_target, subject="drain"),
+    "executor uncordon": partial(undrain_or_uncordon, subject="cordon"),
+    "executor undrain": partial(undrain_or_uncordon, subject="drain"),
     "mass-failure proceed": lambda _: Plan("--reason r --yes"),
     "namespace create": create_namespace,
     "namespace delete": delete_namespace,
@@ -290,8 +304,8 @@ COMMANDS = {
     "shard import": import_,
     "shard move": move,
     "shard pin": pin,
-    "shard undrain": partial(unmark, subject="park"),
-    "shard unpin": partial(unmark, subject="pin"),
+    "shard undrain": partial(unpark_or_unpin, subject="park"),
+    "shard unpin": partial(unpark_or_unpin, subject="pin"),
 }
 
 

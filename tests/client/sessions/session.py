@@ -1,4 +1,8 @@
-"""Runs random commands and file changes, and checks each against its plan."""
+"""Runs an operator session: random `shardctl` commands, and reloads with broken node files.
+
+Some commands are interrupted or lose a response. Each is checked against its `Plan`, and against
+its own dry run. `commands.py` defines plans, *facts* (the modelled cluster state) and *effects*.
+"""
 
 # ruff: noqa: T201 - pytest shows the transcript of a failed session
 
@@ -32,6 +36,7 @@ from tests.client.sessions.commands import (
 )
 from tests.waiting import until
 
+# By description, the name of a node's file and a function that corrupts its text.
 BAD_FILES = {
     "an empty tokens file": ("tokens.toml", lambda _: ""),
     "a tokens file without tokens": ("tokens.toml", lambda _: "[tokens]\n"),
@@ -53,8 +58,8 @@ def press_ctrl_c():
 
 
 @contextlib.contextmanager
-def failing(fault, number):
-    """Let the command's write with this number meet a fault. Executors are not affected."""
+def inject_fault(fault, number):
+    """Inject `fault` into the `number`th write request of the CLI. Executors are not affected."""
     request, writes = AiohttpTransport.request, itertools.count(1)
 
     async def faulty(transport, method, url, **options):
@@ -102,6 +107,7 @@ class Step:
     stops: list
 
     def check_effect(self):
+        """Success has the whole effect, a refusal none, and an interruption at most the effect."""
         status, output = self.result.status, self.result.err
         actual = changes(self.before, self.after)
         assert "internal error" not in output
@@ -114,6 +120,7 @@ class Step:
             counts = re.search(r"applied (\d+)(?:.*possibly (\d+))?", output)
             assert counts, "an interrupted command did not say how much it applied"
             keys = {(space, key) for space, subject, key in actual if subject in {"shard", "pin"}}
+            # No more shards changed than it reported as applied or possibly applied.
             assert "--replace" in self.plan.arguments or len(keys) <= sum(
                 map(int, counts.groups(0))
             )
@@ -123,6 +130,7 @@ class Step:
             assert actual in ({}, changes(self.before, self.before | self.plan.effect))
 
     def check_preview(self, *, had_fault):
+        """The dry run must predict the real run's exit status, warnings and destructive changes."""
         if self.preview is None or self.result.status == errors.INTERRUPTED:
             return
         assert self.preview.status == self.result.status, "the dry run had another exit code"
@@ -133,6 +141,7 @@ class Step:
                 assert "\n! " in f"\n{self.preview.err}", "the dry run showed nothing destructive"
 
     def check_stops(self):
+        """Every shard that stopped must have a reason in the command or in the cluster state."""
         for executor, key in self.stops:
             count = len(self.placement[executor])
             assert self.plan.moves(executor, key) or any(
@@ -150,7 +159,8 @@ class Session:
     async def run(self, rounds):
         """Use every command `rounds` times. Then restore the first backup, and run every shard."""
         cluster, rng = self.cluster, self.rng
-        # Before format 3 is in use, a repeated drain keeps its expiry while a member is down.
+        # Put log format 3 into use with an entry that needs it and reports nothing. Otherwise a
+        # repeated drain would keep its old expiry while a member is down, unlike in the model.
         command = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
         await until(lambda: cluster.leader.consensus.format_for_all >= 3)
         await cluster.leader.store.execute(command)
@@ -159,6 +169,7 @@ class Session:
             await self.command(name, SERVED, Plan(file, writes=file))
         names = [*COMMANDS, *BATCHED, "backup save", "cluster add-member", "shard pin"] * rounds
         rng.shuffle(names)
+        # Split the commands among the bad files. Five of each part run while the file is bad.
         for index, description in enumerate(self.bad_files):
             part = names[index :: len(self.bad_files)]
             async with self.bad_file(description):
@@ -195,7 +206,7 @@ class Session:
             preview = await cluster.shardctl(f"{line} --dry-run")
             await cluster.settle()
             assert (cluster.facts(), cluster.actions()) == (before, events), "a dry run had effects"
-        with failing(fault, write):
+        with inject_fault(fault, write):
             result = await cluster.shardctl(line)
         print(f"{result.err}exit {result.status}")
         await cluster.settle()
@@ -209,6 +220,7 @@ class Session:
             if plan.writes:
                 self.record_file(plan.writes, namespace if name == "shard export" else None)
                 files.pop(plan.writes, None)
+        # No other saved file has changed.
         assert files == contents(files)
         if name not in BATCHED:
             for event in sorted(cluster.actions() - events):
@@ -252,4 +264,4 @@ class Session:
             return len(reported) == len(cluster.nodes) * is_refused
 
         await until(is_reported)
-        assert len(cluster.callbacks.lines) == callbacks
+        assert len(cluster.callbacks.lines) == callbacks  # no shard started or stopped

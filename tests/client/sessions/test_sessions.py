@@ -1,7 +1,9 @@
-"""Random operator sessions with typos, stale files, repeated and interrupted commands.
+"""Runs random sequences of `shardctl` commands against three real nodes and three executors.
 
-No running shard stops unless a command asked for that, each dry run predicts its real run, exit 0
-means that all of it happened, and a refusal changes nothing.
+The sessions include typos, stale files, and repeated and interrupted commands. `Session` checks
+after each command that no shard stopped unless a command asked for that, that the dry run predicted
+the real run, that exit status 0 means the whole effect happened, and that a refused command changed
+nothing.
 """
 
 import pytest
@@ -20,7 +22,7 @@ READ_ONLY = {
 }
 
 
-def test_sessions_use_every_changing_command():
+def test_sessions_use_every_command_that_is_not_read_only():
     everything = cli_run.commands()
     names = {name: command.name for name, command in everything.items()}
     changing = {everything[name] for name in names if names[name] not in READ_ONLY}
@@ -32,7 +34,9 @@ def test_sessions_use_every_changing_command():
     "seed",
     [pytest.param(n, marks=pytest.mark.long if n < 4 else pytest.mark.slow) for n in range(24)],
 )
-async def test_a_random_session(seed, tmp_path, monkeypatch):
+async def test_every_command_of_a_random_session_has_its_expected_effect(
+    seed, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(operations, "BATCH_RECORDS", 2)  # so that a small import can end halfway
     monkeypatch.setattr(required_moves, "SEARCH_INTERVAL_S", 0.0)  # so that no move starts late

@@ -1,4 +1,8 @@
-"""Running user callbacks and collecting their results and errors."""
+"""How the kit runs user callbacks: coroutine functions on the event loop, others in a thread.
+
+`run_callback` returns the callback's result or raises its error. `try_callback` returns the error
+as text, or None after a success.
+"""
 
 import asyncio
 import functools
@@ -19,14 +23,14 @@ async def test_coroutines_run_on_the_loop_and_plain_functions_in_threads():
 
 
 async def test_every_kind_of_callable_is_supported():
-    class Called:
+    class AsyncCallable:
         async def __call__(self, word):
             return f"{word} {threading.current_thread() is threading.main_thread()}"
 
     async def describe(word, number):
         return f"{word} {number}"
 
-    assert await run_callback(Called(), "object") == "object True"
+    assert await run_callback(AsyncCallable(), "object") == "object True"
     assert await run_callback(functools.partial(describe, number=1), "partial") == "partial 1"
     assert await run_callback(lambda word: describe(word, 2), "lambda") == "lambda 2"
     assert await run_callback(lambda: "plain") == "plain"
@@ -37,14 +41,14 @@ async def test_threads_are_daemons_so_that_a_hung_callback_cannot_keep_the_proce
 
 
 async def test_a_callback_error_is_returned_as_text():
-    async def awry():
+    async def failing_coroutine():
         raise OSError("disk")
 
-    def plain():
+    def failing_function():
         raise OSError("disk")
 
-    assert await try_callback(awry) == "OSError: disk"
-    assert await try_callback(plain) == "OSError: disk"
+    assert await try_callback(failing_coroutine) == "OSError: disk"
+    assert await try_callback(failing_function) == "OSError: disk"
     assert await try_callback(lambda: None) is None
 
 
@@ -78,7 +82,7 @@ async def test_a_thread_may_end_after_its_caller_was_cancelled():
     with pytest.raises(asyncio.CancelledError):
         await task
     release.set()
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)  # the thread now finishes with nobody waiting, and must not raise
 
 
 def test_a_thread_may_outlive_its_loop():
@@ -108,14 +112,14 @@ async def test_a_callback_waits_for_a_free_thread(monkeypatch):
     tries = []
     start = threading.Thread.start
 
-    def scarce(thread):
+    def start_on_third_try(thread):
         if thread.name == "shard-callback":
             tries.append(thread)
             if len(tries) < 3:
                 raise RuntimeError("can't start new thread")
         start(thread)
 
-    monkeypatch.setattr(threading.Thread, "start", scarce)
+    monkeypatch.setattr(threading.Thread, "start", start_on_third_try)
     monkeypatch.setattr(callbacks, "THREAD_RETRY_S", 0.01)
     calls = []
     # Reporting an error instead would release a shard whose stop never ran.

@@ -17,6 +17,7 @@ READINGS = {
 }
 
 
+# 70 s have really passed. Other platforms have only `time.monotonic`, which reads 9 s.
 @pytest.mark.parametrize(("platform", "expected"), [("linux", 70), ("darwin", 70), ("other", 9)])
 def test_the_lease_clock_includes_sleep_and_ignores_ntp_where_possible(platform, expected):
     with pytest.MonkeyPatch.context() as patch:
@@ -27,5 +28,6 @@ def test_the_lease_clock_includes_sleep_and_ignores_ntp_where_possible(platform,
             patch.setattr(time, name, name, raising=False)
         patch.setattr(time, "clock_gettime", READINGS[platform].__getitem__)
         patch.setattr(time, "monotonic", lambda: 9.0)
+        # The module chooses its clock on import, so execute it again.
         now = runpy.run_path(clock.__file__)["lease_now_s"]()
     assert now == expected

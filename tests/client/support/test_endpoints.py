@@ -1,4 +1,10 @@
-"""Which node a request goes to."""
+"""`Endpoints`, which chooses the node for each request, and the parsing of endpoint addresses.
+
+Reads stay with one node until it fails. Requests that need the leader follow the *leader hint*, the
+URL that nodes put in their responses. A *failure* is a connection error or timeout, and a *refusal*
+is a response that the node cannot serve right now. The last argument of `observe_leader` and
+`observe_failure` is the time in seconds.
+"""
 
 import random
 
@@ -15,17 +21,17 @@ from shard_coordinator._support.endpoints import (
 A, B, C = "http://a:7070", "http://b:7070", "http://c:7070"
 
 
-def three(seed=0):
+def three_endpoints(seed=0):
     return Endpoints([A, B, C], random.Random(seed))
 
 
 def test_clients_start_at_different_nodes():
-    starts = {three(seed).pick(needs_leader=False) for seed in range(20)}
+    starts = {three_endpoints(seed).pick(needs_leader=False) for seed in range(20)}
     assert starts == {A, B, C}
 
 
 def test_reads_stay_with_a_node_until_it_fails():
-    nodes = three()
+    nodes = three_endpoints()
     first = nodes.pick(needs_leader=False)
     assert nodes.pick(needs_leader=False) == first
     nodes.observe_failure(first, 0.0)
@@ -33,7 +39,7 @@ def test_reads_stay_with_a_node_until_it_fails():
 
 
 def test_leader_requests_follow_the_leader_hint():
-    nodes = three()
+    nodes = three_endpoints()
     assert nodes.pick(needs_leader=True) == nodes.pick(needs_leader=False)
     nodes.observe_leader(C + "/", 0.0)
     assert nodes.leader == C
@@ -41,14 +47,14 @@ def test_leader_requests_follow_the_leader_hint():
 
 
 def test_a_leader_may_be_a_node_that_was_not_configured():
-    nodes = three()
+    nodes = three_endpoints()
     nodes.observe_leader("http://d:7070", 0.0)
     assert nodes.pick(needs_leader=True) == "http://d:7070"
     assert nodes.pick(needs_leader=False) in {A, B, C}
 
 
 def test_a_failed_leader_is_not_retried_at_once():
-    nodes = three()
+    nodes = three_endpoints()
     nodes.observe_leader(C, 0.0)
     nodes.observe_failure(C, 0.0)
     nodes.observe_leader(C, AVOID_S - 0.1)
@@ -58,7 +64,7 @@ def test_a_failed_leader_is_not_retried_at_once():
 
 
 def test_a_leader_that_refuses_is_forgotten_until_the_next_hint():
-    nodes = three()
+    nodes = three_endpoints()
     nodes.observe_leader(C, 0.0)
     nodes.observe_refusal(C)
     assert nodes.leader is None
@@ -67,7 +73,7 @@ def test_a_leader_that_refuses_is_forgotten_until_the_next_hint():
 
 
 def test_failures_of_another_node_do_not_move_reads():
-    nodes = three()
+    nodes = three_endpoints()
     chosen = nodes.pick(needs_leader=False)
     nodes.observe_failure(next(url for url in (A, B, C) if url != chosen), 0.0)
     assert nodes.pick(needs_leader=False) == chosen
@@ -82,13 +88,13 @@ def test_a_tls_client_is_not_redirected_to_plain_http():
 
 
 def test_an_invalid_leader_hint_is_ignored():
-    nodes = three()
+    nodes = three_endpoints()
     nodes.observe_leader("javascript:alert(1)", 0.0)
     assert nodes.leader is None
 
 
 def test_memory_of_failed_nodes_is_bounded():
-    nodes = three()
+    nodes = three_endpoints()
     for number in range(3 * AVOIDED_MAX):
         nodes.observe_failure(f"http://gone-{number}", 0.0)
     assert len(nodes._avoid_until) == AVOIDED_MAX

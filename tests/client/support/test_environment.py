@@ -1,4 +1,4 @@
-"""Clients without endpoints take their connection settings from the environment."""
+"""Clients created without endpoints take their connection settings from `SHARDCTL_*` variables."""
 
 import asyncio
 import os
@@ -17,7 +17,7 @@ def _clean_environment(monkeypatch):
         monkeypatch.delenv(name)
 
 
-async def sent(*endpoints, **access):
+async def url_and_token(*endpoints, **access):
     """Return the base URL and credentials of an operator's request, without using the network."""
     observed = []
 
@@ -31,10 +31,11 @@ async def sent(*endpoints, **access):
 
 
 async def test_the_default_is_a_local_node(monkeypatch):
-    assert await sent() == ("http://127.0.0.1:7070", None)
+    assert await url_and_token() == ("http://127.0.0.1:7070", None)
+    # An empty variable counts as unset.
     for name in ("ENDPOINTS", "TOKEN", "TOKEN_FILE", "CA_FILE"):
         monkeypatch.setenv(f"SHARDCTL_{name}", "")
-    assert await sent() == ("http://127.0.0.1:7070", None)
+    assert await url_and_token() == ("http://127.0.0.1:7070", None)
 
 
 async def test_every_client_reads_the_environment(monkeypatch):
@@ -47,6 +48,7 @@ async def test_every_client_reads_the_environment(monkeypatch):
             pass
 
     options = {"namespace": "n", "name": "e", "on_start": print, "on_stop": print}
+    # The server refuses everything. `Forbidden` shows that a client reached it.
     async with serving(problem(403, "forbidden")) as node:
         monkeypatch.setenv("SHARDCTL_ENDPOINTS", node.url.removeprefix("http://"))
         monkeypatch.setenv("SHARDCTL_TOKEN", "secret\n")
@@ -66,18 +68,21 @@ async def test_an_argument_overrides_a_token_file_which_overrides_a_token(monkey
     path.chmod(0o600)
     monkeypatch.setenv("SHARDCTL_TOKEN", "variable")
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(path))
-    assert (await sent())[1] == "Bearer file"
-    assert (await sent(token="argument"))[1] == "Bearer argument"
+    assert (await url_and_token())[1] == "Bearer file"
+    assert (await url_and_token(token="argument"))[1] == "Bearer argument"
 
 
 async def test_explicit_endpoints_get_no_credentials_from_the_environment(monkeypatch):
     monkeypatch.setenv("SHARDCTL_TOKEN", "for-another-cluster")
     monkeypatch.setenv("SHARDCTL_CA_FILE", "/nowhere")
-    assert await sent("a:1") == ("http://a:1", None)
+    assert await url_and_token("a:1") == ("http://a:1", None)
 
 
 async def test_tls_options_make_https_the_default_scheme():
-    assert await sent("a", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) == ("https://a:7070", None)
+    assert await url_and_token("a", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) == (
+        "https://a:7070",
+        None,
+    )
 
 
 @pytest.mark.parametrize("name", ["ENDPOINTS", "CA_FILE", "CERTIFICATE", "KEY"])

@@ -1,4 +1,9 @@
-"""Backoff delays, the retry budget and poll rate limiting."""
+"""Backoff delays, the retry budget and the rate limit of long polls.
+
+`RetryBudget` is a token bucket: a retry spends one token, and each new request (`earn`) and each
+second add a fraction of one. `PollLimiter` is a token bucket that returns how long the next poll
+must wait. The argument of `earn`, `spend` and `delay_s` is the time in seconds.
+"""
 
 import random
 
@@ -22,9 +27,10 @@ def test_delays_are_jittered_below_a_doubling_capped_bound():
 def test_retry_after_is_respected_and_jittered():
     rng = random.Random(1)
     waits = [spread_s(2.0, rng) for _ in range(500)]
+    # Jitter adds up to 50 %.
     assert min(waits) >= 2.0
     assert 2.9 < max(waits) <= 3.0
-    assert spread_s(1e9, rng) <= 90.0
+    assert spread_s(1e9, rng) <= 90.0  # capped at 60 s before the jitter
     assert spread_s(-1.0, rng) == 0.0
 
 
@@ -55,5 +61,5 @@ def test_the_poll_limiter_allows_bursts_and_slows_floods():
     pace = PollLimiter(burst=2, per_s=10)
     assert pace.delay_s(0.0) == 0.0
     assert pace.delay_s(0.0) == 0.0
-    assert pace.delay_s(0.0) > 0.09
+    assert pace.delay_s(0.0) > 0.09  # one token at 10 per second
     assert pace.delay_s(100.0) == 0.0

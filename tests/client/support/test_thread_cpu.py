@@ -1,4 +1,8 @@
-"""`LoadRecorder.measure` and `call` against real CPU clocks."""
+"""`LoadRecorder` charges each shard the CPU time that its work uses, on real CPU clocks.
+
+`measure(key, coroutine)` and `call(key, function)` measure thread CPU time. The process's remaining
+CPU time goes to `busy(key)` sections, or else to the measured shards in proportion.
+"""
 
 import asyncio
 import inspect
@@ -14,6 +18,7 @@ from shard_coordinator.testing import LocalCluster
 
 
 def burn(seconds):
+    """Use this much CPU time without yielding, and return the exact amount."""
     started_at = time.thread_time()
     while (used := time.thread_time() - started_at) < seconds:
         pass
@@ -30,6 +35,10 @@ async def compute(seconds):
 
 
 def assert_shares(recorder, **used):
+    """Check that each shard's fraction of the recorded CPU matches `used`, its seconds by key.
+
+    This ends the recorder's measurement window, so a later check covers only later work.
+    """
     window = recorder.window()
     shares = {key: share / window.cpu_s for (_, key), share in window.shares.items()}
     total = sum(used.values())
@@ -112,11 +121,12 @@ async def test_errors_and_cancellations_pass_through_and_cleanup_is_charged():
 
     task = asyncio.create_task(recorder.measure("a", work()))
     await asyncio.sleep(0)
+    # The wrapper does not hide the work from the task's stack.
     assert task.get_stack()[0].f_code is work.__code__
     task.cancel()
     with pytest.raises(KeyError, match="cleanup"):
         await task
-    burn(0.1)
+    burn(0.1)  # after the task has ended, so not measured as "a"
     assert_shares(recorder, a=0.1, b=recorder.call("b", burn, 0.1))
 
 
@@ -145,7 +155,7 @@ async def test_the_previous_task_factory_still_runs_and_is_wrapped_once():
     assert loop.get_task_factory() is wrapped
 
 
-def test_the_wrong_kind_of_work_is_refused_with_the_right_method():
+def test_the_error_for_the_wrong_kind_of_work_names_the_right_method():
     with pytest.raises(TypeError, match=r"recorder\.call"):
         LoadRecorder().measure("a", burn)
     with pytest.raises(TypeError, match=r"recorder\.measure"):
@@ -155,7 +165,7 @@ def test_the_wrong_kind_of_work_is_refused_with_the_right_method():
 def test_memory_is_bounded_when_loads_are_never_collected():
     cpu = ThreadCpu(names_max=3)
     for key in "abcde":
-        cpu.call(("", key), int)
+        cpu.call(("", key), int)  # no namespace, and a trivial function
     assert len(cpu.take()) == 3
 
 

@@ -1,4 +1,10 @@
-"""Token files are reloaded while running, and tokens are never logged."""
+"""`TokenFile` reloads a client's bearer token while it runs, and never reveals the token.
+
+`current()` returns the token to send. `should_repeat(token, status)` records the HTTP status that a
+request with that token got, and returns whether to retry with another token. If the nodes reject a
+new token, the last accepted one is used for 10 s. The `path` fixture is a file with the token
+"first".
+"""
 
 import asyncio
 import logging
@@ -77,7 +83,7 @@ def test_a_file_without_a_token_is_rejected_without_echoing_it(path, text):
     assert "secret" not in str(raised.value)
 
 
-def test_a_missing_file_is_named(tmp_path):
+def test_a_missing_file_is_an_error(tmp_path):
     with pytest.raises(TokenFileError, match="No such file"):
         TokenFile(tmp_path / "none")
 
@@ -117,6 +123,7 @@ async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
                 responses.append(await operator.namespaces())
             except errors.Unauthenticated:
                 responses.append(None)
+    # The client starts at a random node, so its first request may be rejected.
     assert responses.count(None) <= 1
     assert responses[-1] == []
 
@@ -145,7 +152,7 @@ async def test_every_client_accepts_a_token_file(path):
 # shardctl
 
 
-async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(path, monkeypatch):
+async def test_shardctl_prefers_a_token_file_to_the_token_in_the_environment(path, monkeypatch):
     monkeypatch.setenv("SHARDCTL_TOKEN", "from-environment")
     async with serving(problem(401, "unauthenticated")) as node:
         args = ("--endpoints", node.url, "namespace", "list")
@@ -153,6 +160,7 @@ async def test_shardctl_takes_a_token_from_the_environment_and_a_file_before_it(
         await asyncio.to_thread(run, "--token-file", str(path), *args)
     assert node.header("Authorization")[0] == "Bearer from-environment"
     assert set(node.header("Authorization")[1:]) == {"Bearer first"}
+    # The error says where the rejected token came from, without showing it.
     assert "SHARDCTL_TOKEN" in result.err
     assert "from-environment" not in result.err
 
@@ -196,7 +204,8 @@ def test_the_last_accepted_token_replaces_rejected_ones_until_one_is_accepted(pa
     clock = Clock()
     file = TokenFile(path, monotonic=clock)
     valid = file.current()
-    assert not file.should_repeat(valid, 200)
+    assert not file.should_repeat(valid, 200)  # records that the token was accepted
+    # Garbage from a template, then a token that the nodes do not know yet.
     for new in ("<no value>", "not yet listed"):
         write(path, new)
         clock.now += 1.0
@@ -205,7 +214,7 @@ def test_the_last_accepted_token_replaces_rejected_ones_until_one_is_accepted(pa
         assert file.should_repeat(new, status), "a concurrent request is repeated too"
         assert file.current() == valid
         assert not file.should_repeat(valid, 200)
-    clock.now += 10.0
+    clock.now += 10.0  # now the file's token is tried again
     assert file.current() == "not yet listed"
     assert not file.should_repeat("not yet listed", 200)
     assert not file.should_repeat("not yet listed", 429), "that is the token's rate limit"
@@ -215,8 +224,8 @@ def test_the_last_accepted_token_replaces_rejected_ones_until_one_is_accepted(pa
 def test_a_revoked_previous_token_is_forgotten(path):
     file = TokenFile(path, monotonic=Clock())
     old = file.current()
-    file.should_repeat(old, 200)
+    file.should_repeat(old, 200)  # records that the token was accepted
     write(path, "the new one")
     assert file.should_repeat(old, 401)
     assert file.current() == "the new one"
-    assert not file.should_repeat("the new one", 401)
+    assert not file.should_repeat("the new one", 401)  # no fallback to the revoked token

@@ -1,4 +1,8 @@
-"""`FrozenRouter` and `LoneShard`."""
+"""The kit's test doubles that need no coordinator.
+
+`freeze(placement)` returns a `FrozenRouter`, whose table changes only when the test changes it.
+`LoneShard` is a shard handle without an executor, which is owned until the test calls `lose()`.
+"""
 
 import pytest
 

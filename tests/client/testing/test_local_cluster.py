@@ -1,4 +1,10 @@
-"""`LocalCluster`: placement, virtual time and each injected fault."""
+"""`LocalCluster`, the in-process coordinator that the kit offers for users' tests.
+
+It runs the real leader and API without Raft or sockets, and switches the event loop to virtual
+time. The tests cover its placement helpers and each fault that it injects. `wire` is its simulated
+network. Leases last 10 s, and `callback_log.of(key)` lists a shard's callbacks as `(executor,
+"start" or "stop")`.
+"""
 
 import asyncio
 import contextlib
@@ -15,7 +21,7 @@ from shard_coordinator.testing.cluster import SETTLE_S
 from tests.client.fleet import CallbackLog
 
 
-def executor(cluster, callback_log, name, **options):
+def new_executor(cluster, callback_log, name, **options):
     return callback_log.executor(cluster.endpoints, cluster.namespace, name, **options)
 
 
@@ -25,7 +31,7 @@ async def test_clients_connect_by_endpoints_without_a_socket():
         LocalCluster(namespace="jobs") as cluster,
         Router(cluster.endpoints, namespace="jobs") as router,
         Operator(cluster.endpoints) as operator,
-        executor(cluster, callback_log, "e1"),
+        new_executor(cluster, callback_log, "e1"),
     ):
         await cluster.declare("orders")
         assert callback_log.of("orders") == [("e1", "start")]
@@ -42,18 +48,18 @@ async def test_a_fixed_namespace_has_its_shards_from_the_start():
     callback_log = CallbackLog()
     async with (
         LocalCluster(shard_count=4) as cluster,
-        executor(cluster, callback_log, "e1") as instance,
+        new_executor(cluster, callback_log, "e1") as instance,
     ):
         await cluster.settle()
         assert sorted(instance.running()) == ["0", "1", "2", "3"]
 
 
 async def test_a_virtual_minute_sends_heartbeats_without_real_delay():
-    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as instance:
+    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as instance:
         wall, sent, began_at = time.monotonic(), cluster.wire.requests_total, cluster.now()
         await asyncio.sleep(60)
         assert cluster.now() - began_at == pytest.approx(60)
-        assert cluster.wire.requests_total - sent > 30
+        assert cluster.wire.requests_total - sent > 30  # a heartbeat every 2 s, plus polls
         assert instance.lease_state is LeaseState.CONNECTED
         assert time.monotonic() - wall < 30
 
@@ -62,8 +68,8 @@ async def test_a_shard_moves_by_handoff_and_never_overlaps():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, callback_log, "e1"),
-        executor(cluster, callback_log, "e2"),
+        new_executor(cluster, callback_log, "e1"),
+        new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1", "mail": "e2"})
         assert cluster.owners() == {"orders": "e1", "mail": "e2"}
@@ -80,8 +86,8 @@ async def test_a_pinned_shard_returns_to_its_executor():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, callback_log, "e1"),
-        executor(cluster, callback_log, "e2"),
+        new_executor(cluster, callback_log, "e1"),
+        new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1"}, is_pinned=True)
         await cluster.expire("e1")
@@ -93,8 +99,8 @@ async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
     states: list[LeaseState] = []
     async with (
         LocalCluster() as cluster,
-        executor(cluster, callback_log, "e1", on_lease=states.append) as instance,
-        executor(cluster, callback_log, "e2"),
+        new_executor(cluster, callback_log, "e1", on_lease=states.append) as instance,
+        new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1"})
         before = instance.incarnation
@@ -110,7 +116,7 @@ async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
 
 
 async def test_lost_heartbeats_suspend_and_heal():
-    async with LocalCluster() as cluster, executor(cluster, CallbackLog(), "e1") as instance:
+    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as instance:
         cluster.drop_heartbeats("e1")
         await cluster.advance(6)
         assert instance.lease_state is LeaseState.SUSPENDED
@@ -122,8 +128,8 @@ async def test_a_partitioned_executor_receives_no_updates():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, callback_log, "e1"),
-        executor(cluster, callback_log, "e2"),
+        new_executor(cluster, callback_log, "e1"),
+        new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e2"})
         callback_log.lines.clear()
@@ -140,7 +146,7 @@ async def test_routers_go_on_while_the_coordinator_is_down_and_executors_stop_in
     async with (
         LocalCluster() as cluster,
         cluster.router() as router,
-        executor(cluster, callback_log, "e1") as instance,
+        new_executor(cluster, callback_log, "e1") as instance,
     ):
         await cluster.declare("orders")
         cluster.down()
@@ -158,7 +164,7 @@ async def test_routers_go_on_while_the_coordinator_is_down_and_executors_stop_in
 
 async def test_an_election_moves_nothing_and_ends_no_lease():
     callback_log = CallbackLog()
-    async with LocalCluster() as cluster, executor(cluster, callback_log, "e1") as instance:
+    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as instance:
         await cluster.declare("orders")
         election = asyncio.create_task(cluster.elect(1.5))
         await cluster.advance(0.5)
@@ -172,10 +178,10 @@ async def test_an_election_moves_nothing_and_ends_no_lease():
 
 async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs():
     callback_log = CallbackLog()
-    async with LocalCluster() as cluster, executor(cluster, callback_log, "e1") as instance:
+    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as instance:
         await cluster.declare("orders")
         before = instance.running()["orders"]
-        await cluster.forget()
+        await cluster.forget()  # all nodes lose their data
         await cluster.advance(20)
         assert cluster.owners() == {"orders": "e1"}
         assert instance.running()["orders"] > before
@@ -201,15 +207,15 @@ async def test_the_balancer_works_when_it_is_switched_on():
     loads, callback_log = dict.fromkeys("01234567", 0.1), CallbackLog()
     async with (
         LocalCluster(shard_count=8, policy=policy) as cluster,
-        executor(cluster, callback_log, "e1", loads=lambda: loads),
+        new_executor(cluster, callback_log, "e1", loads=lambda: loads),
     ):
         await cluster.settle()
-        async with executor(cluster, callback_log, "e2", loads=lambda: loads):
+        async with new_executor(cluster, callback_log, "e2", loads=lambda: loads):
             await cluster.until(lambda: list(cluster.owners().values()).count("e2") == 4)
 
 
 async def test_the_same_seed_gives_the_same_run():
-    async def story():
+    async def run_scenario():
         callback_log = CallbackLog()
         async with (
             LocalCluster(shard_count=6, seed=7) as cluster,
@@ -222,10 +228,12 @@ async def test_the_same_seed_gives_the_same_run():
             took_s = round(cluster.now() - began_at, 3)
             return [(event, key) for _, event, key in callback_log.lines], took_s, cluster.owners()
 
-    assert await story() == await story()
+    assert await run_scenario() == await run_scenario()
 
 
 def _record(callback_log):
+    """Return a callback that logs the shard's epoch in place of an event name."""
+
     async def callback(shard):
         callback_log.record("any", str(shard.epoch), shard)
 
@@ -258,7 +266,11 @@ async def test_an_executor_that_is_superseded_ends_as_in_production():
     callback_log = CallbackLog()
     async with LocalCluster() as cluster:
         with pytest.raises(IncarnationClosed):
-            async with executor(cluster, callback_log, "e1"), executor(cluster, callback_log, "e1"):
+            # The second executor with the same name supersedes the first.
+            async with (
+                new_executor(cluster, callback_log, "e1"),
+                new_executor(cluster, callback_log, "e1"),
+            ):
                 await cluster.advance(30)
 
 
@@ -266,13 +278,13 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
     lease_states, callback_log = [], CallbackLog()
     async with (
         LocalCluster() as cluster,
-        executor(cluster, callback_log, "e1", on_lease=lease_states.append) as instance,
+        new_executor(cluster, callback_log, "e1", on_lease=lease_states.append) as instance,
     ):
         await cluster.declare("orders")
         shard = callback_log.shards["e1", "orders"]
         lease_states.clear()
         callback_log.lines.clear()
-        cluster.block(30)
+        cluster.block(30)  # time passes while nothing runs
         assert not shard.may_act()
         assert instance.owned("orders") is None
         await cluster.settle()
@@ -283,11 +295,14 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
 
 async def test_two_clusters_share_the_time_of_a_loop():
     async with LocalCluster() as local_cluster:
-        async with LocalCluster() as other, executor(other, CallbackLog(), "e1") as other_executor:
+        async with (
+            LocalCluster() as other,
+            new_executor(other, CallbackLog(), "e1") as other_executor,
+        ):
             await local_cluster.advance(60)
             assert local_cluster.now() == other.now()
             assert other_executor.lease_state is LeaseState.CONNECTED
-        async with executor(local_cluster, CallbackLog(), "e2") as own_executor:
+        async with new_executor(local_cluster, CallbackLog(), "e2") as own_executor:
             await local_cluster.advance(60)
             assert own_executor.lease_state is LeaseState.CONNECTED
 
@@ -315,7 +330,10 @@ async def test_until_fails_at_its_deadline():
 
 def test_a_test_that_waits_forever_is_ended():
     async def main():
-        async with LocalCluster(time_limit_s=60) as cluster, executor(cluster, CallbackLog(), "e1"):
+        async with (
+            LocalCluster(time_limit_s=60) as cluster,
+            new_executor(cluster, CallbackLog(), "e1"),
+        ):
             await asyncio.Event().wait()
 
     with pytest.raises(TimeLimitReached):
@@ -330,8 +348,9 @@ async def test_latency_passes_in_virtual_time():
         assert cluster.now() - began_at == pytest.approx(0.2)
 
 
-def test_time_passes_when_the_retry_of_a_failed_start_is_due_within_a_rounding_error():
+def test_a_start_retry_due_within_a_rounding_error_runs_on_a_busy_loop():
     async def main():
+        # A small clock value, at which a float can still represent a difference of 1e-12 s.
         asyncio.get_running_loop().time = lambda: 100.0
         attempts = []
 
@@ -344,9 +363,11 @@ def test_time_passes_when_the_retry_of_a_failed_start_is_due_within_a_rounding_e
                 instance = cluster.executor(f"e{number}", on_start=fail, on_stop=fail)
                 await stack.enter_async_context(instance)
             await cluster.declare(*"abcdefghijkl")
+            # Stop 1e-12 s before the first retries are due. `declare` has already used `SETTLE_S`.
             await cluster.advance(START_RETRY_S - SETTLE_S - 1e-12)
             for _ in range(100):  # other tasks keep the loop busy
                 await asyncio.sleep(0)
+            # Every shard has had its first attempt and one retry.
             assert min(map(attempts.count, "abcdefghijkl")) == 2
             await cluster.advance(2)
             assert min(map(attempts.count, "abcdefghijkl")) >= 3

@@ -1,4 +1,8 @@
-"""Runs sample user tests in a separate pytest, with and without other plugins."""
+"""The kit's pytest plugin, which gives users the `shard_cluster` fixture and runs async tests.
+
+Sample user tests run in a separate pytest process, with and without pytest-asyncio. `user_tests.py`
+has six tests, and `user_tests_with_fixtures.py` has three.
+"""
 
 import importlib
 import os
@@ -35,7 +39,7 @@ def run_user_tests(folder, files, *options):
     return result.stdout
 
 
-def test_a_users_tests_need_no_ports_no_sleeps_and_no_other_plugin(tmp_path):
+def test_user_tests_pass_without_any_other_plugin(tmp_path):
     assert "6 passed" in run_user_tests(tmp_path, [PLAIN])
 
 

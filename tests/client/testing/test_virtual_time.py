@@ -1,4 +1,8 @@
-"""Virtual time with timers, threads and sockets, and its removal."""
+"""`VirtualTime`, which makes an idle event loop jump to its next timer instead of sleeping.
+
+`take()` switches a loop to virtual time, and `give_back()` returns it to real time. After `limit_s`
+virtual seconds, the loop raises `TimeLimitReached`.
+"""
 
 import asyncio
 import threading
@@ -16,12 +20,12 @@ def run():
 
     def running(main, limit_s=1e6):
         async def inside():
-            times = VirtualTime(asyncio.get_running_loop(), limit_s)
-            times.take()
+            clock = VirtualTime(asyncio.get_running_loop(), limit_s)
+            clock.take()
             try:
-                return await main(times)
+                return await main(clock)
             finally:
-                times.give_back()
+                clock.give_back()
 
         return asyncio.run(inside())
 
@@ -29,12 +33,12 @@ def run():
 
 
 def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
-    async def main(times):
-        began_at, times_seen = times.now(), []
+    async def main(clock):
+        began_at, times_seen = clock.now(), []
 
         async def record_after(seconds):
             await asyncio.sleep(seconds)
-            times_seen.append((seconds, round(times.now() - began_at, 6)))
+            times_seen.append((seconds, round(clock.now() - began_at, 6)))
 
         await asyncio.gather(*map(record_after, (3600, 1, 60)))
         return times_seen
@@ -45,24 +49,24 @@ def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
 
 
 def test_no_time_passes_while_anything_is_ready_to_run(run):
-    async def main(times):
-        began_at = times.now()
+    async def main(clock):
+        began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.001))
         for _ in range(1000):
             await asyncio.sleep(0)
         assert not timer.done()
-        assert times.now() == began_at
+        assert clock.now() == began_at
 
     run(main)
 
 
-def test_a_timeout_counts_the_same_time(run):
-    async def main(times):
-        began_at = times.now()
+def test_asyncio_timeout_uses_virtual_time(run):
+    async def main(clock):
+        began_at = clock.now()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(30):
                 await asyncio.Event().wait()
-        assert times.now() - began_at == pytest.approx(30)
+        assert clock.now() - began_at == pytest.approx(30)
 
     run(main)
 
@@ -71,11 +75,11 @@ def test_a_timeout_counts_the_same_time(run):
     "in_thread", [asyncio.to_thread, run_callback], ids=["executor", "callback"]
 )
 def test_work_in_threads_is_waited_for_and_takes_no_time(run, in_thread):
-    async def main(times):
-        began_at = times.now()
+    async def main(clock):
+        began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.01))
         await in_thread(time.sleep, 0.05)
-        assert times.now() == began_at
+        assert clock.now() == began_at
         assert not timer.done()
 
     run(main)
@@ -84,7 +88,7 @@ def test_work_in_threads_is_waited_for_and_takes_no_time(run, in_thread):
 def test_time_advances_while_a_thread_is_blocked(run):
     """Otherwise a test of a hung stop would itself hang."""
 
-    async def main(_times):
+    async def main(_clock):
         may_end = threading.Event()
         hung = asyncio.create_task(run_callback(may_end.wait, 30))
         await asyncio.sleep(3600)
@@ -97,13 +101,13 @@ def test_time_advances_while_a_thread_is_blocked(run):
 
 
 def test_sockets_work_in_virtual_time(run):
-    async def main(_times):
+    async def main(_clock):
         async def echo(reader, writer):
             writer.write(await reader.readline())
             writer.close()
 
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
-        async with asyncio.timeout(10):  # of virtual time, which must not outrun the bytes
+        async with asyncio.timeout(10):  # virtual time must not jump while data is in transit
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
             writer.write(b"hello\n")
             assert await reader.readline() == b"hello\n"
@@ -114,7 +118,7 @@ def test_sockets_work_in_virtual_time(run):
 
 
 def test_the_time_limit_ends_a_stuck_test(run):
-    async def main(_times):
+    async def main(_clock):
         async def beat():
             while True:  # noqa: ASYNC110 - as heartbeats do
                 await asyncio.sleep(1)
@@ -132,22 +136,24 @@ def test_the_time_limit_ends_a_stuck_test(run):
 def test_real_time_resumes_without_going_backwards():
     async def main():
         loop = asyncio.get_running_loop()
-        times = VirtualTime(loop, 1e6)
-        times.take()
+        clock = VirtualTime(loop, 1e6)
+        clock.take()
         await asyncio.sleep(1000)
         virtual_now = loop.time()
-        times.give_back()
-        times.give_back()
+        clock.give_back()
+        clock.give_back()  # a second call is harmless
         assert loop.time() >= virtual_now
         wall = time.monotonic()
         await asyncio.sleep(0.02)
         assert time.monotonic() - wall >= 0.015
-        await asyncio.to_thread(int)
+        await asyncio.to_thread(int)  # threads still work
 
     asyncio.run(main())
 
 
 def test_a_loop_may_end_while_its_time_is_virtual():
+    """`asyncio.run` must shut down its thread pool without hanging or raising."""
+
     async def main():
         VirtualTime(asyncio.get_running_loop(), 1e6).take()
         await asyncio.to_thread(int)
@@ -171,10 +177,10 @@ def test_an_unsupported_loop_is_rejected():
 def test_a_timer_runs_at_its_deadline_and_not_before_on_a_busy_loop(uptime_s, delay_s):
     async def main():
         loop = asyncio.get_running_loop()
-        loop.time = lambda: uptime_s
-        times = VirtualTime.shared(loop, 10)
-        deadline, ran_at = times.now() + delay_s, loop.create_future()
-        loop.call_at(deadline, lambda: ran_at.set_result(times.now()))
+        loop.time = lambda: uptime_s  # at 1e8, the tiny delays are lost in rounding
+        clock = VirtualTime.shared(loop, 10)
+        deadline, ran_at = clock.now() + delay_s, loop.create_future()
+        loop.call_at(deadline, lambda: ran_at.set_result(clock.now()))
         await asyncio.sleep(0)
         assert deadline <= await ran_at < deadline + 1e-6
 

@@ -1,4 +1,8 @@
-"""A sample service and its tests. `test_plugin.py` runs them in a separate pytest."""
+"""A sample service and its tests, written as a user of the kit would write them.
+
+`test_plugin.py` runs them in a separate pytest. The `shard_cluster` fixture comes from the kit's
+plugin, and is an in-process coordinator on virtual time.
+"""
 
 from typing import Self
 
@@ -43,7 +47,7 @@ class Counters:
         return self.counts[key]
 
 
-def where(router: Router, key: str) -> str:
+def address_of(router: Router, key: str) -> str:
     """Code that only looks up owners."""
     owner = router.owner(key)
     return "nowhere" if owner is None else owner.address
@@ -104,5 +108,5 @@ def test_callbacks_can_be_called_by_hand() -> None:
 
 def test_callers_need_no_cluster() -> None:
     router = freeze({"clicks": "a"}, addresses={"a": "10.0.0.1:80"})
-    assert where(router, "clicks") == "10.0.0.1:80"
-    assert where(router, "views") == "nowhere"
+    assert address_of(router, "clicks") == "10.0.0.1:80"
+    assert address_of(router, "views") == "nowhere"

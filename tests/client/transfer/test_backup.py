@@ -1,4 +1,10 @@
-"""Backups through the real API, leader and kit, on virtual time."""
+"""Saving and restoring backups, and importing shards, on a `LocalCluster` in virtual time.
+
+A backup holds each namespace's policy, shards and operator actions. A restore adds them to the
+cluster, and with `replace=True` also removes actions that the backup lacks. It returns the
+*differences* that it applied, or with `dry_run` would apply. `ShardRecord(key, executor, load)` is
+one shard of an export or import; its `parked` is the reason for parking, so even "" means parked.
+"""
 
 import asyncio
 import errno
@@ -17,7 +23,7 @@ from shard_coordinator.transfer.differences import Contents
 from shard_coordinator.transfer.records import Backup, Page
 from tests.client.fleet import CallbackLog
 
-FROZEN = Path(__file__).parent / "version_1.backup"
+VERSION_1_BACKUP = Path(__file__).parent / "version_1.backup"
 """Saved by the first version with backups. Never regenerate it."""
 NS = "test"
 
@@ -28,12 +34,13 @@ def file(tmp_path):
 
 
 async def lose_everything(cluster):
+    """Replace the cluster with an empty one, without the namespace that `forget` recreates."""
     await cluster.forget()
     await cluster.operator().delete_namespace(NS, force=True)
 
 
-def sender(operator, before):
-    """A `Send` that awaits `before(call)` first."""
+def send_with_hook(operator, before):
+    """Return a request function for `operations` that awaits `before(call)` before each request."""
 
     async def send(call, timeout_s=None):
         await before(call)
@@ -42,14 +49,14 @@ def sender(operator, before):
     return send
 
 
-def many(count):
+def numbered_records(count):
     return [ShardRecord(number) for number in range(count)]
 
 
-async def test_frozen_backup_restores():
+async def test_a_version_1_backup_restores():
     async with LocalCluster() as cluster:
         operator = cluster.operator()
-        await operator.restore_backup(FROZEN)
+        await operator.restore_backup(VERSION_1_BACKUP)
         assert await operator.export_shards("tenants") == [
             ShardRecord("acme", "e1", 0.5, pin="e1", pin_reason="cache"),
             ShardRecord("bad", parked="crashes"),
@@ -65,8 +72,8 @@ async def test_frozen_backup_restores():
             assert (await operator.executor("tenants", "e9")).status == "cordoned"
 
 
-def test_any_changed_or_missing_byte_is_detected(file):
-    valid = FROZEN.read_bytes()
+def test_an_extra_byte_a_missing_line_a_truncation_or_a_flipped_bit_is_detected(file):
+    valid = VERSION_1_BACKUP.read_bytes()
     lines = valid.splitlines(keepends=True)
     damaged = [valid + b"x", *(b"".join(lines[:n] + lines[n + 1 :]) for n in range(len(lines)))]
     for at in range(0, len(valid), 7):
@@ -81,17 +88,18 @@ async def test_refused_restore_changes_nothing(file):
     async with LocalCluster(namespace="tenants", shard_count=3) as cluster:
         operator = cluster.operator()
         before = await operator.namespaces()
-        file.write_bytes(FROZEN.read_bytes().replace(b"crashes", b"crushes"))
+        file.write_bytes(VERSION_1_BACKUP.read_bytes().replace(b"crashes", b"crushes"))
         with pytest.raises(BadFile, match="damaged"):
             await operator.restore_backup(file)
-        file.write_bytes(FROZEN.read_bytes().replace(b'"version":1', b'"version":2'))
+        file.write_bytes(VERSION_1_BACKUP.read_bytes().replace(b'"version":1', b'"version":2'))
         with pytest.raises(BadFile, match="backup version 2"):
             await operator.restore_backup(file)
+        # The backup's namespace of that name is open, and the cluster's is fixed.
         with pytest.raises(errors.Conflict, match="'tenants' exists"):
-            await operator.restore_backup(FROZEN)
+            await operator.restore_backup(VERSION_1_BACKUP)
         with pytest.raises(BadFile, match="no namespace 'typo'"):
-            await operator.restore_backup(FROZEN, namespaces=["typo"])
-        await operator.restore_backup(FROZEN, namespaces=["sessions"], dry_run=True)
+            await operator.restore_backup(VERSION_1_BACKUP, namespaces=["typo"])
+        await operator.restore_backup(VERSION_1_BACKUP, namespaces=["sessions"], dry_run=True)
         assert await operator.namespaces() == before
 
 
@@ -117,11 +125,13 @@ async def test_running_executors_keep_their_shards(file, is_lost):
             await cluster.advance(30)
         assert log.lines == callbacks
         assert cluster.owners() == {"a": "e2", "b": "e2", "later": "e1"}
+        # After a state loss the shard gets a higher epoch without a restart.
         assert second.running()["a"] > epoch if is_lost else second.running()["a"] == epoch
 
 
 async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
     async def fail(call):
+        # Fail the request that would restore the parked shard "1".
         if b"crashes" in (call.body or b""):
             raise errors.Unreachable("cut off")
 
@@ -132,7 +142,9 @@ async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
         await operator.save_backup(file)
         await lose_everything(cluster)
         with pytest.raises(errors.Unreachable):
-            await operations.restore(sender(operator, fail), read_backup(file)[0], dry_run=False)
+            await operations.restore(
+                send_with_hook(operator, fail), read_backup(file)[0], dry_run=False
+            )
         async with log.executor(cluster.endpoints, NS, "e1"):
             await cluster.elect()
             await cluster.advance(60)
@@ -152,14 +164,17 @@ async def test_epochs_end_above_those_of_the_backup(file, is_same_cluster):
         await cluster.place({"a": "e1"})
         await operator.save_backup(file)
         saved, _ = read_backup(file)
-        ahead, name = saved.next_epoch + (600 << 20), saved.cluster_id if is_same_cluster else "old"
+        # Epochs derive from the clock at 2**20 per second, so this backup is ten minutes ahead.
+        ahead = saved.next_epoch + (600 << 20)
+        name = saved.cluster_id if is_same_cluster else "old"
         write_backup(file, Backup(name, saved.saved_at, ahead, saved.parts), force=True)
         summary = await operator.restore_backup(file)
-        assert any("epochs" in change for change in listed(summary)) != is_same_cluster
+        # The raise is listed as a difference only for a backup of another cluster.
+        assert any("epochs" in change for change in differences_of(summary)) != is_same_cluster
         assert (await operator.shard(NS, "a")).epoch >= ahead
 
 
-async def test_save_keeps_the_earlier_file(file, monkeypatch):
+async def test_a_refused_or_failed_save_keeps_the_earlier_file(file, monkeypatch):
     def disk_full(_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -180,19 +195,25 @@ async def test_save_keeps_the_earlier_file(file, monkeypatch):
 
 @pytest.mark.parametrize("has_election", [False, True])
 async def test_backup_shows_one_point_in_time(has_election):
-    async def change(call):
+    async def park_all_shards_once(call):
+        # A page token ends with the page number, so this is in the middle of the read.
         if call.target.endswith("-2") and pending:
             pending.clear()
-            await operator.import_shards(NS, [ShardRecord(r.key, parked="") for r in many(1300)])
+            await operator.import_shards(
+                NS, [ShardRecord(r.key, parked="") for r in numbered_records(1300)]
+            )
             if has_election:
                 await cluster.elect()
 
     pending = [True]
     async with LocalCluster() as cluster:
         operator = cluster.operator()
-        await operator.import_shards(NS, many(1200))
-        summary = (await operations.fetch_backup(sender(operator, change))).summary()
+        await operator.import_shards(NS, numbered_records(1200))
+        summary = (
+            await operations.fetch_backup(send_with_hook(operator, park_all_shards_once))
+        ).summary()
     assert not pending
+    # The backup has none of the change, or all of it if an election made the read start again.
     assert (summary.shards, summary.parked) == ((1300, 1300) if has_election else (1200, 0))
 
 
@@ -216,6 +237,7 @@ async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
         return json.loads((await cluster.operator().connection.once(call, timeout_s=1)).body)
 
     async with LocalCluster(shard_count=2) as cluster:
+        # Open as many unfinished reads as a node allows.
         for _ in range(READS_MAX):
             token = (await get("/v1/backup"))["next_page"]
         assert await get("/v1/backup", token) == await get("/v1/backup", token)
@@ -223,6 +245,7 @@ async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
             await get(f"/v1/namespaces/{NS}/export", token)
         with pytest.raises(errors.RateLimited):
             await get("/v1/backup")
+        # Idle reads expire, which invalidates their tokens and makes room for new reads.
         await cluster.advance(IDLE_S + 1)
         with pytest.raises(errors.Conflict):
             await get("/v1/backup", token)
@@ -240,7 +263,8 @@ async def test_unfinished_exports_do_not_block_a_backup(file):
         assert cluster.now() - started < 1
 
 
-def listed(summary):
+def differences_of(summary):
+    """Return the affected items by kind of change."""
     return {difference.change: difference.items for difference in summary.differences}
 
 
@@ -260,7 +284,7 @@ async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(fi
                 await operator.restore_backup(file, dry_run=dry_run)
         for dry_run in (True, False):
             summary = await operator.restore_backup(file, dry_run=dry_run, replace=True)
-            assert listed(summary) == {"add pools": ["gold"], "unpin": ["gold-1"]}
+            assert differences_of(summary) == {"add pools": ["gold"], "unpin": ["gold-1"]}
         assert (await operator.namespace(NS)).policy.pools == (GOLD,)
         assert (await operator.shard(NS, "gold-1")).pinned is None
 
@@ -274,16 +298,19 @@ async def test_a_pin_made_during_the_restore_does_not_drop_the_policy_silently(f
         await operator.delete_pool(NS, "gold")
 
         async def pin(call):
+            # Pin the shard after the checks, just before the real write. Dry runs have a query.
             if call.method == "PUT" and not call.query:
                 await operator.pin_shard(NS, "gold-1", "e1", reason="")
 
         with pytest.raises(errors.Conflict, match="unpin"):
-            await operations.restore(sender(operator, pin), read_backup(file)[0], dry_run=False)
+            await operations.restore(
+                send_with_hook(operator, pin), read_backup(file)[0], dry_run=False
+            )
 
 
 async def saved_state(operator):
     """Everything in a backup, except for times, owners and loads."""
-    copy = await operations.fetch_backup(sender(operator, lambda _: asyncio.sleep(0)))
+    copy = await operations.fetch_backup(send_with_hook(operator, lambda _: asyncio.sleep(0)))
     return Contents.of(copy, copy.saved_at)
 
 
@@ -309,7 +336,8 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
         await cluster.advance(5)
         before = await saved_state(operator)
         predicted = await operator.restore_backup(file, dry_run=True)
-        assert listed(predicted) == {
+        # The pin of "b" has expired, so it is not restored. The newer park of "d" remains.
+        assert differences_of(predicted) == {
             "change lease_ttl_s": ["30.0 -> 10.0"],
             "delete pools": ["gold"],
             "park": ["a"],
@@ -324,17 +352,20 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
         assert harmless == ["create shards"]
         assert await saved_state(operator) == before
         assert await operator.restore_backup(file) == predicted
-        assert listed(await operator.restore_backup(file, replace=True)) == {"unpark": ["d"]}
-        assert listed(await operator.restore_backup(file, replace=True)) == {}
+        assert differences_of(await operator.restore_backup(file, replace=True)) == {
+            "unpark": ["d"]
+        }
+        assert differences_of(await operator.restore_backup(file, replace=True)) == {}
         assert ("e1", "stop", "later") not in log.lines
 
 
 @pytest.mark.parametrize(
     ("limit", "change"), [(2, "park"), (1, "add the saved shards and actions")]
 )
-async def test_a_namespace_that_was_just_created_is_restored_without_delay(
+async def test_a_namespace_in_its_claim_window_is_compared_only_if_it_is_small(
     file, monkeypatch, limit, change
 ):
+    """Above the limit, the restore skips reading the 2 live shards and lists one general change."""
     monkeypatch.setattr(operations, "COMPARED_IN_RECOVERY_MAX", limit)
     async with LocalCluster() as cluster:
         operator = cluster.operator()
@@ -350,6 +381,10 @@ async def test_a_namespace_that_was_just_created_is_restored_without_delay(
 
 @pytest.mark.parametrize("fails_after", [None, 1, 2, 3, 5, 7, 9])
 async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after):
+    """Restore an older backup, then a newer one with `replace`.
+
+    The second restore is interrupted after `fails_after` writes, and repeated.
+    """
     first, second = tmp_path / "first", tmp_path / "second"
     async with LocalCluster() as cluster:
         operator = cluster.operator()
@@ -377,14 +412,18 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
         writes = []
 
         async def fail(call):
-            writes.extend([call] * (NS in call.path and call.method != "GET" and not call.query))
+            if NS in call.path and call.method != "GET" and not call.query:
+                writes.append(call)
             if len(writes) > fails_after:
                 raise errors.Unreachable("cut off")
 
         if fails_after:
             with pytest.raises(errors.Unreachable):
                 await operations.restore(
-                    sender(operator, fail), read_backup(second)[0], dry_run=False, replace=True
+                    send_with_hook(operator, fail),
+                    read_backup(second)[0],
+                    dry_run=False,
+                    replace=True,
                 )
             await cluster.elect()
         await operator.restore_backup(second, replace=True)
@@ -405,15 +444,16 @@ async def test_the_pins_of_an_import_are_checked_as_a_whole(target):
         assert await operator.export_shards(NS) == []
 
 
-async def test_other_rows_do_not_take_the_room_of_an_imports_pins(monkeypatch):
+async def test_an_import_places_pinned_shards_before_others_can_fill_their_executor(monkeypatch):
     monkeypatch.setattr(operations, "BATCH_RECORDS", 2)
-    rows = [*many(4), *(ShardRecord(key, pin="e1") for key in "abc")]
+    rows = [*numbered_records(4), *(ShardRecord(key, pin="e1") for key in "abc")]
     async with (
         LocalCluster(policy={"max_shards_per_executor": 3}) as cluster,
         CallbackLog().executor(cluster.endpoints, NS, "e1"),
     ):
         await cluster.settle()
-        send = sender(cluster.operator(), lambda _: cluster.advance(1))
+        # The leader gets time to place each batch before the next arrives.
+        send = send_with_hook(cluster.operator(), lambda _: cluster.advance(1))
         for _ in range(2):
             await operations.import_shards(send, NS, rows, join_timeout_s=1, dry_run=False)
         assert cluster.owners() == dict.fromkeys("abc", "e1")
@@ -423,9 +463,9 @@ async def test_import_checks_every_batch_first():
     async with LocalCluster(policy={"max_shards": 600}) as cluster:
         operator = cluster.operator()
         with pytest.raises(errors.RateLimited, match="601 new shards"):
-            await operator.import_shards(NS, many(601))
+            await operator.import_shards(NS, numbered_records(601))
         with pytest.raises(errors.Invalid):
-            await operator.import_shards(NS, [*many(550), ShardRecord("a\n")])
+            await operator.import_shards(NS, [*numbered_records(550), ShardRecord("a\n")])
         assert await operator.export_shards(NS) == []
 
 
@@ -438,6 +478,7 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
     ):
         operator = cluster.operator()
         await cluster.settle()
+        # Executor e3 never joins, so this shard stays unassigned and keeps its imported record.
         waiting = ShardRecord("waiting", "e3", 0.5)
         light = [ShardRecord(key, load=0.125) for key in "abc"]
         await operator.import_shards(NS, [ShardRecord("heavy", "e1", 0.75), *light, waiting])
@@ -447,7 +488,7 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
         assert waiting in await operator.export_shards(NS)
 
 
-async def test_late_restore_returns_stopped_shards_and_keeps_drains(file):
+async def test_a_restore_after_leases_ended_returns_shards_to_their_owners_and_keeps_drains(file):
     log = CallbackLog()
     async with (
         LocalCluster() as cluster,

@@ -1,4 +1,8 @@
-"""Shard lists as people and spreadsheets write them give one result, or an error with the row."""
+"""Reading and writing the CSV and JSON files of `shardctl shard import` and `export`.
+
+The forms that people and spreadsheets write must all give the same records, or an error that names
+the row. A record is `ShardRecord(key, executor, load, ...)`.
+"""
 
 import csv
 import gzip
@@ -16,6 +20,7 @@ PLAIN = "key,executor,load,pinned\nzoë,e1,1234.5,true\n007,,0.25,\n"
 
 
 def parse(data):
+    """Return the records, and the notes about anything that was skipped."""
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
     return parse_shards(read_text(file, "f"), "f")
 
@@ -39,7 +44,7 @@ def parse(data):
         '[{"key":"zoë","executor":"e1","load":1234.5,"pinned":1},\n{"key":"007","load":0.25}]',
     ],
 )
-def test_equivalent_files(data):
+def test_every_form_of_the_same_list_gives_the_same_records(data):
     expected = [ShardRecord("zoë", "e1", 1234.5, pin="e1"), ShardRecord("007", load=0.25)]
     assert parse(data)[0] == expected
 
@@ -67,7 +72,7 @@ def test_equivalent_files(data):
         ("key,executor,pinned\na,e1,maybe\n", "row 2: pinned must be true or false"),
         ("key,executor\na,my host\n", "row 2: .* not an executor name"),
         (PLAIN.encode("cp1252"), "row 2: not valid UTF-8"),
-        (b"PK\x03\x04", "workbook"),
+        (b"PK\x03\x04", "workbook"),  # the start of an .xlsx file
         ('{"key": 1}\n{"key": "1"}', "line 2: .* appears twice"),
         ('{"key": "a"}\n{"key": ', "line 2: "),
         ('{"key": 1.5}', "line 1: the key must be text"),
@@ -79,25 +84,40 @@ def test_errors_name_the_row(data, message):
 
 
 def test_skipped_rows_and_columns_are_reported():
+    # "sum" and a name with a leading apostrophe are real keys. Only the last row is a total.
     records, notes = parse("key,load,exector\nsum,1\n's-Gravenhage,2\nTotal,3\n")
     assert [record.key for record in records] == ["sum", "'s-Gravenhage"]
     assert notes == ["skipped the total in row 4", "ignored the unknown columns exector"]
 
 
-CONVERTED = ["=1+1", "+49", "-x", "@a", "007", "1e5", "1-2", "MARCH1", "TRUE", " a", "1" * 16]
+CHANGED_BY_SPREADSHEETS = [
+    "=1+1",
+    "+49",
+    "-x",
+    "@a",
+    "007",
+    "1e5",
+    "1-2",
+    "MARCH1",
+    "TRUE",
+    " a",
+    "1" * 16,
+]
 
 
 def test_text_that_a_spreadsheet_would_change_gets_an_apostrophe():
     plain = ["42", "tenant-1", "3f2a9c", "/orders"]
-    data = to_csv([ShardRecord(key, parked=key) for key in CONVERTED + plain])
+    data = to_csv([ShardRecord(key, parked=key) for key in CHANGED_BY_SPREADSHEETS + plain])
     rows = list(csv.DictReader(io.StringIO(data.decode())))
     for column in ("key", "park_reason"):
-        assert [row[column] for row in rows] == [f"'{key}" for key in CONVERTED] + plain
+        assert [row[column] for row in rows] == [
+            f"'{key}" for key in CHANGED_BY_SPREADSHEETS
+        ] + plain
 
 
 NAMES = st.sampled_from(["e1", "1", "01", "NULL", "NA", "true", "10.0.0.1:80"])
 KEYS = (
-    st.sampled_from([*CONVERTED, "Total", "key", "'007", "1.2E+11", '="a"'])
+    st.sampled_from([*CHANGED_BY_SPREADSHEETS, "Total", "key", "'007", "1.2E+11", '="a"'])
     | st.text("'\"=,;# a1\xa0", min_size=1)
     | st.text(st.characters(exclude_categories=["Cc", "Cs"]), min_size=1, max_size=20)
 )
