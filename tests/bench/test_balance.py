@@ -43,7 +43,7 @@ def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> 
 
 
 def test_uber_moves_nothing_while_all_loads_are_near_the_mean() -> None:
-    assert Uber().cycle(fleet_of([11], [9.1], [9.9]), ()) == []
+    assert Uber().cycle(fleet_of([10, 1], [9.1], [9.9]), ()) == []  # although 1 would help
 
 
 def test_uber_does_not_make_the_cold_host_hot_unless_it_is_unguarded() -> None:

@@ -395,7 +395,7 @@ async def test_a_large_fleet_is_paged_and_keeps_responses_and_the_page_small(
         # The responses and the page are bounded.
         await page.page.wait_for_selector("#plan-text:has-text('Click Calculate')")
         assert max(sizes.values()) < 1_000_000, sizes
-        assert not any("/shards?" in path for path in sizes)
+        assert not any(path.endswith("/shards") for path in sizes)
         assert await page.page.locator("*").count() < 3_000
         await screenshot(page.page, "large-light")
         assert page.errors == []

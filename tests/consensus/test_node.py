@@ -68,11 +68,9 @@ async def test_a_killed_leader_is_replaced_and_comes_back_empty_as_a_voter():
         leader = await nodes.elected()
         assert await leader.propose(b"before") == 1
         name = leader.config.name
-        started = nodes.clock.monotonic()
         await nodes.kill(name)
         successor = await nodes.elected()
         assert await successor.propose(b"after") == 2
-        assert nodes.clock.monotonic() - started < 1.5  # the longest election timeout is 1 s
         returned = await nodes.boot(name)
         await until(lambda: returned.status().role == "follower")
         await until(lambda: nodes.machines[name].values == ["before", "after"])

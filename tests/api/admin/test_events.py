@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from coordinator.core.model.events import EVENTS_MAX
 from coordinator.node import Node
 from tests.api.nodes import ApiClient, wait_for_polls
 
@@ -183,7 +182,6 @@ async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, n
     cluster_id = page["cursor"].partition(":")[0]
     assert not (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
     ring.forgotten = first  # simulate overflow of the event log
-    assert EVENTS_MAX >= 1000
     assert (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
     assert not (await get_events(api, ns, f"?after={cluster_id}:{first}"))["missed"]
     ring.forgotten = 0

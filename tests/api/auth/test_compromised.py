@@ -19,7 +19,6 @@ from coordinator.api.app import APP_CONTEXT
 from coordinator.api.dispatch.route import Route
 from coordinator.api.routes import ROUTES
 from coordinator.core.model.types import EPOCH_MAX
-from coordinator.core.state.namespace import CLOSED_MAX
 from coordinator.core.tracking.strays import STRAYS_MAX
 from coordinator.node import Node
 from tests.api.keys import Keys
@@ -178,7 +177,9 @@ async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedC
     assert cluster.node.store.state.next_epoch - next_epoch_before <= len(before)
 
 
-async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
+async def test_stolen_token_cannot_exhaust_memory(
+    cluster: CompromisedCluster, monkeypatch: pytest.MonkeyPatch
+):
     state = cluster.node.store.state.namespaces["mine"]
     shards = len(state.shards)
     for flood in range(2):
@@ -198,6 +199,7 @@ async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
     assert (await cluster.heartbeat("bad", labels=too_many_labels)).reason == "invalid"
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
     # The history of closed incarnations is bounded.
+    monkeypatch.setattr("coordinator.core.state.namespace.CLOSED_MAX", 10)
     for number in range(3, 40):
         incarnations = {
             "incarnation": f"bad-{number}",
@@ -205,7 +207,7 @@ async def test_stolen_token_cannot_exhaust_memory(cluster: CompromisedCluster):
             "predecessor_dead": f"bad-{number - 1}",
         }
         await cluster.heartbeat("bad", **incarnations)
-    assert len(cluster.node.store.state.namespaces["mine"].closed) <= CLOSED_MAX
+    assert len(cluster.node.store.state.namespaces["mine"].closed) == 10
     assert len(cluster.node.store.state.namespaces["mine"].executors) == 2
 
 

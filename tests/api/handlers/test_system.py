@@ -185,7 +185,7 @@ async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: Ap
     assert (response.status, response.reason) == (409, "conflict")
     assert "stop it first" in response.body["detail"]
     body = (await api.get("/v1/cluster")).body
-    assert body["format"] >= 0
+    assert body["format"] in {1, 2, 3}  # the newest that the shared node has used so far
     assert body["nodes"][0]["formats"] == [1, 3]  # the oldest and newest log format that it reads
 
 

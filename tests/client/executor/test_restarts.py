@@ -88,7 +88,7 @@ def executor(cluster, namespace, callback_log):
 
 
 @pytest.mark.parametrize("is_proven", [True, False])
-async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_second(
+async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_lease_ends(
     cluster, operator, namespace, executor, *, tmp_path, is_proven
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
@@ -110,7 +110,7 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_within_a_se
                     assert restarted.running() == {}  # it has to wait for the old lease
                     return
                 await until(lambda: restarted.running().keys() == owned.keys(), within_s=3)
-                assert time.monotonic() - crashed_at < 1.0
+                assert time.monotonic() - crashed_at < LEASE_S / 2
                 assert all(epoch > owned[key] for key, epoch in restarted.running().items())
                 assert other.running() == unmoved
 

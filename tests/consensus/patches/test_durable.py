@@ -237,6 +237,7 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
         if acks := [a for a in harness.sent("n2", "next_node_idx") if a["success"]]:
             break
         assert before is None or acks
+    assert acks
     assert disk.snapshot is not None
     restarted = Harness(disk=disk)
     assert restarted.machine.values == harness.machine.values
