@@ -6,7 +6,8 @@ import time
 from coordinator.runtime.clock import SystemClock
 
 MAX_STEP_S = 0.05
-"""Above the Raft tick of 30 ms, so the clock of an idle node keeps real time."""
+"""The most that the clock advances between two readings. It exceeds the Raft tick of 30 ms, so the
+clock of an idle node keeps real time."""
 
 
 class StallFreeClock(SystemClock):

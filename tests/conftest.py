@@ -1,4 +1,4 @@
-"""Shared pytest options and deterministic Hypothesis settings."""
+"""Pytest options, Hypothesis settings and fixtures that apply to the whole test suite."""
 
 import logging
 import signal

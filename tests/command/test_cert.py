@@ -1,4 +1,10 @@
-"""`shard-coordinator cert` and `configs/certs.sh` issue certificates and never replace a CA."""
+"""`shard-coordinator cert` and `configs/certs.sh` issue certificates and never replace a CA.
+
+Each test runs on a fresh copy of the folder `cluster` that `shard-coordinator init` wrote for three
+hosts. It has a subfolder per node, with a Raft certificate (`n1.pem`) and an API certificate
+(`api.pem`), and `ca/` with their two CAs. `cert renew` reissues certificates, and `cert issue`
+writes the files for a node on a new host.
+"""
 
 import contextlib
 import shutil
@@ -17,7 +23,7 @@ SCRIPT = Path(__file__).parents[2] / "configs" / "certs.sh"
 
 
 @pytest.fixture(scope="module")
-def written(tmp_path_factory):
+def initial_folder(tmp_path_factory):
     """A folder written by `init` for three hosts."""
     out = tmp_path_factory.mktemp("init") / "cluster"
     hosts = ["a.example", "192.0.2.2", "[2001:db8::3]:8000", "--name", "LB.example"]
@@ -26,28 +32,29 @@ def written(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def cluster(written, tmp_path, monkeypatch):
-    shutil.copytree(written, tmp_path / "cluster")
+def cluster(initial_folder, tmp_path, monkeypatch):
+    shutil.copytree(initial_folder, tmp_path / "cluster")
     monkeypatch.chdir(tmp_path)
 
 
-def files():
+def read_files():
     paths = (path for path in Path("cluster").rglob("*") if path.is_file())
     return {str(path.relative_to("cluster")): path.read_bytes() for path in paths}
 
 
-def changed(before):
-    return {name for name, content in files().items() if before.get(name) != content}
+def files_changed_since(before):
+    return {name for name, content in read_files().items() if before.get(name) != content}
 
 
-def valid_settings(node):
+def load_and_validate(node):
     with contextlib.chdir(f"cluster/{node}"):
         settings = load_settings("node.toml", {"SHARD_COORDINATOR__STORAGE__DIR": "journal"})
         assert validate(settings).errors == ()
     return settings
 
 
-def status_of(arguments):
+def run_cert(arguments):
+    """Run the command and return its exit status."""
     try:
         return main(arguments.split())
     except SystemExit as ended:
@@ -56,18 +63,19 @@ def status_of(arguments):
 
 @pytest.mark.parametrize("nodes", [[], ["n3"]])
 def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes):
-    before = files()
+    before = read_files()
     assert main(["renew", *nodes, "--name", "198.51.100.7"]) == 0
-    assert changed(before) == {
+    assert files_changed_since(before) == {
         f"{node}/{stem}.{suffix}"
         for node in nodes or ("n1", "n2", "n3")
         for stem in (node, "api")
         for suffix in ("pem", "key")
     }
+    # The node's host, the extra name given to `init`, and the name added by this renewal.
     assert names_in(Path("cluster/n3/api.pem")) == ["2001:db8::3", "lb.example", "198.51.100.7"]
-    assert {Path("cluster", name).stat().st_mode & 0o777 for name in files()} == {0o600}
+    assert {Path("cluster", name).stat().st_mode & 0o777 for name in read_files()} == {0o600}
     for node in ("n1", "n2", "n3"):
-        valid_settings(node)
+        load_and_validate(node)
 
 
 @pytest.mark.parametrize(
@@ -76,18 +84,19 @@ def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes
 )
 def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, verb):
     for path in Path("cluster").glob("*/node.toml"):
+        # An operator's own edit, which must survive.
         path.write_text(f'{path.read_text()}\n# edited\n[log]\nlevel = "debug"\n')
     for _ in range(2):  # repeating it is safe
         assert main(["issue", node, "192.0.2.9:9000", *options]) == 0
     command = f"cluster {verb} {node} --raft 192.0.2.9:9001 --api https://192.0.2.9:9000"
     assert command in capsys.readouterr().out
-    settings = valid_settings(node)
+    settings = load_and_validate(node)
     assert (settings.api_url, settings.log.level) == ("https://192.0.2.9:9000", "debug")
     assert settings.node.peers[node] == "192.0.2.9:9001"
     assert set(settings.node.peers) == {"n1", "n2", "n3", node}
-    assert all(valid_settings(other).node.peers == settings.node.peers for other in ("n1", "n3"))
+    assert all(load_and_validate(other).node.peers == settings.node.peers for other in ("n1", "n3"))
     assert names_in(Path("cluster", node, "api.pem")) == ["192.0.2.9", "lb.example"]
-    assert files()[f"{node}/tokens.toml"] == files()["n1/tokens.toml"]
+    assert read_files()[f"{node}/tokens.toml"] == read_files()["n1/tokens.toml"]
 
 
 @pytest.mark.parametrize(
@@ -106,10 +115,10 @@ def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, verb):
     ],
 )
 def test_a_mistyped_command_changes_nothing(capsys, arguments, status, message):
-    before = files()
-    assert status_of(arguments) == status
+    before = read_files()
+    assert run_cert(arguments) == status
     assert message in capsys.readouterr().err
-    assert files() == before
+    assert read_files() == before
 
 
 @pytest.mark.parametrize(
@@ -124,46 +133,50 @@ def test_a_mistyped_command_changes_nothing(capsys, arguments, status, message):
     ],
 )
 def test_a_damaged_folder_changes_nothing(capsys, arguments, target, source, message):
+    """The file `target` is deleted, or overwritten with `source`."""
     Path("cluster", target).unlink()
     if source:
         shutil.copy(f"cluster/{source}", f"cluster/{target}")
-    before = files()
-    assert status_of(arguments) == 1
+    before = read_files()
+    assert run_cert(arguments) == 1
     assert message in capsys.readouterr().err
-    assert files() == before
+    assert read_files() == before
 
 
 def test_settings_in_another_layout_are_not_rewritten(capsys):
     path = Path("cluster/n3/node.toml")
     path.write_text(path.read_text().replace("peers =", '"peers" ='))
-    before = files()
-    assert status_of("issue n2 b.example") == 1
+    before = read_files()
+    assert run_cert("issue n2 b.example") == 1
     assert "write node.peers as one line" in capsys.readouterr().err
-    assert files() == before
+    assert read_files() == before
 
 
 def test_a_kubernetes_folder_is_renewed(capsys):
     shutil.rmtree("cluster")
     assert init.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
-    before, names = files(), names_in(Path("cluster/tls/api.pem"))
+    before, names = read_files(), names_in(Path("cluster/tls/api.pem"))
     assert main(["renew"]) == 0
-    assert changed(before) == {n for n in before if n.startswith("tls/") and "ca.pem" not in n}
+    assert files_changed_since(before) == {
+        n for n in before if n.startswith("tls/") and "ca.pem" not in n
+    }
     assert names_in(Path("cluster/tls/api.pem")) == names
     assert "kubectl apply -k cluster" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("moved", ["ca.key", "ca.pem", None])
-def test_the_script_never_replaces_a_ca(moved):
+@pytest.mark.parametrize("removed", ["ca.key", "ca.pem", None])
+def test_the_script_never_replaces_a_ca(removed):
     def script(*nodes):
         command = [SCRIPT, "cluster/certs", *nodes]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert script("n1", "n2").returncode == 0
     verify(Path("cluster/certs/n2.pem"), Path("cluster/certs/ca.pem"))
-    if moved:
-        Path("cluster/certs", moved).unlink()
-    before = files()
-    result = script("n1" if moved else "ca")
+    if removed:
+        Path("cluster/certs", removed).unlink()
+    before = read_files()
+    # Either half of the CA is missing, or a node named "ca" would overwrite its files.
+    result = script("n1" if removed else "ca")
     assert result.returncode == 1
-    assert (f"{moved} is missing" if moved else "is the CA") in result.stderr
-    assert files() == before
+    assert (f"{removed} is missing" if removed else "is the CA") in result.stderr
+    assert read_files() == before

@@ -1,4 +1,8 @@
-"""The development node skips the claim window only where no lease can exist."""
+"""`shard-coordinator dev`, a single node for development that creates namespaces on first use.
+
+It skips a new namespace's claim window, but only where no executor can still hold a lease. A
+namespace's `recovering` field is true while its claim window is open.
+"""
 
 import asyncio
 import contextlib
@@ -18,7 +22,7 @@ pytestmark = pytest.mark.long
 def settings(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     ports = free_ports(4)
-    return dev.dev_settings(next(port for port in ports if port + 1 in ports))
+    return dev.dev_settings(next(port for port in ports if port + 1 in ports))  # Raft uses port + 1
 
 
 @contextlib.asynccontextmanager
@@ -35,7 +39,8 @@ async def running(settings):
         await node.stop()
 
 
-def worker(settings, started):
+def new_executor(settings, started):
+    """Return an executor of the namespace "jobs" that puts each started shard into `started`."""
     return Executor(
         [settings.api_url],
         namespace="jobs",
@@ -49,17 +54,18 @@ async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, capl
     caplog.set_level("INFO", "client")
     started = asyncio.Queue()
     async with running(settings) as operator:
+        # An operator's read creates no namespace. A declaration, a router and an executor each do.
         with pytest.raises(errors.NotFound):
             await operator.executors("jobs")
         await operator.declare_shards("declared", ["x"])
         async with Router([settings.api_url], namespace="routed") as router:
             await router.ready(30)
-        async with worker(settings, started):
+        async with new_executor(settings, started):
             windows = {view.namespace: view.recovering for view in await operator.namespaces()}
             assert windows == dict.fromkeys(["declared", "jobs", "other", "routed"], False)
             await operator.declare_shards("jobs", ["acme"])
             assert (await started.get()).key == "acme"
-            assert "_failed" not in caplog.text
+            assert "_failed" not in caplog.text  # no client logged a failed request
 
 
 @pytest.mark.parametrize("loss", [None, "journal", "namespace"])
@@ -67,7 +73,7 @@ async def test_a_restart_respects_the_leases_of_running_executors(settings, loss
     started = asyncio.Queue()
     async with contextlib.AsyncExitStack() as node:
         operator = await node.enter_async_context(running(settings))
-        async with worker(settings, started):
+        async with new_executor(settings, started):
             await operator.declare_shards("jobs", ["acme"])
             epoch = (await started.get()).epoch
             if loss == "namespace":
@@ -80,6 +86,7 @@ async def test_a_restart_respects_the_leases_of_running_executors(settings, loss
                 await operator.declare_shards("jobs", ["acme"])
             while not any(view.executors for view in await operator.namespaces()):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
+            # If the node no longer knows who owns the shard, it must wait for claims.
             assert (await operator.namespace("jobs")).recovering == (loss is not None)
             if loss is None:
                 assert (await operator.shard("jobs", "acme")).epoch == epoch

@@ -1,4 +1,8 @@
-"""The entry point of `shard-coordinator` where only the client's parts are installed."""
+"""The `shard-coordinator` command when the package was installed without its `server` extra.
+
+The command must then print how to install the extra instead of a traceback. `command._NEEDED` lists
+the modules that the extra provides.
+"""
 
 import subprocess
 import sys
@@ -13,7 +17,7 @@ from shard_coordinator._support.extras import install_advice
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
-def started_without(package: str) -> subprocess.CompletedProcess[str]:
+def run_without(package: str) -> subprocess.CompletedProcess[str]:
     program = (
         f"import sys; sys.modules[{package!r}] = None\n"  # as if it could not be found
         "from coordinator.command import main; main()"
@@ -24,7 +28,7 @@ def started_without(package: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("package", sorted(command._NEEDED))
 def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
-    result = started_without(package)
+    result = run_without(package)
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr == (
         f"shard-coordinator: cannot start: {package} is not installed. "
@@ -40,5 +44,5 @@ def test_the_optional_modules_match_the_extra() -> None:
     assert PROJECT["scripts"]["shard-coordinator"] == "coordinator.command:main"
 
 
-def test_any_other_missing_module_is_an_error() -> None:
-    assert "ModuleNotFoundError" in started_without("msgspec").stderr
+def test_a_missing_module_outside_the_extra_gives_the_usual_traceback() -> None:
+    assert "ModuleNotFoundError" in run_without("msgspec").stderr

@@ -1,4 +1,8 @@
-"""The `--ping` health check, with and without TLS."""
+"""`shard-coordinator --ping`, the health check for containers.
+
+`is_alive(settings)` requests `/livez` from the local node that the settings describe. It blocks, so
+the tests call it in a thread while the node runs on their event loop.
+"""
 
 import asyncio
 import shutil
@@ -26,7 +30,7 @@ async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_the_check_works_with_tokens_and_tls(tmp_path: Path) -> None:
     make_certs(tmp_path, "localhost")
-    Keys(tmp_path)
+    Keys(tmp_path)  # writes the tokens file
     (settings,) = tls_nodes(tmp_path)
     async with running(settings):
         assert await asyncio.to_thread(is_alive, settings)

@@ -1,4 +1,9 @@
-"""`shard-coordinator init` writes a cluster that starts, and never overwrites one."""
+"""`shard-coordinator init` writes the files of a cluster that starts, and never overwrites them.
+
+Given the hosts, it creates `cluster/` with settings, certificates and a tokens file for each node,
+the CAs in `ca/`, and one token per role in `clients/`. A host's port is for the API, and Raft uses
+the next one.
+"""
 
 import contextlib
 import ssl
@@ -21,6 +26,7 @@ def working_directory(tmp_path, monkeypatch):
 @pytest.mark.long
 async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     free = free_ports(12)
+    # Keep the ports whose successor is free too.
     ports = [port for port in free[::2] if port + 1 in free]
     hosts = [f"localhost:{ports[0]}", f"127.0.0.1:{ports[1]}", f"127.0.0.1:{ports[2]}"]
     assert main([*hosts, "--config-dir", ".", "--data-dir", "journal"]) == 0
@@ -50,6 +56,7 @@ def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
     def files():
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
+    # Hosts in every accepted form, and a folder name that needs escaping in TOML.
     assert main(["A.example,192.0.2.1:8000", "[2001:db8::1]", "--data-dir", '/a "b"\\é']) == 0
     nodes = [load_settings(f"cluster/n{number}/node.toml", {}) for number in (1, 2, 3)]
     assert [(node.api_url, node.node.raft_bind) for node in nodes] == [
@@ -60,7 +67,9 @@ def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
     assert nodes[0].storage.dir == '/a "b"\\é'
     before = files()
     assert {path.stat().st_mode & 0o777 for path in before} == {0o600}
-    assert {path.parent.name for path in tmp_path.rglob("*ca.key")} == {"ca"}
+    assert {path.parent.name for path in tmp_path.rglob("*ca.key")} == {
+        "ca"
+    }  # no node has a CA key
     with pytest.raises(SystemExit):
         main(["a", "b", "c"])
     assert "exists and was not changed" in capsys.readouterr().err

@@ -1,4 +1,9 @@
-"""`local://`: one private node, which its clients start and which ends by itself."""
+"""The endpoint `local://`: one private node, which its clients start and which ends when unused.
+
+The node keeps its Unix socket, journal, log and `pid` file in one folder per user and machine. The
+`shard_node` fixture gives each test its own folder and makes `local://` the endpoint, so
+`Operator()` needs no arguments. A namespace's `recovering` field is true during its claim window.
+"""
 
 import asyncio
 import contextlib
@@ -43,6 +48,7 @@ def node_pid(folder):
 
 
 def is_running(pid):
+    """Whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
     except OSError:
@@ -52,11 +58,12 @@ def is_running(pid):
 def has_tcp_socket(pid):
     process = Path(f"/proc/{pid}")
     owned = {str(link.readlink()) for link in (process / "fd").iterdir()}
-    rows = (process / "net/tcp").read_text().splitlines()[1:]
+    rows = (process / "net/tcp").read_text().splitlines()[1:]  # column 9 is the socket's inode
     return any(f"socket:[{row.split()[9]}]" in owned for row in rows)
 
 
-async def cluster_id():
+async def fetch_cluster_id():
+    """Return the cluster's ID. The request starts the node if none is running."""
     async with Operator(timeout_s=WAIT_S) as operator:
         return (await operator.cluster()).cluster_id
 
@@ -78,6 +85,7 @@ def test_machines_that_share_a_home_folder_have_their_own_nodes(tmp_path, monkey
     monkeypatch.setattr(local_folder, "_machine", lambda: "another")
     assert first != local_folder.find_folder()
     assert first.parent == tmp_path / ".local/state/shard-coordinator"
+    # Without a home folder, the node lives elsewhere.
     monkeypatch.setenv("HOME", str(tmp_path / "missing"))
     assert not local_folder.find_folder().is_relative_to(tmp_path)
 
@@ -93,7 +101,7 @@ def test_a_missing_extra_is_named_with_its_packages(monkeypatch):
 
 @pytest.mark.parametrize("fault", ["mode", pytest.param("owner", marks=as_root)])
 async def test_a_folder_that_another_user_can_change_is_not_used(folder, fault):
-    async with Operator(timeout_s=0.2) as earlier:
+    async with Operator(timeout_s=0.2) as created_before:
         if fault == "mode":
             folder.chmod(0o777)
         else:
@@ -101,14 +109,14 @@ async def test_a_folder_that_another_user_can_change_is_not_used(folder, fault):
         with pytest.raises(errors.ShardCoordinatorError, match="must belong to this user"):
             Operator()
         with pytest.raises(errors.Unreachable, match="must belong to this user"):
-            await earlier.cluster()
+            await created_before.cluster()
     assert not any(folder.iterdir())
 
 
 @pytest.mark.long
 @as_root
 async def test_another_user_cannot_reach_the_node(folder):
-    await cluster_id()
+    await fetch_cluster_id()
     program = """
 import os, pwd, socket, sys
 socket.socket(socket.AF_UNIX).connect(sys.argv[1])
@@ -141,8 +149,9 @@ asyncio.run(main())
 """
     argv = [sys.executable, "-c", program]
     result = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
-    assert result.stdout.split() == [await cluster_id()] * 20, result.stderr
+    assert result.stdout.split() == [await fetch_cluster_id()] * 20, result.stderr
     assert (folder / "node.log").read_text() == ""
+    # The node exits when its folder is deleted.
     pid = node_pid(folder)
     shutil.rmtree(folder)
     await until(lambda: not is_running(pid))
@@ -181,6 +190,7 @@ asyncio.run(main())
         started = []
         second = Executor(namespace="jobs", name="b", on_start=started.append, on_stop=id)
         async with second, Operator() as operator:
+            # The new node has no journal, so it waits out the paused executor's lease.
             assert (await operator.namespace("jobs")).recovering
             assert not started
     finally:
@@ -195,8 +205,11 @@ asyncio.run(main())
         pytest.param(GUNICORN, False, marks=pytest.mark.long, id="killed"),
     ],
 )
-async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, loses_folder):
-    (tmp_path / "journal").touch()
+async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder_deleted(
+    folder, tmp_path, server, loses_folder
+):
+    """Two workers count requests per key in memory, and save each count when its shard stops."""
+    (tmp_path / "journal").touch()  # where the application saves; not the node's journal
     port, counts = free_port(), dict.fromkeys("abcd", 0)
     connector = aiohttp.TCPConnector(force_close=True)
     async with run_servers(tmp_path) as servers, aiohttp.ClientSession(connector=connector) as http:
@@ -219,8 +232,9 @@ async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, lo
         await until(have_joined, WAIT_S)
         await count_all()
         killed = node_pid(folder)
+        # The node is detached from the web server: it has its own session and none of its sockets.
         assert os.getsid(killed) != os.getsid(servers.processes.running["web"].pid)
-        assert not has_tcp_socket(killed)  # such as the server's
+        assert not has_tcp_socket(killed)
         if loses_folder:
             shutil.rmtree(folder)
         else:
@@ -237,7 +251,7 @@ async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, lo
         assert successor != killed
         os.kill(successor, signal.SIGTERM)  # as a service manager does
         await servers.stop("web")
-        saves = [row[1:3] for row in read_journal(tmp_path) if row[0] == "save"]
+        saves = [(key, n) for action, key, n, _pid in read_journal(tmp_path) if action == "save"]
         assert dict(saves) == counts | {"new": 1}
         assert "deregister_failed" not in servers.log("web")
         await until(lambda: not is_running(successor))
@@ -248,11 +262,12 @@ async def test_workers_lose_nothing_with_their_node(folder, tmp_path, server, lo
 async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monkeypatch):
     from shard_coordinator import local_node
 
+    # Make the node exit after 2 s without clients.
     program = (
         "import coordinator.command.local as node; node.UNUSED_S = 2.0\n" + local_node._PROGRAM
     )
     monkeypatch.setattr(local_node, "_PROGRAM", program)
-    first = await cluster_id()
+    first = await fetch_cluster_id()
     pid = node_pid(folder)
     await until(lambda: not is_running(pid))
     started = asyncio.Queue()
@@ -263,6 +278,7 @@ async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monke
         assert (await operator.cluster()).cluster_id == first
         namespace = await operator.namespace("jobs")
         assert not namespace.recovering
+        # The namespace got the local node's default policy.
         assert namespace.policy.mass_failure_hold_s == 0
         await operator.declare_shards("jobs", ["acme"])
         assert (await started.get()).key == "acme"
@@ -270,6 +286,7 @@ async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monke
 
 @pytest.mark.long
 async def test_the_dashboard_needs_its_secret_and_changes_nothing():
+    """`shardctl dashboard` prints the URL of a read-only proxy, with a secret in its path."""
     async with Operator(timeout_s=WAIT_S) as operator:
         await operator.declare_shards("jobs", ["acme"])
         argv = [Path(sys.executable).with_name("shardctl"), "dashboard"]
@@ -281,8 +298,10 @@ async def test_the_dashboard_needs_its_secret_and_changes_nothing():
                     ("GET", url, 200),
                     ("GET", f"{url}assets/main.js", 200),
                     ("GET", f"{url}v1/namespaces/jobs", 200),
+                    # This lookup would create a shard.
                     ("GET", f"{url}v1/namespaces/jobs/shards/new/owner", 403),
                     ("DELETE", f"{url}v1/namespaces/jobs", 404),
+                    # Without the secret.
                     ("GET", f"{url.rsplit('/', 2)[0]}/v1/namespaces/jobs", 404),
                 ]:
                     async with http.request(method, target) as response:

@@ -1,4 +1,9 @@
-"""`shard-coordinator token new` prints a valid entry and shows the secret only once."""
+"""`shard-coordinator token new` creates an API token.
+
+It prints the secret token, and then an *entry*: the line for the nodes' tokens file, which holds
+the token's role and limits but not the secret. `find_token(secret, now_ms)` looks a secret up as a
+node does.
+"""
 
 import json
 import os
@@ -21,7 +26,7 @@ NOW_MS = int(NOW.timestamp() * 1000)
 
 
 def create_token(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[str, str]:
-    """The token and the line."""
+    """Run the command, and return the secret token and its entry for the tokens file."""
     assert main(["new", *args], NOW) == 0
     token, line = capsys.readouterr().out.splitlines()
     return token, line
@@ -32,9 +37,9 @@ def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], r
     token, line = create_token(capsys, "--role", role.value, "--label", "one")
     assert token.startswith(PREFIX)
     assert token not in line
-    caller = parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS)
-    assert caller is not None
-    assert (caller.caller.label, caller.caller.role) == ("one", role)
+    entry = parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS)
+    assert entry is not None
+    assert (entry.caller.label, entry.caller.role) == ("one", role)
 
 
 def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
@@ -42,13 +47,14 @@ def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
     args += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
     token, line = create_token(capsys, *args)
     token_store = parse_tokens(f"[tokens]\n{line}")
-    caller = token_store.find_token(token, NOW_MS + 129_599_000)
-    assert caller is not None
+    # 1.5 days are 129,600 s.
+    entry = token_store.find_token(token, NOW_MS + 129_599_000)
+    assert entry is not None
     assert token_store.find_token(token, NOW_MS + 129_600_000) is None
-    assert caller.requests_per_s == 50
-    assert caller.caller.namespaces.patterns == ("n", "m-*")
-    assert caller.caller.executors.patterns == ("e-*",)
-    assert caller.caller.hosts.patterns == ("h",)
+    assert entry.requests_per_s == 50
+    assert entry.caller.namespaces.patterns == ("n", "m-*")
+    assert entry.caller.executors.patterns == ("e-*",)
+    assert entry.caller.hosts.patterns == ("h",)
 
 
 def test_the_token_file_is_private_and_never_overwritten(
@@ -94,7 +100,7 @@ def test_an_invalid_entry_is_not_generated(
     assert PREFIX not in output.out
 
 
-def test_the_readme_token_commands_work(tmp_path: Path):
+def test_the_token_commands_of_the_deployment_guide_work(tmp_path: Path):
     text = (ROOT / "docs/deployment.md").read_text().split("### Tokens")[1]
     block = text.split("```bash\n")[1].split("```")[0]
     init = "shard-coordinator init n1.example n2.example n3.example >/dev/null\n"
@@ -128,15 +134,15 @@ def test_check_validates_the_tokens_file_without_echoing_secrets(
     )
     monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(config), "--check"])
 
-    def checked(text: str) -> int | str | None:
+    def exit_status_of_check(text: str) -> int | str | None:
         tokens.write_text(text)
         tokens.chmod(0o600)
         with pytest.raises(SystemExit) as raised:
             program.main()
         return raised.value.code
 
-    assert checked(f"[tokens]\n{line}\n") == 0
-    assert checked(f'[tokens]\n{line}\n"spare" = "{token}"\n') == 2
+    assert exit_status_of_check(f"[tokens]\n{line}\n") == 0
+    assert exit_status_of_check(f'[tokens]\n{line}\n"spare" = "{token}"\n') == 2
     output = capsys.readouterr().err
     assert "tokens.spare: must be a table" in output
     assert token not in output

@@ -1,4 +1,8 @@
-"""Compares recorded data and interfaces with current ones. Additions are no difference."""
+"""Compares data and interfaces recorded from a release with the current ones.
+
+`data_changes` and `interface_breaks` list the incompatible differences as text. Additions are
+compatible, so they are not listed.
+"""
 
 import msgspec
 
@@ -38,7 +42,10 @@ def snapshot_tables(parts):
 
 
 def interface_breaks(old, new, path=""):
-    """List changes that break a caller. Lists are sets; new parameters must be optional."""
+    """List the changes that break a caller, given descriptions from `describe.py` or OpenAPI.
+
+    Lists are compared as sets, and a new parameter must be optional.
+    """
     if isinstance(old, list) and isinstance(new, list):
         return [
             f"{path}: lost {item!r}"
@@ -47,6 +54,7 @@ def interface_breaks(old, new, path=""):
         ]
     if not (isinstance(old, dict) and isinstance(new, dict)):
         return data_changes(old, new, path)
+    # A type became a union. That is compatible if one of its variants is.
     if "anyOf" in new and "anyOf" not in old:
         shared = {key: value for key, value in new.items() if key != "anyOf"}
         return min(
@@ -68,6 +76,7 @@ def interface_breaks(old, new, path=""):
 
 
 def _is_relaxed(key, old, new):
+    """Whether a numeric bound became wider or was removed, or a parameter became optional."""
     if not isinstance(old, int | float):
         return False
     if key in LOWER_BOUNDS:

@@ -1,6 +1,7 @@
-"""Describes public interfaces as plain data.
+"""Describes public interfaces as plain data: Python signatures, CLI options, settings and logs.
 
-The recorder and the checks share this module, so it imports nothing from the product.
+The recorder stores these descriptions for a release, and the tests compare them with those of the
+current code. The module runs under both versions, so it imports nothing from the product.
 """
 
 import ast
@@ -86,6 +87,7 @@ def python_interface(value):
 
 
 def _members(cls):
+    """Describe the public attributes and methods, including those that `__init__` assigns."""
     members = {}
     for base in cls.__mro__:
         if inspect.isfunction(base.__init__):

@@ -1,6 +1,9 @@
-"""Forwards fixed requests over a link in memory, and returns the frames of both workers.
+"""Forwards a fixed HTTP request and WebSocket between two web workers, and returns their frames.
 
-The recorder and the check share this module.
+A *link* is the connection over which the ASGI middleware forwards requests from the worker that
+received them (the caller) to the shard's owner. Here it runs in memory. The recorder runs this
+module under a release and `test_files_and_link.py` under the current code, to show that the wire
+format is unchanged.
 """
 
 import asyncio
@@ -22,12 +25,14 @@ SCOPE = {
     "client": ("127.0.0.2", 1),
     "server": ("127.0.0.1", 80),
 }
+# By name: additions to the ASGI scope, the client's messages, and the application's responses.
 EXCHANGES = {
     "http": (
         {"type": "http", "method": "POST", "scheme": "https"},
         [{"type": "http.request", "body": b"request"}],
         [
             {"type": "http.response.start", "status": 201, "headers": [(b"x-tag", b"3")]},
+            # Larger than the flow control window.
             {"type": "http.response.body", "body": bytes(WINDOW_BYTES + 1000)},
         ],
     ),
@@ -44,6 +49,8 @@ EXCHANGES = {
 
 
 class _Socket:
+    """One end of an in-memory WebSocket, which records the frames that it sends."""
+
     def __init__(self, incoming, outgoing):
         self.frames = []
         self.receive, self._outgoing = incoming.get, outgoing

@@ -1,4 +1,8 @@
-"""Rewrites the fixtures of the newest release: `python -m tests.compat.record`."""
+"""Rewrites the fixtures of the newest release: `python -m tests.compat.record`.
+
+It unpacks the release from git and runs `recorder/` inside it, so that the fixtures hold what the
+released code writes.
+"""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""Reads the fixtures of the releases."""
+"""Reads the fixtures in `fixtures/VERSION/`, which were recorded by running each release."""
 
 import gzip
 import json
@@ -11,6 +11,7 @@ VERSIONS = sorted(folder.name for folder in FIXTURES.glob("*.*.*"))
 
 
 def read_fixture(name, version=VERSIONS[0]):
+    """Return a decoded fixture, by default that of the oldest release."""
     data = (FIXTURES / version / name).read_bytes()
     if name.endswith(".json"):
         return json.loads(data)

@@ -1,4 +1,8 @@
-"""The comparisons accept additions and report everything that breaks old data or callers."""
+"""The comparisons that the compatibility tests rely on accept additions and report breaks.
+
+`data_changes` compares stored data, and `interface_breaks` compares signatures and schemas. Both
+take the old and the new version, and return a list of incompatible differences.
+"""
 
 import pytest
 
@@ -16,7 +20,7 @@ from tests.compat.describe import python_interface
         ([{"a": 1}, {"a": 1}], False),
     ],
 )
-def test_stored_data(new, is_compatible):
+def test_stored_data_may_only_gain_keys(new, is_compatible):
     assert (data_changes([{"a": 1}], new) == []) is is_compatible
 
 
@@ -43,7 +47,7 @@ def test_stored_data(new, is_compatible):
         "positional only",
     ],
 )
-def test_signatures(new, is_compatible):
+def test_a_signature_is_compatible_if_every_old_call_still_works(new, is_compatible):
     old = python_interface(lambda _a, _b=1, *, _c=1: None)
     assert (interface_breaks(old, python_interface(new)) == []) is is_compatible
 

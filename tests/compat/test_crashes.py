@@ -1,4 +1,10 @@
-"""The proof of a crash, while nodes or web workers of 0.2.0 are still running."""
+"""Failover after a web worker's crash, while nodes or web workers of 0.2.0 are still running.
+
+A worker holds a file lock on its executor name, such as "old-0". A free lock proves that the worker
+has exited. Either a *replacement* takes over its name, or a *sibling* (another worker on the
+machine) reports the exit. Release 0.2.0 knows no such reports. `release` is the unpacked source of
+0.2.0, and `old` is the URL of key "x" at a worker of that release.
+"""
 
 import os
 import signal
@@ -13,14 +19,17 @@ from tests.ports import free_port
 from tests.rig.nodes import Nodes
 from tests.rig.releases import module_arguments
 
-pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]
+pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]  # its marks, with `slow` for `long`
 
+# Fixtures of other modules.
 fleet, servers, own_worker_numbers = asgi.fleet, asgi.servers, asgi.own_worker_numbers
 version, release, processes, old = web.version, web.release, web.processes, web.old
 http = crashes.http
 
 
-async def test_an_older_node_accepts_only_the_proof_of_the_replacement(servers, http, release):
+async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_report(
+    servers, http, release
+):
     program = module_arguments(release, "tests.system.compacting")
     nodes = Nodes(servers.folder, servers.processes, 1, program=program)
     await nodes.start_all()
@@ -29,19 +38,23 @@ async def test_an_older_node_accepts_only_the_proof_of_the_replacement(servers, 
     async with Operator(nodes.urls, timeout_s=60) as operator:
         await crashes.prepare(servers, operator)
         await servers.start_uvicorn("a", free_port(), "app:app")
-        owner, _ = await crashes.get(http, f"{servers.urls['a']}/k/x")
+        owner_pid, _ = await crashes.get(http, f"{servers.urls['a']}/k/x")
         await servers.start_uvicorn("b", free_port(), "app:app")
-        os.kill(owner, signal.SIGKILL)
+        os.kill(owner_pid, signal.SIGKILL)
+        # The node refuses the report of sibling "b", so the dead executor stays registered.
         await servers.wait_for_log("b", "exit_not_reported")
         assert len(await operator.executors("crashes")) == 2
+        # "c" takes over the name of the dead worker, and with it the key.
         await servers.start_uvicorn("c", free_port(), "app:app")
-        owner, _ = await crashes.get(http, f"{servers.urls['b']}/k/x")
-        assert owner == servers.processes.running["c"].pid
+        owner_pid, _ = await crashes.get(http, f"{servers.urls['b']}/k/x")
+        assert owner_pid == servers.processes.running["c"].pid
 
 
 async def test_an_older_sibling_keeps_its_number_and_its_keys(fleet, old):
     await fleet.start("new", name="old")
     worker = fleet.workers["new"] = fleet.workers["old"]
+    # Both workers have the base name "old". The older one holds number 0, and is not taken for
+    # dead.
     assert worker.name == "old-1"
     assert worker.executor._components.lock.exited_siblings() == {}
     assert await web.owner_of(fleet.http, fleet.url("new", "/k/x")) == "old"

@@ -1,4 +1,9 @@
-"""Backups, export files and the link between web workers, as recorded from 0.2.0."""
+"""Backups, export files and the link between web workers stay compatible with release 0.2.0.
+
+The fixtures were recorded by running that release. The *link* is the connection over which one web
+worker forwards requests to another. `data_changes(old, new)` lists the values that were lost or
+changed, and allows new fields.
+"""
 
 import json
 
@@ -17,7 +22,7 @@ TRANSFER = read_fixture("transfer.msgpack.gz", "0.2.0")
 
 def backup_contents(data):
     """Return the parts of a backup, without the time of saving and the measured loads."""
-    _, *parts, _ = map(json.loads, data.splitlines())
+    _header, *parts, _trailer = map(json.loads, data.splitlines())
     for records in (part["records"] for part in parts if "records" in part):
         del records["saved_at_ms"]
         for shard in records.get("shards", ()):

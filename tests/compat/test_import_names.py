@@ -1,4 +1,8 @@
-"""The released `client.*` imports give the objects of `shard_coordinator`."""
+"""Imports of `client`, the kit's name in release 0.1.0, give the objects of `shard_coordinator`.
+
+`ALIASES` maps each old module, or renamed "module:Name", to its current location. The fixture
+`kit.json` lists the names in each module of 0.1.0.
+"""
 
 import importlib
 import pickle
@@ -15,7 +19,7 @@ from tests.compat.release import read_fixture
 from tests.rig.releases import ROOT
 
 
-def python(*arguments):
+def run_python(*arguments):
     return subprocess.check_output([sys.executable, *arguments], cwd=ROOT, text=True, timeout=50)
 
 
@@ -45,12 +49,13 @@ def test_unknown_names_raise_the_usual_errors():
 
 
 def test_pickles_that_name_released_modules_load():
+    # A pickle of the class `client.table.Owner`.
     assert pickle.loads(b"cclient.table\nOwner\n.") is shard_coordinator.Owner  # noqa: S301
 
 
 @pytest.mark.parametrize("module", ["client.cli.main", "client.examples.rate_limiter"])
 def test_released_modules_run_as_programs(module):
-    assert "--endpoints" in python("-W", "error", "-m", module, "--help")
+    assert "--endpoints" in run_python("-W", "error", "-m", module, "--help")
 
 
 def test_star_imports_work_with_only_the_checkout_root_on_the_path():
@@ -58,9 +63,9 @@ def test_star_imports_work_with_only_the_checkout_root_on_the_path():
         "import sys; sys.path = [path for path in sys.path if not path.endswith('/client')]\n"
         "from client import *; from client.fencing import *; print(objects.__name__, Router)"
     )
-    assert "shard_coordinator.router.Router" in python("-c", script)
+    assert "shard_coordinator.router.Router" in run_python("-c", script)
 
 
 def test_the_pytest_plugin_imports_neither_client_nor_coordinator():
-    loaded = python("-c", "import sys, shard_coordinator.testing.plugin; print(*sys.modules)")
+    loaded = run_python("-c", "import sys, shard_coordinator.testing.plugin; print(*sys.modules)")
     assert not {"client", "coordinator"} & set(loaded.split())

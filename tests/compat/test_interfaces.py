@@ -1,4 +1,9 @@
-"""Names and signatures published by a release still exist."""
+"""Every name and signature that a release published still exists.
+
+The fixtures hold descriptions of each release's interfaces, made with `describe.py`. Each test
+describes the current code in the same way. `interface_breaks` lists removals, renames and new
+required arguments, and allows additions.
+"""
 
 import importlib
 import pkgutil
@@ -78,4 +83,5 @@ def test_entry_points_and_their_released_targets_resolve(recorded):
     for group, entries in recorded["entry_points"].items():
         for name, released in entries.items():
             for target in map(pkgutil.resolve_name, (released, current[group][name])):
+                # The only other entry point is the pytest plugin, which provides `shard_cluster`.
                 assert callable(target if group == "scripts" else target.shard_cluster)

@@ -1,4 +1,9 @@
-"""Real nodes restart from old copies of their journals under executors of the released kit."""
+"""All nodes are restarted from outdated copies of their journals, while released executors run.
+
+The copies predate a drain of executor "a", so they name the wrong owners. The cluster must notice
+that it has lost state, take a new cluster ID so that routers reload, and leave the shards running
+on "b". The nodes run the current code, and the executors that of each earlier release.
+"""
 
 import shutil
 
@@ -11,6 +16,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
+# Fixtures of the rolling upgrade test.
 version, release, processes = upgrade.version, upgrade.release, upgrade.processes
 
 
@@ -18,6 +24,7 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
     nodes = Nodes(tmp_path, processes, has_journal=True, extra=upgrade.SETTINGS)
 
     async def restart(copy):
+        """Kill all nodes, call `copy(journal, saved)` for each, and start them again."""
         for name in nodes.names:
             await nodes.kill(name)
         for name in nodes.names:
@@ -34,12 +41,13 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
         await load.start(release, urls)
         await load.wait_for_progress()
         await load.stop_traffic()
-        await restart(shutil.copytree)
+        await restart(shutil.copytree)  # saves the copies
         await nodes.ready(nodes.names)
         async with Operator(urls) as operator, Router(urls, namespace="jobs") as router:
             await operator.drain_executor("jobs", "a", reason="lost", force=True)
             await until(lambda: {owner.executor for owner in router.owners().values()} == {"b"}, 60)
             before, cluster_id = router.owners(), router.cursor.cluster_id
+            # Wait until every shard is running again.
             await until(lambda: len(load.events("start")) - len(load.events("stop")) == len(before))
             stops = load.events("stop")
             await restart(put_back)

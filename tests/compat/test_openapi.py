@@ -1,4 +1,8 @@
-"""Clients generated from a release's OpenAPI document keep working."""
+"""Clients generated from a release's OpenAPI document keep working.
+
+`recorded` is the document of each release and `current` that of this code. `interface_breaks` lists
+removed or narrowed parts, and allows additions.
+"""
 
 import json
 import re
@@ -23,7 +27,11 @@ def current():
 
 
 def comparable(value):
-    """Key parameters and tuple items; drop defaults, patterns and lists of required fields."""
+    """Prepare a document for `interface_breaks`, which compares lists as sets.
+
+    Parameters become a map by name, and tuple items a map by position. Defaults and patterns are
+    not compared, and required fields have their own tests.
+    """
     if isinstance(value, list):
         return [comparable(item) for item in value]
     if not isinstance(value, dict):
@@ -34,7 +42,7 @@ def comparable(value):
             case ("default", _) | ("pattern", str()) | ("required", list()):
                 pass
             case "parameters", list():
-                result[key] = {f"{item['in']} {item['name']}": comparable(item) for item in item}
+                result[key] = {f"{one['in']} {one['name']}": comparable(one) for one in item}
             case "prefixItems", list():
                 result[key] = dict(enumerate(comparable(item)))
             case _:
@@ -43,6 +51,7 @@ def comparable(value):
 
 
 def schemas_used_in(recorded, section):
+    """Return the schemas that this section of any operation refers to, directly or not."""
     pending = [item.get(section) for path in recorded["paths"].values() for item in path.values()]
     names = set()
     while pending:

@@ -1,4 +1,9 @@
-"""A released cluster is upgraded node by node while the released kit uses it."""
+"""A cluster of each earlier release is upgraded node by node while that release's kit uses it.
+
+`release` is the release's source, unpacked from git. The nodes are subprocesses that compact their
+logs often, so that the versions also exchange snapshots. A cluster's *format* is the version of its
+log entries and snapshots, which must not rise while an old node remains.
+"""
 
 import asyncio
 import json
@@ -86,7 +91,7 @@ class Load:
                 "urls": urls,
                 "namespace": "jobs",
                 "store": str(self.folder / "store.sqlite"),
-                "told": str(self.folder / f"{name}.events"),
+                "told": str(self.folder / f"{name}.events"),  # its log of starts and stops
                 "lock_dir": str(self.folder),
                 "pause_s": 0.5,
             }
@@ -101,6 +106,7 @@ class Load:
             self.keys.add(line.decode().strip())
 
     async def wait_for_progress(self):
+        """Wait until the released operator and router have created and routed ten more shards."""
         target = len(self.keys) + 10
         await until(lambda: len(self.keys) >= target or self.reader.done(), 60)
         assert not self.reader.done(), f"the released kit failed; see the logs in {self.folder}"
@@ -110,6 +116,7 @@ class Load:
         await self.reader
 
     def events(self, kind):
+        """Return the shard key of each "start" or "stop" that the executors have logged."""
         text = "".join((self.folder / f"{name}.events").read_text() for name in WORKERS)
         return [value for _, event, value in map(str.split, text.splitlines()) if event == kind]
 
@@ -161,6 +168,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
                 await operator.change_policy("jobs", {"mass_failure_hold_s": 90})
             cluster_id = (await operator.cluster()).cluster_id
 
+            # Upgrade all nodes but the last. After each, both versions take a turn as leader.
             for name in nodes.names[:-1]:
                 await restart(nodes, name, CURRENT_SERVER)
                 # A released node must read the snapshot and the entries of an upgraded leader.
@@ -194,4 +202,5 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             owners = {
                 (owner.key, owner.executor, owner.epoch) for owner in router.owners().values()
             }
+        # Every write came from the final owner at its final epoch, so no shard ever moved.
         assert {(write.shard, write.writer, write.epoch) for write in store.accepted()} == owners

@@ -1,4 +1,9 @@
-"""Finishing and idle timeouts between this version and 0.1.0, which has neither."""
+"""Shards that end by themselves, in a mix of this version and release 0.1.0.
+
+A shard is retired when its owner calls `shard.finish()`, or after `idle_shard_ttl_s` without use.
+Release 0.1.0 has neither feature, so with its nodes or its executors the shard must keep running
+under the same epoch.
+"""
 
 import asyncio
 import json
@@ -48,6 +53,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
             Executor(nodes.urls, namespace="jobs", **options) as executor,
             Router(nodes.urls, namespace="jobs") as router,
         ):
+            # Each call runs `finish` on the local shard; there is nobody to forward to.
             call = Switchboard(executor, router).call
             epochs = {await call("job", finish, nothing, timeout_s=60) for _ in range(3)}
     finally:
@@ -64,7 +70,7 @@ async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, proces
         "urls": cluster.endpoints,
         "namespace": NAMESPACE,
         "store": str(tmp_path / "store.sqlite"),
-        "told": str(tmp_path / "events"),
+        "told": str(tmp_path / "events"),  # its log of starts and stops
         "lock_dir": str(tmp_path),
         "pause_s": 0.1,
     }
@@ -79,8 +85,8 @@ async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, proces
                 await operator.change_policy(NAMESPACE, policy)
                 await processes.start("old", worker)
                 owner = await router.lookup("room", timeout_s=60)
-                await until(store.accepted, 60)
-                await asyncio.sleep(2)
+                await until(store.accepted, 60)  # the first write shows that the shard runs
+                await asyncio.sleep(2)  # four times the idle timeout
                 assert (await operator.shard(NAMESPACE, "room")).epoch == owner.epoch
     finally:
         await cluster.stop()

@@ -1,4 +1,10 @@
-"""Data stored by a release is read without loss and replays to the same state."""
+"""Data stored by a release is read without loss and replays to the same state.
+
+The fixtures were recorded by running each release; see `recorder/`. `data_changes(old, new)` lists
+the values that were lost or changed, and allows new fields. A snapshot is a list of *parts*, each a
+tag and its rows, and `image()` is the copy of the state from which it is written. A *journal* is a
+node's SQLite file of Raft state.
+"""
 
 import random
 import socket
@@ -29,7 +35,7 @@ JOURNALS = read_all("journal.msgpack.gz")
 each_release = pytest.mark.parametrize("version", VERSIONS)
 
 
-def plain(value):
+def as_plain_data(value):
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
 
@@ -44,6 +50,7 @@ def without_message(outcome):
 
 def assert_replayed_state(version, recorded, machine):
     expected, actual = snapshot_tables(recorded), snapshot_tables(machine.parts())
+    # The stored outcomes of commands with an idempotency key.
     for row in expected.get(":once", ()):
         row["refused"] = row["refused"] and without_message(row["refused"])
     # Empty tables are not written, and must stay empty.
@@ -73,6 +80,7 @@ def test_snapshot_keeps_every_field(version):
 @each_release
 def test_positional_columns_are_read_into_the_same_fields(version):
     namespaces = decode_snapshot(SNAPSHOTS[version]["parts"]).image().namespaces
+    # Shards and tenures (past ownerships) are stored as arrays without field names.
     for recorded, rows in (
         (
             SNAPSHOTS[version]["shards"],
@@ -84,13 +92,13 @@ def test_positional_columns_are_read_into_the_same_fields(version):
         ),
     ):
         actual = [{name: getattr(row, name) for name in recorded[0]} for row in rows]
-        assert data_changes(recorded, plain(actual)) == []
+        assert data_changes(recorded, as_plain_data(actual)) == []
 
 
 @each_release
 def test_load_checkpoint_is_readable(version):
     assert (
-        plain(unpack_chunk(SNAPSHOTS[version]["loads"]["chunk"]))
+        as_plain_data(unpack_chunk(SNAPSHOTS[version]["loads"]["chunk"]))
         == SNAPSHOTS[version]["loads"]["entries"]
     )
 
@@ -99,7 +107,7 @@ def test_load_checkpoint_is_readable(version):
 def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
     machine = StateMachine()
     for index, step in enumerate(REPLAYS[version][name], 1):
-        outcome = plain(machine.apply(index, step["entry"]))
+        outcome = as_plain_data(machine.apply(index, step["entry"]))
         changes = data_changes(without_message(step["outcome"]), outcome)
         assert changes == [], f"entry {index}: {msgspec.msgpack.decode(step['entry'])}"
         if "state" in step:
@@ -128,6 +136,7 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
     await node.start()
     try:
         await until(lambda: node.status().applied_index > JOURNALS[version]["applied_index"])
+        # The node continued from the stored term.
         assert node.status().term > JOURNALS[version]["term"]
         assert_replayed_state(version, JOURNALS[version]["state"], machine)
     finally:
@@ -140,7 +149,8 @@ async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version
         nodes = Nodes(tmp_path, processes, 1, has_journal=True)
         restore_journal(version, nodes.journal("n1"), "stopped")
         try:
-            # The journal notes that this was already done, so the option must change nothing.
+            # The journal records that it was already forced with this ID, so the option must
+            # not found another cluster.
             await nodes.start("n1", "--force-new-cluster", JOURNALS[version]["notes"]["forced"])
             await nodes.first_write("after-upgrade", timeout_s=30)
             status = await until(lambda: nodes.view("n1"))
@@ -154,11 +164,12 @@ async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
     path = tmp_path / "table.json"
     path.write_bytes(read_fixture("table_file.json.gz", version))
     recorded = msgspec.json.decode(path.read_bytes())["table"]
-    assert data_changes(recorded, plain(read_table(path, "jobs"))) == []
+    assert data_changes(recorded, as_plain_data(read_table(path, "jobs"))) == []
     with socket.socket() as unreachable:
         unreachable.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
         async with Router([url], namespace="jobs", table_file=path) as router:
+            # Key, executor, epoch, address, host, zone, and the handoff target with its address.
             assert router.owner("zürich") == Owner(
                 "zürich", "a", 2**53 - 1, "a:80", "host-a", "zone-a", "b", "b:80"
             )

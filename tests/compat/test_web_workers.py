@@ -1,4 +1,9 @@
-"""Web workers of 0.2.0 and of this version forward to each other during a deploy."""
+"""Web workers of 0.2.0 and of this version forward requests to each other during a deploy.
+
+A web worker is a server process with the ASGI middleware. Worker "old" is a subprocess that runs
+release 0.2.0, and at first owns the key "x". `fleet` provides a node and starts worker "new" from
+the current code.
+"""
 
 import contextlib
 import hashlib
@@ -19,6 +24,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
+# Fixtures of other modules.
 fleet, own_worker_numbers = asgi.fleet, asgi.own_worker_numbers
 release, processes = upgrade.release, upgrade.processes
 
@@ -29,6 +35,7 @@ def version():
 
 
 async def owner_of(http, url):
+    """Return the name of the worker that served the request, or None if nothing listens yet."""
     with contextlib.suppress(aiohttp.ClientConnectorError):
         async with http.get(url) as response:
             return (await response.json())["worker"]
@@ -47,9 +54,10 @@ async def old(fleet, processes, release):
     return old
 
 
-async def test_the_release_gets_no_sticky_sessions(fleet, old):
-    await sticky.start(fleet, "new")
-    assert {(await sticky.begin(fleet, "new"))[0] for _ in range(5)} == {"new"}
+async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(fleet, old):
+    """Sticky routing keeps each session on one worker. Release 0.2.0 does not support it."""
+    await sticky.start_worker(fleet, "new")
+    assert {(await sticky.begin_session(fleet, "new"))[0] for _ in range(5)} == {"new"}
     for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
         assert await fleet.json("new", "/plain", headers={"x-session": value}) == "new"
     assert await owner_of(fleet.http, old) == "old"
@@ -59,6 +67,7 @@ async def test_each_version_forwards_to_the_other(fleet, processes, old):
     await fleet.start("new")
     new, http = fleet.url("new", "/k/x"), fleet.http
 
+    # Send each request to the worker that does not own the key, then move the key there.
     for url, owner, successor in ((new, "old", "new"), (old, "new", "old")):
         assert await owner_of(http, url) == owner
         async with http.post(f"{url}/digest", data=bytes(10**6)) as response:
@@ -70,6 +79,7 @@ async def test_each_version_forwards_to_the_other(fleet, processes, old):
             await socket.send_str("é")
             assert await socket.receive_bytes() == f"{owner}:é".encode()
             await fleet.move(successor)
+            # The move closes the WebSocket with 1012 (service restart) and ends the stream.
             assert (await socket.receive()).data == 1012
             assert await stream.read() == b"\n"
         assert await owner_of(http, url) == successor

@@ -1,4 +1,9 @@
-"""Settings and token files as editors, templates and copy-and-paste produce them."""
+"""Settings and token files are accepted as editors, templates and copy-and-paste produce them.
+
+Harmless variations, such as line endings, letter case and quoted numbers, give the same settings.
+Other mistakes give an error that names the cause. `parse_settings` takes TOML text and the
+environment variables that override it.
+"""
 
 from operator import attrgetter
 from pathlib import Path
@@ -64,6 +69,7 @@ def test_errors_name_the_cause(text, message):
     "text", ["shc_x", "[shc_x]\n[shc_x]", "a = {shc_x = 1, shc_x = 2}", "shc_x = {}\nshc_x.a = 1"]
 )
 def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
+    """Secret tokens begin with "shc_"."""
     with pytest.raises(TokenFileError, match=r"is not TOML.*line") as raised:
         parse_tokens(text + "\n")
     assert "shc_x" not in str(raised.value)
@@ -88,6 +94,7 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
 def test_toml_environment_and_flags_read_a_value_alike(path, written, value):
     text = written.strip('"')
     variable = f"SHARD_COORDINATOR__NAMESPACES__A__POLICY__{path.replace('.', '__').upper()}"
+    # The same value in a settings file, in an environment variable, and in `shardctl --set`.
     for policy in (
         parse_settings(f"{NODE}{POLICY}{path} = {written}", {}).namespaces["a"].policy,
         parse_settings(NODE + POLICY, {variable: text}).namespaces["a"].policy,
@@ -109,6 +116,7 @@ def test_a_tilde_is_the_home_folder_unless_a_journal_is_already_there(tmp_path, 
     text = NODE + '[storage]\ndir = "~/sc"\n[security]\ntokens_file = "~/t"'
     settings = parse_settings(text, {})
     assert (settings.storage.dir, settings.security.tokens_file) == ("/home/me/sc", "/home/me/t")
+    # A folder literally named "~" may hold an existing journal, which must stay in use.
     Path("~/sc").mkdir(parents=True)
     assert parse_settings(text, {}).storage.dir == "~/sc"
 

@@ -1,4 +1,8 @@
-"""Policy declarations determine input validation and the OpenAPI descriptions."""
+"""The declarations of the policy's fields determine input validation and the OpenAPI descriptions.
+
+`Policy` and its sections are the stored form. `PolicyFields` and its sections are the form of a
+request, in which every field is optional. `merged(policy, changes)` applies a request to a policy.
+"""
 
 from dataclasses import fields
 
@@ -25,6 +29,7 @@ def test_openapi_describes_every_field_in_requests_and_responses():
 def test_defaults_are_valid_input():
     defaults = msgspec.convert(msgspec.to_builtins(Policy()), PolicyFields)
     changed = Policy(lease_ttl_s=99.0, balancer=BalancerPolicy(cooldown_s=1.0))
+    # A request with every default resets a changed policy.
     assert merged(changed, defaults) == Policy()
 
 
@@ -37,6 +42,6 @@ def test_every_field_rejects_out_of_range_numbers(section):
 
 
 @pytest.mark.parametrize(("given", "stored"), [("forever", None), (None, None), (0, 0.0)])
-def test_null_alias(given, stored):
+def test_forever_is_stored_as_none_and_zero_as_zero(given, stored):
     changes = msgspec.convert({"mass_failure_hold_s": given}, PolicyFields)
     assert merged(Policy(), changes).mass_failure_hold_s == stored

@@ -1,4 +1,9 @@
-"""Parsing and validation of node settings, policies and the shipped examples."""
+"""Parsing and validation of node settings, policies and the example files in `configs/`.
+
+`parse_settings` takes TOML text and the environment variables that override it, and reports all
+errors at once. `PolicyFields` is a partial policy, which `merged` applies to a full `Policy`.
+`contradictions` lists the fields of a policy that conflict with another.
+"""
 
 import math
 import re
@@ -60,13 +65,14 @@ POLICIES = sorted(path.name for path in (CONFIGS / "policies").glob("*.toml"))
 
 
 @pytest.mark.parametrize("name", POLICIES)
-def test_every_policy_shipped_is_accepted_behind_a_nodes_settings(name: str):
+def test_every_example_policy_is_valid_when_appended_to_a_nodes_settings(name: str):
     text = (CONFIGS / "policies" / name).read_text()
     settings = parse_settings((CONFIGS / "node-1.toml").read_text() + text, {})
     (namespace,) = tomllib.loads(text)["namespaces"]
     policy = settings.namespaces[namespace].policy
     assert contradictions(merged(Policy(), policy)) == ()
     balancer = tomllib.loads(text)["namespaces"][namespace]["policy"]["balancer"]
+    # Each example sets the main tuning fields.
     assert {"smoothing_horizon_s", "start_gap", "stop_gap", "cooldown_s"} <= balancer.keys()
     assert text.count("\n#") > 8, "each example policy has explanatory comments"
 
@@ -84,7 +90,7 @@ def test_the_three_nodes_are_one_cluster_on_different_ports():
 
 
 def documented_keys() -> set[str]:
-    """Every key of node-1.toml, those in a comment included, by path."""
+    """Return the dotted path of every key in node-1.toml, including commented-out ones."""
     section, keys = "", set()
     for line in (CONFIGS / "node-1.toml").read_text().splitlines():
         if match := re.fullmatch(r"\[([a-z0-9.]+)\]", line):
@@ -95,6 +101,7 @@ def documented_keys() -> set[str]:
 
 
 def existing_keys(kind: type[msgspec.Struct], prefix: str = "") -> set[str]:
+    """Return the dotted path of every setting in this class and its sections."""
     nested: dict[str, type[msgspec.Struct]] = {
         "namespaces": NamespaceSettings,
         "policy": PolicyFields,
@@ -122,6 +129,7 @@ def test_every_setting_is_documented_and_every_documented_key_exists():
 
 def test_every_documented_default_is_the_default():
     text = (CONFIGS / "node-1.toml").read_text()
+    # Uncomment every "# key = value" line.
     parsed = parse_settings(re.sub(r"^# ([a-z_]+ = )", r"\1", text, flags=re.MULTILINE), {})
     defaults = parse_settings(MINIMAL, {})
     assert parsed.limits == defaults.limits
@@ -130,7 +138,7 @@ def test_every_documented_default_is_the_default():
     assert parsed.api.bind == defaults.api.bind
     plain = merged(Policy(), load_settings(CONFIGS / "node-1.toml", {}).namespaces["tasks"].policy)
     assert plain == Policy()
-    # Commented-out values equal the defaults, except for the one setting without a default.
+    # `cooldown_s` is unset by default, so the file shows the value that then takes effect.
     commented = merged(Policy(), parsed.namespaces["tasks"].policy).balancer
     assert commented.cooldown_s == Policy().balancer.effective_cooldown_s
 
@@ -232,9 +240,7 @@ def test_a_bind_off_loopback_needs_insecure(bind: str):
 )
 def test_each_error_says_what_is_wrong(text: str, expected: str):
     top, _, rest = MINIMAL.partition("[node]")
-    assert any(
-        transcript.startswith(expected) for transcript in errors_of(f"{top}{text}\n[node]{rest}")
-    )
+    assert any(error.startswith(expected) for error in errors_of(f"{top}{text}\n[node]{rest}"))
 
 
 def test_a_member_with_a_bad_name_is_reported():
@@ -322,7 +328,7 @@ def test_certificates_must_be_complete_and_name_one_member_each(security: str, e
     assert expected in errors_of(f"{text}\n[security]\n{security}")
 
 
-def test_peers_may_have_any_address():
+def test_only_a_nodes_own_raft_address_must_be_loopback_without_certificates():
     text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", n2 = "10.0.0.2:1" }'
     assert parse_settings(text, {}).node.peers["n2"] == "10.0.0.2:1"
 
@@ -403,6 +409,7 @@ def test_a_file_that_cannot_be_read_is_one_error(tmp_path: Path):
     path.write_text("[node")
     with pytest.raises(SettingsError, match="is not TOML"):
         load_settings(path, {})
+    # The size limit is exactly 1 MiB.
     path.write_text("#" * ((1 << 20) + 1))
     with pytest.raises(SettingsError, match="is larger than"):
         load_settings(path, {})
@@ -463,16 +470,18 @@ def test_every_policy_field_can_be_set():
 
 def test_a_policy_must_not_contradict_itself():
     assert contradictions(Policy()) == ()
+    # The heartbeat interval may be at most half of the default lease of 10 s.
     slow = merged(Policy(), PolicyFields(heartbeat_interval_s=5.01))
     assert [path for path, _ in contradictions(slow)] == ["heartbeat_interval_s"]
     edge = merged(Policy(), PolicyFields(heartbeat_interval_s=5.0))
     assert contradictions(edge) == ()
+    # `stop_gap` may be at most `start_gap`, which is 0.2 by default.
     inverted = merged(Policy(), PolicyFields(balancer=BalancerFields(stop_gap=0.3)))
     assert [path for path, _ in contradictions(inverted)] == ["balancer.stop_gap"]
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, -1.0])
-def test_no_policy_number_may_be_unbounded(value: float):
+def test_policy_numbers_must_be_finite_and_not_negative(value: float):
     for kind in (PolicyFields, BalancerFields, HandoffFields):
         for field in msgspec.structs.fields(kind):
             if "float" in str(field.type):

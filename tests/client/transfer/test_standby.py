@@ -1,4 +1,9 @@
-"""A second cluster takes over from the one whose backup it restored, on virtual time."""
+"""A standby cluster takes over executors from a first cluster, on virtual time.
+
+The standby cannot know which leases the first cluster granted, so it must wait one lease before it
+starts a shard, and must issue higher epochs. Usually it has restored a backup of the first. A test
+switches an executor over by setting `cluster` on its transport.
+"""
 
 import contextlib
 
@@ -11,7 +16,7 @@ NS = "test"
 LEASE_S = 10.0
 
 
-class Redirect:
+class SwitchableTransport:
     """A transport that an operator points at another cluster, as a proxy would."""
 
     def __init__(self, cluster):
@@ -26,8 +31,8 @@ class Redirect:
 
 
 @contextlib.asynccontextmanager
-async def second_cluster():
-    """A cluster with another id and a later start than a new `LocalCluster` has."""
+async def younger_cluster():
+    """Yield a cluster with another ID than a new `LocalCluster`, and higher initial epochs."""
     async with LocalCluster() as cluster:
         await cluster.advance(5)
         await cluster.forget()
@@ -38,16 +43,17 @@ async def second_cluster():
 @contextlib.asynccontextmanager
 async def three_executors(cluster, log):
     """Run e1, e2 and e3 with one shard each, and yield their transports."""
-    routes = {name: Redirect(cluster) for name in ("e1", "e2", "e3")}
+    transports = {name: SwitchableTransport(cluster) for name in ("e1", "e2", "e3")}
     async with contextlib.AsyncExitStack() as stack:
-        for name, route in routes.items():
-            executor = log.executor(cluster.endpoints, NS, name, transport=route)
+        for name, transport in transports.items():
+            executor = log.executor(cluster.endpoints, NS, name, transport=transport)
             await stack.enter_async_context(executor)
         await cluster.place({"a": "e1", "b": "e2", "c": "e3"})
-        yield routes
+        yield transports
 
 
 async def assert_one_owner(cluster, log, seconds):
+    """Advance time, and check every 0.1 s that no two executors may act on the same shard."""
     for _ in range(round(seconds * 10)):
         await cluster.advance(0.1)
         acting = [key for (_, key), shard in log.shards.items() if shard.may_act()]
@@ -55,34 +61,36 @@ async def assert_one_owner(cluster, log, seconds):
 
 
 @pytest.mark.parametrize("has_election", [False, True])
-async def test_a_standby_waits_one_lease_from_the_first_arrival(tmp_path, has_election):
+async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_path, has_election):
     log = CallbackLog()
     async with (
         LocalCluster() as first,
-        second_cluster() as standby,
-        three_executors(first, log) as routes,
+        younger_cluster() as standby,
+        three_executors(first, log) as transports,
     ):
         await first.operator().save_backup(tmp_path / "backup")
         await standby.operator().restore_backup(tmp_path / "backup")
         await standby.advance(3 * LEASE_S)
-        lines = len(log.lines)
+        callbacks_before = len(log.lines)
         first.down()
-        routes["e1"].cluster = routes["e2"].cluster = standby
+        transports["e1"].cluster = transports["e2"].cluster = standby
         await assert_one_owner(standby, log, 3)
         if has_election:
             await standby.elect()
         await assert_one_owner(standby, log, 2 * LEASE_S)
         target = standby.owners()["c"]
-        assert log.lines[lines:] == [("e3", "stop", "c"), (target, "start", "c")]
-        routes["e3"].cluster = standby
+        # e1 and e2 kept their shards. e3 never arrived, and stopped "c" before it started
+        # elsewhere.
+        assert log.lines[callbacks_before:] == [("e3", "stop", "c"), (target, "start", "c")]
+        transports["e3"].cluster = standby  # so that it can leave
 
 
-async def test_a_new_process_on_a_standby_waits_too(tmp_path):
+async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases_end(tmp_path):
     log = CallbackLog()
     async with (
         LocalCluster() as first,
-        second_cluster() as standby,
-        three_executors(first, log) as routes,
+        younger_cluster() as standby,
+        three_executors(first, log) as transports,
     ):
         await first.operator().save_backup(tmp_path / "backup")
         await standby.operator().restore_backup(tmp_path / "backup")
@@ -91,32 +99,33 @@ async def test_a_new_process_on_a_standby_waits_too(tmp_path):
         async with log.executor(standby.endpoints, NS, "e4"):
             await assert_one_owner(standby, log, 1.2 * LEASE_S)
             assert standby.owners() == dict.fromkeys("abc", "e4")
-        for route in routes.values():
-            route.cluster = standby
+        for transport in transports.values():  # so that they can leave
+            transport.cluster = standby
 
 
 async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
     log = CallbackLog()
     async with (
         LocalCluster() as standby,
-        second_cluster() as first,
-        three_executors(first, log) as routes,
+        younger_cluster() as first,
+        three_executors(first, log) as transports,
     ):
         await standby.declare("a", "b", "c")
         highest = log.shards["e3", "c"].epoch
         first.down()
-        routes["e1"].cluster = routes["e2"].cluster = standby
+        transports["e1"].cluster = transports["e2"].cluster = standby
         await assert_one_owner(standby, log, 2 * LEASE_S)
         assert log.shards[standby.owners()["c"], "c"].epoch > highest
-        routes["e3"].cluster = standby
+        transports["e3"].cluster = standby  # so that it can leave
 
 
 @pytest.mark.parametrize("is_in_service", [False, True])
 async def test_epochs_rise_after_a_restore_into_an_older_cluster(tmp_path, is_in_service):
     log = CallbackLog()
     async with LocalCluster() as older, contextlib.AsyncExitStack() as stack:
-        async with second_cluster() as lost, three_executors(lost, log):
+        async with younger_cluster() as lost, three_executors(lost, log):
             await lost.operator().save_backup(tmp_path / "backup")
+            # These moves issue epochs that the backup does not know.
             for name in ("e2", "e3", "e1") * 3:
                 await lost.move("a", name)
             highest = (await lost.operator().shard(NS, "a")).epoch

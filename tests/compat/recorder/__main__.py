@@ -1,4 +1,8 @@
-"""Writes every fixture into the folder given as the only argument."""
+"""Writes every compatibility fixture into the folder given as the only argument.
+
+`tests/compat/record.py` runs this package inside an unpacked release, so its imports are that
+release's code.
+"""
 
 import asyncio
 import gzip

@@ -1,4 +1,8 @@
-"""Records the names and signatures that programs and operators depend on."""
+"""Records the names and signatures that programs and operators depend on.
+
+Runs inside an unpacked release. `test_interfaces.py` and `test_openapi.py` compare the result with
+the current code.
+"""
 
 import ast
 import inspect

@@ -1,7 +1,9 @@
-"""Records a journal with a vote, every note, a snapshot and every command after the snapshot.
+"""Records a release's journal (a node's SQLite file of Raft state) for `test_stored_data.py`.
 
-Three members found a cluster and one is moved. Then n1 is forced to continue as a single node.
-n4 is added before the snapshot. After it, n4 is removed, and n5 is added and removed.
+The journal gets a vote, a snapshot, every command after that snapshot, and every *note*, which is a
+named value such as the cluster ID. To produce them, three members found a cluster and one is moved.
+Then n1 is forced to continue as a single node. n4 is added before the snapshot. After it, n4 is
+removed, and n5 is added and removed.
 """
 
 import contextlib

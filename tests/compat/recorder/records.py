@@ -1,4 +1,8 @@
-"""Records stored data with a non-default value in every field, and with every enum value."""
+"""Records a release's encoding of commands, snapshots and the router's table file.
+
+Every field gets a non-default value and every enum value occurs, so `test_stored_data.py` notices
+any field that the current code would lose. A *variant* is the number of one such sample of a type.
+"""
 
 import itertools
 from pathlib import Path
@@ -17,7 +21,7 @@ from shard_coordinator.table_file import write_table
 from tests.store.encoding import decode_snapshot, encode_entry
 
 VARIANTS = len(EventKind)
-"""The size of the largest enum."""
+"""The size of the largest enum, so that the variants cover all its values."""
 
 
 def sample(kind, variant):
@@ -58,6 +62,7 @@ def sample(kind, variant):
 def record_commands():
     recorded = {}
     for kind in get_args(Command):
+        # Booleans come from the four low bits of the variant, so 16 give all their combinations.
         entries = [sample(kind, variant) for variant in range(16)]
         entries.append(Once(key="key", digest="digest", command=entries[-1]))
         recorded[codec.COMMAND_TAGS[kind]] = [encode_entry(entry) for entry in entries]
@@ -69,6 +74,7 @@ def record_snapshot():
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
             body = sample(kind, variant)
+            # A stored outcome is either applied or refused. Include one refusal.
             if tag == "once":
                 body = [body[0], msgspec.structs.replace(body[1], applied=None)]
             if tag not in {"head", "end"}:

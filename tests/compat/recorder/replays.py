@@ -1,4 +1,9 @@
-"""Records command sequences with their outcomes and the states that they lead to."""
+"""Records command sequences with their outcomes and the states that they lead to.
+
+This runs inside an unpacked release. `test_stored_data.py` replays the entries with the current
+code and must get the same results. `aimed` adapts a random command to the current state, and `Once`
+wraps a command with an idempotency key.
+"""
 
 import random
 from dataclasses import replace
@@ -29,6 +34,7 @@ def random_commands(state, rng, count):
 
 def _random_history(state, seed):
     rng = random.Random(seed)
+    # The two low bits of the seed select the kind of namespace and its policy.
     kind, count = (NamespaceKind.OPEN, 0) if seed & 1 else (NamespaceKind.FIXED, 3)
     yield c.Bootstrap(cluster_id="cluster", epoch_base=1000)
     yield create(kind, count, policy=WARM if seed & 2 else PLAIN)

@@ -1,4 +1,7 @@
-"""Records a backup and the export files of a namespace that uses every kind of record."""
+"""Records a backup and the export files of a namespace that uses every kind of record.
+
+Runs inside an unpacked release. `test_files_and_link.py` reads the files with the current code.
+"""
 
 from pathlib import Path
 
