@@ -1,4 +1,8 @@
-"""Static checks of the dashboard's files. tests/browser runs them in Chromium."""
+"""Static checks of the dashboard's HTML, CSS and JavaScript. tests/browser runs them in Chromium.
+
+The checks search the files with regular expressions. Lower bounds on the number of matches make
+sure that a pattern still finds something.
+"""
 
 import re
 from pathlib import Path
@@ -15,6 +19,7 @@ DESIGN = (Path(__file__).parents[2] / "docs" / "design" / "dashboard.md").read_t
 
 
 def test_requested_paths_are_get_routes() -> None:
+    # Turn each URL template of paths.js into a plain path: "x" for a variable, and no query.
     text = SCRIPTS["paths.js"].replace("${base(namespace)}", "/v1/namespaces/x")
     requested = re.findall(r"""["`](/v1/[^"`?]*)""", text.replace("${encodeURIComponent(", "x${("))
     paths = [re.sub(r"x?\$\{\(?\w+\)?\}\)?", "x", item).split("${")[0] for item in requested]
@@ -23,6 +28,7 @@ def test_requested_paths_are_get_routes() -> None:
         parts = path.rstrip("`").split("/")
         matching = [route for route in ROUTES if route.method == "GET" and route.matches(parts)]
         assert matching, path
+    # No other script builds an API path, so the check above covers all of them.
     elsewhere = [name for name, text in SCRIPTS.items() if name != "paths.js" and "/v1/" in text]
     assert elsewhere == []
 
@@ -40,6 +46,7 @@ def test_referenced_element_ids_exist() -> None:
     referenced = set(re.findall(r'byId\("([\w-]+)"\)', "".join(SCRIPTS.values())))
     assert len(referenced) > 30
     assert referenced <= on_page | created
+    # IDs are also unique, and labels refer to existing ones.
     ids = re.findall(r'\bid="([\w-]+)"', PAGE)
     assert len(ids) == len(set(ids))
     for attribute in ("aria-labelledby", "aria-describedby", "for"):
@@ -79,6 +86,7 @@ def test_scripts_avoid_unsafe_apis(forbidden: str) -> None:
 
 def test_no_inline_or_external_resources() -> None:
     assert not re.search(r"<style|\sstyle=|\son\w+=|javascript:", PAGE)
+    # The page has one script element, and it has no inline code.
     assert re.findall(r"<script[^>]*>(.*?)</script>", PAGE, re.DOTALL) == [""]
     for text in (PAGE, STYLE):
         assert not re.search(r"https?://|//cdn|@import|url\(", text)
@@ -86,6 +94,7 @@ def test_no_inline_or_external_resources() -> None:
 
 def test_only_get_requests_are_sent() -> None:
     text = "".join(SCRIPTS.values())
+    # There is a single call of fetch(), and its method defaults to GET.
     assert text.count("fetch(") == 1
     assert "method:" not in text
 
@@ -98,11 +107,13 @@ def test_every_colour_has_a_dark_variant() -> None:
     light, dark = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[:2]
     names = set(re.findall(r"--([\w-]+):", light))
     assert names == set(re.findall(r"--([\w-]+):", dark))
+    # The styles and the map use only colours that are defined.
     assert set(re.findall(r"var\(--([\w-]+)\)", STYLE)) <= names
     assert set(re.findall(r'\bcssColour\("([\w-]+)"\)', SCRIPTS["map.js"])) <= names
 
 
 def _luminance(colour: str) -> float:
+    """The relative luminance of "#rrggbb", as WCAG defines it."""
     parts = [int(colour[at : at + 2], 16) / 255 for at in (1, 3, 5)]
     linear = [c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in parts]
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
@@ -126,7 +137,7 @@ def _luminance(colour: str) -> float:
 def test_text_contrast_is_sufficient(scheme: int, foreground: str, background: str) -> None:
     block = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[scheme]
     colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", block))
-    light, dark = sorted(
+    lighter, darker = sorted(
         (_luminance(colours[foreground]), _luminance(colours[background])), reverse=True
     )
-    assert (light + 0.05) / (dark + 0.05) >= 4.5
+    assert (lighter + 0.05) / (darker + 0.05) >= 4.5  # the WCAG AA minimum for normal text

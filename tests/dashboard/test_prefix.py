@@ -1,4 +1,7 @@
-"""The dashboard sends its requests below the path that served it."""
+"""The dashboard sends its requests below the path that served it, as a reverse proxy requires.
+
+The test runs the dashboard's api.js in Node.js, with a `fetch` that only prints its URL.
+"""
 
 import shutil
 import subprocess

@@ -1,4 +1,9 @@
-"""The explanation check covers a shard's latest move and its earlier ones."""
+"""The demo's check that `shardctl shard inspect` explains every move that executors recorded.
+
+A shard's latest move may be explained by the `why_here` text of its view, and any move by the
+events in the view's history, newest first. Here shard "k" moves from a to b (`FIRST`) and then to c
+(`LAST`). A tenure is one executor running one shard, from start to stop.
+"""
 
 from coordinator.demo.explanations import explanation, moves_of, unexplained
 from coordinator.demo.ownership import Activity, tenures_of
@@ -26,6 +31,7 @@ def event(source, target, *, detail="", reason=""):
 
 
 def view(*history, executor="c", epoch=3, why_here="it was moved from b to balance the load"):
+    """What inspecting the shard returns after its last move."""
     return ShardView("k", executor, epoch=epoch, why_here=why_here, history=list(history))
 
 

@@ -1,8 +1,17 @@
-"""Lookups are classified from executor records as lost, misdirected, excused or correct."""
+"""The demo checks each router lookup against what the executors recorded.
+
+A lookup is *lost* if it found no owner, and *misdirected* if it named an executor or epoch that did
+not run the shard then. Either is *excused* while a crashed owner's lease runs out.
+
+`Activity(kind, at, executor, incarnation, key, epoch, until)` is an event that an executor
+recorded, where `until` is the end of its lease. A *tenure* is one executor running one shard, from
+start to stop.
+"""
 
 from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify
 from coordinator.demo.ownership import Activity, by_key, tenures_of
 
+# Executor "a" hands shard "k" over to "b" at time 10.
 HANDOFF = by_key(
     tenures_of(
         [
@@ -13,6 +22,7 @@ HANDOFF = by_key(
         ]
     )
 )
+# Executor "a" crashes at time 20, and "b" starts its shard at 23.
 CRASHED = by_key(
     tenures_of(
         [
@@ -25,8 +35,12 @@ CRASHED = by_key(
 )
 CRASH = Crash("a", 20.0, lease_s=3.0)
 
+# Results of `classify_one`: the numbers of lost, misdirected and excused lookups.
+CORRECT, LOST, MISDIRECTED, EXCUSED = (0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)
+
 
 def lookup_at(at, executor="", epoch=0, key="k"):
+    """A lookup at time `at` that returned this executor and epoch; by default, no owner."""
     return Lookup(at, at + 0.01, key, executor, epoch, "http")
 
 
@@ -37,45 +51,47 @@ def classify_one(lookup, tenures, crashes=(), outages=()):
 
 
 def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
-    assert classify_one(lookup_at(5.0, "a", 1), HANDOFF) == (0, 0, 0)
-    assert classify_one(lookup_at(20.0, "b", 2), HANDOFF) == (0, 0, 0)
+    assert classify_one(lookup_at(5.0, "a", 1), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(20.0, "b", 2), HANDOFF) == CORRECT
 
 
 def test_a_lookup_without_an_owner_is_lost():
-    assert classify_one(lookup_at(5.0), HANDOFF) == (1, 0, 0)
-    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == (1, 0, 0)
+    assert classify_one(lookup_at(5.0), HANDOFF) == LOST
+    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == LOST
 
 
 def test_another_executor_or_another_epoch_is_misdirected():
-    assert classify_one(lookup_at(5.0, "b", 2), HANDOFF) == (0, 1, 0)
-    assert classify_one(lookup_at(5.0, "a", 9), HANDOFF) == (0, 1, 0)
+    assert classify_one(lookup_at(5.0, "b", 2), HANDOFF) == MISDIRECTED
+    assert classify_one(lookup_at(5.0, "a", 9), HANDOFF) == MISDIRECTED
 
 
 def test_the_previous_owner_is_correct_only_within_the_handoff_window():
-    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDOFF) == (0, 0, 0)
-    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDOFF) == (0, 1, 0)
+    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDOFF) == MISDIRECTED
 
 
 def test_a_leader_outage_extends_the_handoff_window():
     late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", 1)
-    assert classify_one(late, HANDOFF, outages=[Outage(9.9, 10.5)]) == (0, 0, 0)
-    assert classify_one(late, HANDOFF, outages=[Outage(40.0, 40.6)]) == (0, 1, 0)
+    assert classify_one(late, HANDOFF, outages=[Outage(9.9, 10.5)]) == CORRECT
+    assert classify_one(late, HANDOFF, outages=[Outage(40.0, 40.6)]) == MISDIRECTED
 
 
 def test_a_stale_table_counts_as_misdirected_for_each_lookup():
+    # One record stands for 60 lookups in a local routing table, from time 9 to 15.
     lookup = Lookup(9.0, 15.0, "k", "a", 1, "table", 60)
     assert classify([lookup], HANDOFF).misdirected == 60
 
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
     over_at = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
-    assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == (0, 0, 1)
-    assert classify_one(lookup_at(over_at - 0.1, "a", 1), CRASHED, [CRASH]) == (0, 0, 1)
-    assert classify_one(lookup_at(over_at + 0.1, "a", 1), CRASHED, [CRASH]) == (0, 1, 0)
-    assert classify_one(lookup_at(over_at + 0.1), CRASHED, [CRASH]) == (1, 0, 0)
+    assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == EXCUSED
+    assert classify_one(lookup_at(over_at - 0.1, "a", 1), CRASHED, [CRASH]) == EXCUSED
+    assert classify_one(lookup_at(over_at + 0.1, "a", 1), CRASHED, [CRASH]) == MISDIRECTED
+    assert classify_one(lookup_at(over_at + 0.1), CRASHED, [CRASH]) == LOST
 
 
 def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
+    # Shard "k" went from "c" to "a" under epoch 2, but "a" crashed before it recorded a start.
     given_too_late = by_key(
         tenures_of(
             [
@@ -85,13 +101,13 @@ def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
             ]
         )
     )
-    assert classify_one(lookup_at(22.0, "a", 2), given_too_late, [CRASH]) == (0, 0, 1)
-    assert classify_one(lookup_at(22.0), given_too_late, [CRASH]) == (1, 0, 0)
+    assert classify_one(lookup_at(22.0, "a", 2), given_too_late, [CRASH]) == EXCUSED
+    assert classify_one(lookup_at(22.0), given_too_late, [CRASH]) == LOST
 
 
 def test_a_crash_does_not_excuse_lookups_of_other_shards():
     others = by_key(tenures_of([Activity("start", 0.0, "b", "1", "k", 1, 60.0)]))
-    assert classify_one(lookup_at(21.0), others, [CRASH]) == (1, 0, 0)
+    assert classify_one(lookup_at(21.0), others, [CRASH]) == LOST
 
 
 def test_a_wrong_lookup_is_reported_with_its_context():

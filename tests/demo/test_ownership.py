@@ -1,4 +1,9 @@
-"""The ownership checker finds violations without false positives."""
+"""The demo's ownership checker finds overlapping owners and wrong epochs, and nothing else.
+
+Its input is the activities that executors record: a shard's start, stop or new epoch, or a lease
+renewal, each with the end of the lease (`until`). From them it derives *tenures*: one executor
+running one shard. A tenure is valid until its stop or the end of its lease.
+"""
 
 from coordinator.demo.ownership import (
     Activity,
@@ -12,11 +17,13 @@ from coordinator.demo.ownership import (
 
 
 def activity(kind, at, executor, key="", epoch=0, *, until=None, incarnation="1"):
+    """An activity at time `at`. By default, the lease ends 3 s later."""
     lease_until = at + 3.0 if until is None else until
     return Activity(kind, at, executor, incarnation, key, epoch, lease_until)
 
 
 def handoff_tenures(stopped_at=10.0, started_at=10.1, epochs=(1, 2)):
+    """The tenures of shard "k", which "a" stops and "b" starts."""
     return tenures_of(
         [
             activity("start", 0.0, "a", "k", epochs[0]),
@@ -31,7 +38,7 @@ def test_an_orderly_handoff_is_one_move_without_overlap():
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
     assert moves(tenures, 0.0, 100.0) == 1
-    assert moves(tenures, 10.2, 100.0) == 0
+    assert moves(tenures, 10.2, 100.0) == 0  # this period begins after the move
 
 
 def test_a_start_before_the_stop_is_an_overlap_of_that_length():
@@ -46,42 +53,42 @@ def test_repeated_or_decreasing_epochs_are_faults():
 
 
 def test_only_an_executor_that_regains_its_lease_may_reuse_an_epoch():
-    notes = [activity("start", 0.0, "a", "k", 5), activity("stop", 1.0, "a", "k", 5)]
-    assert epoch_faults(tenures_of([*notes, activity("start", 1.3, "a", "k", 5)])) == []
-    assert len(epoch_faults(tenures_of([*notes, activity("start", 1.3, "a", "k", 4)]))) == 1
-    assert len(epoch_faults(tenures_of([*notes, activity("start", 1.3, "b", "k", 5)]))) == 1
+    activities = [activity("start", 0.0, "a", "k", 5), activity("stop", 1.0, "a", "k", 5)]
+    assert epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", "k", 5)])) == []
+    assert len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", "k", 4)]))) == 1
+    assert len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "b", "k", 5)]))) == 1
 
 
-def test_an_epoch_raised_in_place_counts_when_the_next_tenure_is_compared():
-    notes = [
+def test_the_next_owner_must_exceed_an_epoch_that_was_raised_during_a_tenure():
+    activities = [
         activity("start", 0.0, "a", "k", 1),
         activity("epoch", 5.0, "a", "k", 7),
         activity("stop", 10.0, "a", "k", 7),
         activity("start", 10.1, "b", "k", 6),
     ]
-    tenures = tenures_of(notes)
+    tenures = tenures_of(activities)
     assert (tenures[0].epoch_first, tenures[0].epoch_last) == (1, 7)
     assert len(epoch_faults(tenures)) == 1
 
 
 def test_a_crashed_executor_stays_valid_until_the_end_of_its_last_noted_lease():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1, until=3.0),
         activity("lease", 2.0, "a", until=4.5),
         activity("start", 4.4, "b", "k", 2),
     ]
-    (overlap,) = overlaps(tenures_of(notes))
+    (overlap,) = overlaps(tenures_of(activities))
     assert round(overlap.seconds, 6) == 0.1
-    assert overlaps(tenures_of([*notes[:2], activity("start", 4.5, "b", "k", 2)])) == []
+    assert overlaps(tenures_of([*activities[:2], activity("start", 4.5, "b", "k", 2)])) == []
 
 
 def test_a_stop_after_the_lease_is_valid_only_as_long_as_the_lease():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1, until=3.0),
         activity("stop", 9.0, "a", "k", 1, until=3.0),
         activity("start", 5.0, "b", "k", 2),
     ]
-    assert overlaps(tenures_of(notes)) == []
+    assert overlaps(tenures_of(activities)) == []
 
 
 def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
@@ -94,12 +101,13 @@ def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
             activity("start", 5.0, "b", "k", 2),
         ]
     )
+    # The lease of "a" ran out at 4, during its pause. "b" has the default lease: 5 + 3.
     assert [tenure.valid_until for tenure in tenures] == [4.0, 8.0]
     assert overlaps(tenures) == []
 
 
 def test_an_overlap_with_an_earlier_but_not_the_last_tenure_is_found():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1),
         activity("start", 1.0, "b", "k", 2, until=1.5),
         activity("stop", 1.5, "b", "k", 2, until=1.5),
@@ -108,44 +116,45 @@ def test_an_overlap_with_an_earlier_but_not_the_last_tenure_is_found():
     ]
     pairs = [
         (overlap.earlier.executor, overlap.later.executor)
-        for overlap in overlaps(tenures_of(notes))
+        for overlap in overlaps(tenures_of(activities))
     ]
     assert pairs == [("a", "b"), ("a", "c")]
 
 
 def test_two_processes_under_one_name_overlap_like_any_others():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1, incarnation="1"),
         activity("start", 1.0, "a", "k", 2, incarnation="2"),
     ]
-    tenures = tenures_of(notes)
+    tenures = tenures_of(activities)
     assert len(overlaps(tenures)) == 1
     assert moves(tenures, 0.0, 100.0) == 0
 
 
 def test_a_restart_of_a_shard_by_its_own_executor_is_no_overlap():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1),
         activity("stop", 1.0, "a", "k", 1, until=4.0),
         activity("start", 1.5, "a", "k", 2),
     ]
-    assert overlaps(tenures_of(notes)) == []
+    assert overlaps(tenures_of(activities)) == []
 
 
 def test_shards_are_checked_independently():
-    notes = [activity("start", 0.0, "a", "k", 5), activity("start", 1.0, "b", "l", 4)]
-    tenures = tenures_of(notes)
+    activities = [activity("start", 0.0, "a", "k", 5), activity("start", 1.0, "b", "l", 4)]
+    tenures = tenures_of(activities)
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
     assert sorted(by_key(tenures)) == ["k", "l"]
 
 
 def test_the_time_without_an_owner_counts_from_the_crash_and_is_infinite_without_a_successor():
-    notes = [
+    activities = [
         activity("start", 0.0, "a", "k", 1),
         activity("start", 0.0, "a", "l", 2),
         activity("start", 0.0, "a", "m", 3),
         activity("stop", 1.0, "a", "m", 3),
         activity("start", 8.0, "b", "k", 4),
     ]
-    assert orphaned_s(tenures_of(notes), "a", crashed_at=5.0) == {"k": 3.0, "l": float("inf")}
+    # "k" restarts 3 s after the crash, "l" never does, and "m" had stopped before it.
+    assert orphaned_s(tenures_of(activities), "a", crashed_at=5.0) == {"k": 3.0, "l": float("inf")}

@@ -1,4 +1,14 @@
-"""The demo summary succeeds only if nothing was lost, and lists each failure."""
+"""The demo's final summary passes only if every step succeeded, and lists each failure.
+
+The demo balances a fleet, scales it out, drains a host, and kills the leader and an executor. The
+shared data describe a clean run: executor-1 is killed at time 10, and executor-2 starts its shard
+"k" at 13. Each test changes a part of it. The last two tests cover the live display and the command
+line.
+
+`Activity(kind, at, executor, incarnation, key, epoch, until)` is an event that an executor
+recorded, where `until` is the end of its lease. A *tenure* is one executor running one shard, from
+start to stop.
+"""
 
 import io
 
@@ -14,13 +24,14 @@ from coordinator.demo.summary import show, summarise
 from coordinator.demo.view import frame
 from shard_coordinator.views import ShardView
 
-NOTES = [
+ACTIVITIES = [
     Activity("start", 0.0, "executor-1", "1", "k", 1, 3.0),
     Activity("lease", 10.0, "executor-1", "1", "", 0, 12.5),
     Activity("start", 13.0, "executor-2", "1", "k", 2, 16.0),
     Activity("start", 0.0, "executor-2", "1", "l", 3, 16.0),
     Activity("lease", 30.0, "executor-2", "1", "", 0, 33.0),
 ]
+# 42 lookups: 40 in a local routing table from time 5 to 9, and two over HTTP.
 LOOKUPS = [
     Lookup(5.0, 9.0, "k", "executor-1", 1, "table", 40),
     Lookup(20.0, 20.1, "k", "executor-2", 2, "http"),
@@ -50,17 +61,20 @@ def build_measurements(**changes):
     return measurements
 
 
-def summary(measurements=None, notes=NOTES, lookups=LOOKUPS):
-    return summarise(measurements or build_measurements(), tenures_of(notes), list(lookups), 60.0)
+def summary(measurements=None, activities=ACTIVITIES, lookups=LOOKUPS):
+    return summarise(
+        measurements or build_measurements(), tenures_of(activities), list(lookups), 60.0
+    )
 
 
-def test_a_clean_run_passes_and_has_every_documented_key():
+def test_a_clean_run_passes_and_reports_its_measurements():
     result = summary()
     assert result.faults == []
     assert result.ok
     assert (result.spread_before, result.spread_after, result.best_possible) == (0.4, 0.03, 0.01)
     assert (result.spread_hash, result.hottest_before, result.hottest_after) == (0.41, 1.9, 1.04)
     assert (result.lookups, result.lost_lookups, result.overlaps) == (42, 0, 0)
+    # The only move is that of "k" after the crash. It counts in the total alone.
     assert (result.moves, result.moves_before_drain, result.moves_total) == (0, 0, 1)
     assert result.moves_after_leader_loss == 0
     assert (result.moves_explained, result.example_shard, result.example_why) == (
@@ -103,8 +117,13 @@ def test_an_aborted_run_reports_only_the_abort():
 def test_lost_lookups_overlaps_and_missing_lookups_are_faults():
     lost = summary(lookups=[*LOOKUPS, Lookup(25.0, 25.1, "k", way="http", error="Unassigned")])
     assert "1 lookups found no owner" in lost.faults
-    early = [*NOTES[:2], Activity("start", 12.0, "executor-2", "1", "k", 2, 16.0), *NOTES[3:]]
-    overlapping = summary(notes=early)
+    # executor-2 starts "k" at 12, before the lease of executor-1 ends at 12.5.
+    early = [
+        *ACTIVITIES[:2],
+        Activity("start", 12.0, "executor-2", "1", "k", 2, 16.0),
+        *ACTIVITIES[3:],
+    ]
+    overlapping = summary(activities=early)
     assert overlapping.overlaps == 1
     assert not overlapping.ok
     assert not summary(lookups=[]).ok

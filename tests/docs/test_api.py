@@ -1,4 +1,8 @@
-"""Generates the reference in docs/api.md and checks it is current. `make rewrite` updates it."""
+"""Generates the reference in docs/api.md and checks it is current. `make rewrite` updates it.
+
+The tables of routes and error reasons come from the server's own definitions. The text above
+`MARKER` is not generated.
+"""
 
 import os
 import re
@@ -27,7 +31,7 @@ def format_table(columns, rows):
 def route_rows():
     """One row per route, except that an action on executors, hosts and zones shares one."""
     for route in ROUTES:
-        path = route.path.replace(NS, "…")
+        path = route.path.replace(NS, "…")  # NS is the path prefix of a namespace
         path = re.sub(r"\w+/\{(executor|host|zone)\}(?=/(un)?(drain|cordon)$)", "TARGET", path)
         yield f"`{route.method} {path}`", route.summary, SERVED_BY[route.leader]
 

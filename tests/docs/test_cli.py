@@ -1,4 +1,9 @@
-"""Generates docs/cli.md from the help texts and checks that it is current."""
+"""Generates docs/cli.md from the help texts and checks that it is current.
+
+`shardctl` is built with click and `shard-coordinator` with argparse, so each has its own code for
+table rows. A command or option without help text fails the test. `make rewrite` sets REWRITE, which
+updates the page.
+"""
 
 import os
 import textwrap
@@ -38,6 +43,7 @@ def table(heading, rows):
 
 
 def click_row(command, paths):
+    """Return the usage and summary of a command. `paths` has its name, then its aliases."""
     context = click.Context(command)
     options = [param for param in command.params if isinstance(param, click.Option)]
     assert [option.name for option in options if not option.help] == [], paths[0]
@@ -50,6 +56,7 @@ def click_row(command, paths):
 
 
 def render_shardctl():
+    """Yield the table of global options, the help's epilog and the table of commands."""
     paths = {}
     for path, command in commands().items():
         paths.setdefault(command, []).append(path)

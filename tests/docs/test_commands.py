@@ -19,6 +19,8 @@ from tests.docs.pages import PAGES, SOURCES, find_files, markdown_nodes, relativ
 
 # "shard-coordinator" also names a user, a service and an image, so it counts as a command only
 # at the start of a line or quotation, or after "bin/" or "$ ".
+# The first line of the pattern matches what precedes a command. The second captures the command up
+# to a shell operator, a comment or the end of the quotation.
 COMMAND = re.compile(
     r"""(?: (?<![\w./-])(?=shardctl) | (?:^[ #]*|[`"'>]|bin/|\$\ ) )
     ((?:shardctl|shard-coordinator)\ (?: (?<=[ =])(?:"[^"\n]*"|'[^'\n]*') | [^\n`"'|&;<>()\#\\] )+)
@@ -32,12 +34,12 @@ def _option(action):
 
 
 def to_click(parser):
-    """Mirror an argparse parser's options and subcommands."""
+    """Mirror an argparse parser in click, so that `usage_error` can check both programs alike."""
     group = click.Group(invoke_without_command=True)
     for action in parser._actions:
         if action.option_strings:
             group.params.append(_option(action))
-        elif not action.choices:
+        elif not action.choices:  # a positional argument, so the parser has no subcommands
             return click.Command(
                 None,
                 params=[_option(action) for action in parser._actions if action.option_strings],
@@ -54,6 +56,7 @@ for subcommand in SUBCOMMANDS:
 
 
 def python_strings(node):
+    """Yield every string literal below an AST node, with VALUE for the fields of an f-string."""
     if isinstance(node, ast.JoinedStr):
         yield "".join(p.value if isinstance(p, ast.Constant) else " VALUE" for p in node.values)
     elif isinstance(node, ast.Constant) and isinstance(node.value, str):
@@ -64,6 +67,7 @@ def python_strings(node):
 
 
 def quoted_commands(path):
+    """Return the command lines in a file, with VALUE for `${variables}` and `<placeholders>`."""
     text = path.read_text()
     if not any(program in text for program in PROGRAMS):
         return []
@@ -79,6 +83,7 @@ def quoted_commands(path):
 
 
 def usage_error(line, *, must_be_complete=False):
+    """Describe the first unknown option or subcommand in a command line, or return None."""
     words = iter(re.findall(r"""(?:"[^"]*"|'[^']*'|\S)+""", line))
     command = PROGRAMS[next(words)]
     for word in words:
@@ -90,7 +95,7 @@ def usage_error(line, *, must_be_complete=False):
             if name not in options:
                 return f"unknown option {name}"
             if not options[name].is_flag and "=" not in word:
-                next(words, None)
+                next(words, None)  # skip the option's value
         elif isinstance(command, click.Group):
             if not word[0].islower():  # A placeholder such as COMMAND or "...".
                 return None

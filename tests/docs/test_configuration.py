@@ -79,6 +79,7 @@ def format_value(value):
 
 
 def format_type(schema):
+    """Describe a msgspec type and its range in words, for the "Type" column."""
     match schema:
         case inspect.Metadata():
             return format_type(schema.type)

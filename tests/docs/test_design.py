@@ -12,17 +12,19 @@ from tests.docs.pages import markdown_nodes, relative
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs" / "design").glob("*.md"))
-NAME = r"[A-Z][a-z]\w*(\.\w+)?|[A-Z]+(_[A-Z]+)+"
+# Matches `ClassName`, `ClassName.member` and `CONSTANT_NAME`.
+CODE_NAME = r"[A-Z][a-z]\w*(\.\w+)?|[A-Z]+(_[A-Z]+)+"
 FOLDERS = ("coordinator", "client", "tests", "bench", "configs", "docs")
 
 
-def quoted(page: Path, pattern: str) -> set[str]:
+def code_spans(page: Path, pattern: str) -> set[str]:
+    """The page's inline code spans that match the pattern in full."""
     spans = markdown_nodes(page.read_text(), "code_inline")
     return {span.content for span in spans if re.fullmatch(pattern, span.content)}
 
 
 @cache
-def defined() -> set[str]:
+def product_names() -> set[str]:
     """Names that the product defines or uses, and `Class.member` for its own classes."""
     names = set(dir(builtins))
     for package in ("coordinator", "client"):
@@ -39,7 +41,7 @@ def defined() -> set[str]:
     return names
 
 
-def targets(node: ast.Assign | ast.AnnAssign) -> set[str]:
+def assigned_names(node: ast.Assign | ast.AnnAssign) -> set[str]:
     listed = node.targets if isinstance(node, ast.Assign) else [node.target]
     return {
         target.id if isinstance(target, ast.Name) else target.attr
@@ -49,28 +51,30 @@ def targets(node: ast.Assign | ast.AnnAssign) -> set[str]:
 
 
 def members(node: ast.ClassDef) -> set[str]:
-    pids: set[str] = set()
-    for command in ast.walk(node):
-        if isinstance(command, ast.FunctionDef | ast.AsyncFunctionDef):
-            pids.add(command.name)
-        elif isinstance(command, ast.Assign | ast.AnnAssign):
-            pids |= targets(command)
-    return pids
+    """The names of the functions and variables that are defined anywhere inside a class."""
+    names: set[str] = set()
+    for child in ast.walk(node):
+        if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
+            names.add(child.name)
+        elif isinstance(child, ast.Assign | ast.AnnAssign):
+            names |= assigned_names(child)
+    return names
 
 
 @pytest.mark.parametrize("page", PAGES, ids=relative)
 def test_mentioned_files_exist(page: Path) -> None:
     """A page may give paths relative to the package that it describes."""
     paths = [path for folder in FOLDERS for path in (ROOT / folder, *(ROOT / folder).rglob("*"))]
-    names = quoted(page, r"\w[\w./-]*(\.py|\.md|\.js|/)")
+    names = code_spans(page, r"\w[\w./-]*(\.py|\.md|\.js|/)")
     names -= {line.lstrip("/") for line in (ROOT / ".gitignore").read_text().split()}  # generated
     assert {name for name in names if not any(path.match(name) for path in paths)} == set()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=relative)
 def test_mentioned_classes_and_members_exist(page: Path) -> None:
-    assert quoted(page, NAME) - defined() == set()
+    assert code_spans(page, CODE_NAME) - product_names() == set()
 
 
 def test_the_pattern_finds_names() -> None:
-    assert sum(len(quoted(page, NAME)) for page in PAGES) > 25
+    """The test above would pass without checking anything if the pattern matched nothing."""
+    assert sum(len(code_spans(page, CODE_NAME)) for page in PAGES) > 25

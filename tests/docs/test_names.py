@@ -1,4 +1,7 @@
-"""The metrics, settings, reasons and log events that operators' pages mention exist."""
+"""The metrics, settings, reasons and log events that operators' pages mention exist.
+
+Every snake_case name in inline code must occur somewhere in the product's source files.
+"""
 
 import re
 
@@ -12,6 +15,7 @@ TOPICS = {"runbook", "deployment", "operating", "operations", "security", "proto
 @pytest.mark.parametrize("page", [p for p in PAGES if p.stem.lower() in TOPICS], ids=relative)
 def test_snake_case_names_occur_in_the_product(page):
     source = "\n".join(path.read_text() for path in SOURCES)
+    # A metric is looked up without the prefix and suffixes that are added when it is exported.
     names = {
         re.sub(r"^shard_coordinator_|_(?:total|bucket)$", "", name)
         for code in markdown_nodes(page.read_text(), "code_inline")

@@ -1,4 +1,8 @@
-"""Runs docs/examples/executor.mjs against three real nodes."""
+"""Runs the JavaScript example executor, docs/examples/executor.mjs, against three real nodes.
+
+The example speaks the HTTP protocol without the kit. It prints one JSON line per event, including a
+"work" event at intervals for each shard that it runs, and the tests check those lines.
+"""
 
 import asyncio
 import json
@@ -53,6 +57,7 @@ class Fleet:
         await self.operator.change_policy("jobs", policy=policy)
 
     async def start(self, label, name=None):
+        """Start an executor and wait until it joins. `label` tells processes of one name apart."""
         # The leader comes first, so that killing it forces the executor to change nodes.
         leader = self.nodes.api[await self.nodes.leader()]
         urls = sorted(self.nodes.urls, key=lambda url: url != leader)
@@ -70,6 +75,7 @@ class Fleet:
         return [e for e in self.log[since:] if (e["process"], e["event"]) == (label, event)]
 
     async def wait_for_work(self, label, keys):
+        """Wait until the process reports new work on each of these shards."""
         since = len(self.log)
         await until(
             lambda: keys <= {e["key"] for e in self.events(label, "work", since)}, TIMEOUT_S
@@ -80,6 +86,7 @@ class Fleet:
         await self.wait_for_work(to, {key})
 
     def assert_single_owner(self):
+        """Assert that a shard's epoch never falls over time, and each epoch has one process."""
         for key in KEYS:
             work = sorted(
                 (e["at"], e["epoch"], e["process"])
@@ -106,7 +113,7 @@ async def fleet(tmp_path, monkeypatch):
     await asyncio.gather(*fleet.readers)
 
 
-async def test_move_leader_kill_leave_and_replacement(fleet):
+async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_replacement(fleet):
     # These timeouts outlast the test, so only the executors' requests can complete a handoff.
     await fleet.create_namespace(
         lease_ttl_s=600, handoff={"warmup": True, "release_timeout_s": 600}
@@ -126,6 +133,7 @@ async def test_move_leader_kill_leave_and_replacement(fleet):
     assert await a.wait() == 0
     await fleet.wait_for_work("b", KEYS)
 
+    # A second process under the same name supersedes "b", which exits with an error.
     await fleet.start("successor", name="b")
     assert await b.wait() == 1
     await fleet.wait_for_work("successor", KEYS)

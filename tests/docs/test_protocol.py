@@ -1,4 +1,7 @@
-"""The tables, JSON examples and test vectors of docs/protocol.md match the code."""
+"""The tables, JSON examples and test vectors of docs/protocol.md match the code.
+
+The test vectors are examples of `shard_for`, which hashes a key to one of `count` fixed shards.
+"""
 
 import json
 import re
@@ -24,6 +27,7 @@ NODE = shutil.which("node")
 
 
 def table_rows(first_heading):
+    """The cells of every body row in the tables whose first column has this heading."""
     tables = re.findall(
         rf"^\| {re.escape(first_heading)} .*\n.*\n((?:\|.*\n)+)", PAGE, re.MULTILINE
     )
@@ -63,6 +67,7 @@ def test_every_heartbeat_field_is_described(heading, schema):
 
 def test_json_examples_match_their_schemas():
     examples = re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL)
+    # In the order of the examples on the page.
     schemas = (
         HeartbeatRequest,
         AssignmentsResponse,
@@ -73,6 +78,7 @@ def test_json_examples_match_their_schemas():
     )
     for example, schema in zip(examples, schemas, strict=True):
         decoded = json.loads(msgspec.json.encode(msgspec.json.decode(example, type=schema)))
+        # Decoding drops unknown fields, so each field of the example must survive the round trip.
         assert json.loads(example).items() <= decoded.items()
 
 

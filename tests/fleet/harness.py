@@ -1,4 +1,9 @@
-"""Runs a scenario on a `LocalCluster` with no policy, and judges it from the executors' side."""
+"""Runs a scenario on a `LocalCluster` in virtual time, with the default policy.
+
+A scenario is a coroutine that acts on a `Fleet` of simulated executor processes and states
+requirements. Requirements are judged by what the executors observe. One that fails is added to
+`Result.unmet` and does not raise. Loads are fractions of one executor's capacity.
+"""
 
 import asyncio
 import itertools
@@ -14,7 +19,8 @@ from tests.fleet.loads import HEAVIEST, best_possible, draw
 from tests.fleet.process import NAMESPACE, Ledger, Process, Workload
 
 LEVEL: Final = 1.25
-"""Level: every shard runs, and the hottest executor is within this factor of `best_possible`."""
+"""A fleet is *level* if every shard runs and the highest executor load is within this factor of
+`best_possible`."""
 SAMPLE_S: Final = 1.0
 HANDOFF_S: Final = 2.0
 """A level fleet stays level while a shard is between two executors for at most this long."""
@@ -33,6 +39,7 @@ class Case:
     size: int | None = None
     """Executors; None for the scenario's own number. Shards and load scale with it."""
     loads: str = "flights"
+    """The data file that shard loads are drawn from: a key of `loads.FILES`."""
     patience_s: float = 0.0
     """How long to wait beyond a missed deadline, to measure the time to level."""
 
@@ -46,7 +53,7 @@ class Result:
     moves: int
     unowned_s: float
     peak_share: float
-    """The highest load that an executor reached by receiving shards, over the best possible."""
+    """The highest load that an executor reached by receiving shards, divided by `best_possible`."""
     peak_load: float
     failed_starts: int
     parks: int
@@ -124,6 +131,7 @@ class Fleet:
         return process
 
     def join(self, count: int, version: str = "") -> list[Process]:
+        """Launch this many executors under new names."""
         return [self.launch(version=version) for _ in range(count)]
 
     async def warm_up(
@@ -141,6 +149,7 @@ class Fleet:
         await asyncio.sleep(seconds)
 
     async def come_to_rest(self) -> None:
+        """Wait until no shard has stopped for `QUIET_S`, for at most two hours."""
         quiet_s = 0.0
         for _ in range(120):
             stops = self.ledger.stops
@@ -183,7 +192,7 @@ class Fleet:
         self._tasks.append(asyncio.create_task(work))
 
     def event(self, description: str) -> None:
-        """Deadlines count from the last event, figures from the first."""
+        """Mark an event of the scenario. Deadlines count from the last, figures from the first."""
         self._log(f"== {description}")
         self._event_at, self._level_since = self.cluster.now(), None
         if not self.first_event.is_set():
@@ -203,7 +212,7 @@ class Fleet:
         self.require(value <= limit + _ROUNDING, f"{description}: {value:.4g}, allowed {limit:g}")
 
     async def wait(self, seconds: float) -> None:
-        """Until this long after the last event."""
+        """Sleep until this long after the last event."""
         await asyncio.sleep(self._event_at + seconds - self.cluster.now())
 
     async def running_within(self, seconds: float) -> None:
@@ -264,6 +273,7 @@ class Fleet:
         )
 
     def _down(self, for_s: float = 0.0) -> int:
+        """Count the shards that have not run for at least `for_s`, except those made to fail."""
         before, poison = self.cluster.now() - for_s, self.workload.failing_shards
         return sum(at <= before and key not in poison for key, at in self.ledger.down_since.items())
 
@@ -276,6 +286,7 @@ class Fleet:
             await asyncio.sleep(SAMPLE_S)
 
     def _sample(self) -> None:
+        """Update whether the fleet is level and its peak loads, and trace any change."""
         now, demand, serving = self.cluster.now(), self.workload.demand.values(), self.serving
         loads = {process: process.load for process in self.working}
         hottest = max(loads.values(), default=0.0)

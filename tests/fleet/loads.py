@@ -15,7 +15,8 @@ FILES: Final = {
     "npm": "npm_packages_2000.csv.gz",
 }
 HEAVIEST: Final = 0.3
-"""Of an executor's capacity. With a dominant shard almost any placement would count as level."""
+"""The largest load of one shard, as a fraction of an executor's capacity. With a much heavier
+shard, almost any placement would be close to `best_possible`."""
 
 
 def draw(
@@ -37,15 +38,15 @@ def draw(
 
 
 def best_possible(loads: Iterable[float], executors: int) -> float:
-    """A lower bound on the hottest executor's load, so it never flatters a placement.
+    """A lower bound on the hottest executor's load, whatever the placement.
 
     The largest of the mean, the heaviest shard and the pigeonhole bound: of the k * executors + 1
     heaviest shards, some executor runs k + 1.
     """
     ordered = sorted(loads, reverse=True)
-    lasts = range(0, len(ordered), executors)
-    forced = (sum(ordered[last - k : last + 1]) for k, last in enumerate(lasts))
-    return max([sum(ordered) / executors, *forced])
+    group_ends = range(0, len(ordered), executors)
+    pigeonhole_bounds = (sum(ordered[end - k : end + 1]) for k, end in enumerate(group_ends))
+    return max([sum(ordered) / executors, *pigeonhole_bounds])
 
 
 @cache

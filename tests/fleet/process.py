@@ -48,7 +48,7 @@ class Ledger:
         self.stops = 0
         self.double_owners = 0
         self.holders: defaultdict[str, dict[Process, Shard]] = defaultdict(dict)
-        """From the beginning of a start to the end of the stop."""
+        """By shard, the processes that have begun to start it and not finished stopping it."""
         self.down_since: dict[str, float] = {}
         self.peak_down = 0
         self._down_s = 0.0
@@ -62,17 +62,20 @@ class Ledger:
         self.stops, self.peak_down, self._down_s = 0, len(self.down_since), 0.0
 
     def acquire(self, process: "Process", shard: Shard) -> None:
+        """Record that a start begins. It is a double owner if another holder still has a lease."""
         holders = self.holders[shard.key]
         self.double_owners += any(held.lease_left_s > 0.0 for held in holders.values())
         holders[process] = shard
 
     def up(self, process: "Process", key: str, now: float) -> None:
+        """Record that the shard runs in this process from now on."""
         self._down_s += now - self.down_since.pop(key, now)
         if self._last.get(key, process) is not process:
             self.moves[key] += 1
         self._last[key] = process
 
     def down(self, key: str, now: float) -> None:
+        """Record that no process runs the shard from now on."""
         self.down_since.setdefault(key, now)
         self.peak_down = max(self.peak_down, len(self.down_since))
 
@@ -131,7 +134,7 @@ class Process:
         self.starts = 0
         self.joined_at = math.inf
         self.is_retiring = False
-        """Leaving or drained: it has no fair share."""
+        """Whether it is leaving or drained, and so not expected to carry load."""
         self.is_killed = False
         self._now: Final = cluster.now
         self._workload: Final = workload

@@ -1,7 +1,9 @@
-"""What a fleet with default settings must do by itself.
+"""Scenarios from which a fleet with default settings must recover without an operator.
 
-Docstrings give each scenario at its default size. Unless stated: 8 executors at 45 % of capacity
-and 200 shards.
+Docstrings give each scenario at its default size. Unless stated, there are 8 executors at 45 % of
+capacity and 200 shards. Deadlines are seconds since the last `fleet.event`. A fleet is *level* if
+every shard runs and the highest load is close to the best possible. An executor's *peak share* is
+its highest load divided by the best possible. See harness.py for both.
 """
 
 import asyncio

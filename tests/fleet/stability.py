@@ -1,4 +1,8 @@
-"""What fast recovery must not cost: needless moves, or a poison shard that is never parked."""
+"""Scenarios in which a fleet with default settings must avoid needless moves and parks.
+
+They guard against recovering faster (scenarios.py) at the cost of stability, and check that a
+poison shard is still parked. `Fleet`, in harness.py, provides the actions and requirements.
+"""
 
 import asyncio
 from typing import Final
@@ -14,13 +18,13 @@ async def at_rest(fleet: Fleet) -> None:
     await fleet.come_to_rest()
     fleet.event("at rest")
     await asyncio.sleep(300)
-    at_rest = fleet.ledger.stops
-    fleet.at_most(0, at_rest, "shards stopped at rest")
+    stops_at_rest = fleet.ledger.stops
+    fleet.at_most(0, stops_at_rest, "shards stopped at rest")
     for _ in range(2):
         fleet.event("election")
         await fleet.cluster.elect()
         await asyncio.sleep(150)
-    fleet.at_most(0, fleet.ledger.stops - at_rest, "shards stopped after elections")
+    fleet.at_most(0, fleet.ledger.stops - stops_at_rest, "shards stopped after elections")
 
 
 async def at_rest_no_loads(fleet: Fleet) -> None:
@@ -89,17 +93,17 @@ async def square_wave(fleet: Fleet) -> None:
     await fleet.come_to_rest()
     demand, moves = fleet.workload.demand, fleet.ledger.moves
     base = dict(demand)
-    half = {key for process in fleet.serving[::2] for key in process.running}
+    first_half = {key for process in fleet.serving[::2] for key in process.running}
     phase_s = (90, 30, 300)[fleet.case.seed % 3]
     fleet.event(f"the load flips every {phase_s} s")
-    totals = []
+    moves_before_phase = []
     for phase in range(1800 // phase_s):
-        totals.append(moves.total())
+        moves_before_phase.append(moves.total())
         for key, load in base.items():
-            demand[key] = load * (1.6 if (key in half) == (phase % 2 == 0) else 0.4)
+            demand[key] = load * (1.6 if (key in first_half) == (phase % 2 == 0) else 0.4)
         await asyncio.sleep(phase_s)
-    late = moves.total() - totals[len(totals) // 2]
-    fleet.at_most(0.05 * len(base), late, "moves in the last 15 min")
+    late_moves = moves.total() - moves_before_phase[len(moves_before_phase) // 2]
+    fleet.at_most(0.05 * len(base), late_moves, "moves in the last 15 min")
     fleet.at_most(2, max(moves.values(), default=0), "moves of one shard")
 
 
@@ -111,6 +115,7 @@ async def brief_spikes(fleet: Fleet) -> None:
     for process in fleet.serving:
         key = fleet.rng.choice(sorted(process.running))
         fleet.event(f"{key} spikes")
+        # This takes the executor from about 65 % to about 128 % of its capacity.
         demand[key] += 0.63
         await asyncio.sleep(20)
         demand[key] -= 0.63

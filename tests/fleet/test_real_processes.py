@@ -1,4 +1,8 @@
-"""Random kills and pauses of real executor processes, on three real nodes with no policy."""
+"""Random kills and pauses of real executor processes get no healthy shard parked as poison.
+
+Three real nodes run with the default policy. Each executor is a tests/system/worker.py process,
+which logs its starts and stops to a file.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +26,8 @@ SHARDS = 40
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
 
-def running(log):
+def running_shards(log):
+    """The shards whose last complete log line, "TIME EVENT KEY", is a start."""
     lines = [line.split() for line in log.read_text().split("\n")[:-1]]
     last = {key: event for _, event, key in lines if event in {"start", "stop"}}
     return [int(key) for key, event in last.items() if event == "start"]
@@ -44,7 +49,9 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
             await processes.start(name, [sys.executable, "-m", "tests.system.worker", body])
 
         def each_shard_runs_once():
-            return sorted(key for log in logs.values() for key in running(log)) == [*range(SHARDS)]
+            return sorted(key for log in logs.values() for key in running_shards(log)) == [
+                *range(SHARDS)
+            ]
 
         await nodes.start_all()
         await operator.create_namespace(NAMESPACE, kind="fixed", shard_count=SHARDS)
@@ -52,8 +59,9 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
             await start(name)
         await until(each_shard_runs_once, 90)
 
+        # Each fault lasts 15 s, longer than the lease, and is followed by 21 s of rest: 5 * 36 s.
         for fault in rng.sample(["kill"] * 3 + ["pause"] * 2, 5):
-            name = rng.choice([name for name in NAMES if running(logs[name])])
+            name = rng.choice([name for name in NAMES if running_shards(logs[name])])
             if fault == "kill":
                 await processes.kill(name)
                 await asyncio.sleep(15)

@@ -14,13 +14,16 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS, encode_snapshot
 from tests.fuzz.targets import HELLO
 
+# A Raft log entry: command, index and term.
 ENTRY: Final = (b"\0command", 8, 3)
-SPECIAL: Final[dict[str, Any]] = {
+# Values for the message fields whose structure `BY_TYPE` cannot supply.
+FIELD_VALUES: Final[dict[str, Any]] = {
     "entries": (ENTRY, ENTRY),
     "serialized": (b"chunk", True, False),
     "moved": {"n3": (7, "h:1")},
 }
-FOREIGN: Final = (
+# Hostile msgpack fragments: unexpected types, false lengths, extreme integers and deep nesting.
+HOSTILE_FRAGMENTS: Final = (
     b"\xff",
     b"\xc1",
     b"\xc7\x01\x05x",
@@ -39,17 +42,18 @@ def valid_messages() -> list[dict[str, Any]]:
     """Return each message kind with only its required fields and with all fields."""
     messages = []
     for kind, required in REQUIRED_FIELDS.items():
-        least: dict[str, Any] = {"type": kind}
+        minimal: dict[str, Any] = {"type": kind}
         for field, kinds in required.items():
-            least[field] = {"n1": "a"} if NONCE_FIELDS.get(kind) == field else BY_TYPE[kinds[0]]
-        most = {**least, "stamp": 3}
+            minimal[field] = {"n1": "a"} if NONCE_FIELDS.get(kind) == field else BY_TYPE[kinds[0]]
+        complete = {**minimal, "stamp": 3}
         for field, kinds in OPTIONAL_FIELDS.get(kind, {}).items():
-            most[field] = SPECIAL.get(field, BY_TYPE.get(kinds[0]))
-        messages += [least, most]
+            complete[field] = FIELD_VALUES.get(field, BY_TYPE.get(kinds[0]))
+        messages += [minimal, complete]
     return messages
 
 
 def framed(body: bytes) -> bytes:
+    """Prefix a message with its length, as on a connection between nodes."""
     return len(body).to_bytes(4, "little") + body
 
 
@@ -67,7 +71,7 @@ def entries() -> list[bytes]:
 
 
 def valid() -> dict[str, list[bytes]]:
-    """Return the seed inputs by target."""
+    """Return the seed inputs by target. A leading byte sets the size of reads (see targets.py)."""
     messages = [pack(message) for message in valid_messages()]
     hellos = [encode_hello(HELLO), encode_rejection(Rejection("no"))]
     parts = [*encode_snapshot(ClusterState().image())]
@@ -90,7 +94,7 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
     """Apply one mutation: truncate, change, duplicate or insert bytes."""
     at = rng.randrange(len(data) + 1)
     to = rng.randrange(at, len(data) + 1)
-    foreign = rng.choice(FOREIGN)
+    fragment = rng.choice(HOSTILE_FRAGMENTS)
     match rng.randrange(5):
         case 0:
             return data[:at]
@@ -102,8 +106,8 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
                 + data[position + 1 :]
             )
         case 2:
-            return data[:at] + foreign + data[at:]
+            return data[:at] + fragment + data[at:]
         case 3:
-            return data[:at] + foreign + data[to:]
+            return data[:at] + fragment + data[to:]
         case _:
             return data[:to] + data[at:]

@@ -1,6 +1,8 @@
 """Fuzz targets. Each accepts any bytes and may raise only its documented exceptions.
 
-Where relevant, the first input byte sets how the rest is split into reads.
+They decode what a node reads from its peers and its disk. A `Link` is one connection between nodes,
+and a *hello* is its first message, which identifies the peer. For targets that read a stream, the
+first input byte sets how the rest is split into reads.
 """
 
 from collections.abc import Callable, Iterator
@@ -106,13 +108,14 @@ class Owner:
         self.events.append(event)
 
 
-def cut(data: bytes) -> Iterator[bytes]:
+def split_into_reads(data: bytes) -> Iterator[bytes]:
     """Split the input into reads, with the size set by its first byte."""
     size = data[0] + 1 if data else 1
     return (data[at : at + size] for at in range(1, len(data), size))
 
 
 def linked(owner: Owner) -> tuple[Link, Wire]:
+    """Return a new incoming link and its fake transport."""
     link, wire = Link(owner, None), Wire()
     link.connection_made(wire)  # type: ignore[arg-type]  # a partial transport
     return link, wire
@@ -122,7 +125,7 @@ def unidentified_peer(data: bytes) -> None:
     """Fuzz a new connection, which must send nothing before a valid hello."""
     owner = Owner()
     link, wire = linked(owner)
-    for read in cut(data):
+    for read in split_into_reads(data):
         link.data_received(read)
         if link.transport is None:
             break
@@ -137,7 +140,7 @@ def frames(data: bytes) -> None:
     hello = encode_hello(HELLO)
     link.data_received(len(hello).to_bytes(4, "little") + hello)
     assert link.is_up
-    for read in cut(data):
+    for read in split_into_reads(data):
         link.data_received(read)
         if link.transport is None:
             assert owner.events == ["link_malformed"]
@@ -170,12 +173,12 @@ def entry(data: bytes) -> None:
 
 def snapshot(data: bytes) -> None:
     """Fuzz a sealed snapshot received in chunks from a peer."""
-    opener = SnapshotReader()
+    reader = SnapshotReader()
     try:
-        for chunk in cut(data):
-            opener.feed(chunk)
-        opener.covered()
-        parts = [*opener.parts()]
+        for chunk in split_into_reads(data):
+            reader.feed(chunk)
+        reader.covered()
+        parts = [*reader.parts()]
     except Malformed:
         return
     state(*parts)

@@ -61,7 +61,7 @@ async def run_schemathesis(
     return result
 
 
-async def agreed(nodes: Nodes) -> bool:
+async def wait_for_equal_replicas(nodes: Nodes) -> bool:
     """Return whether all nodes converge to byte-identical state."""
     ends_at = time.monotonic() + AGREE_S
     while time.monotonic() < ends_at:
@@ -113,7 +113,7 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
             progress(f"{counts['cases']} cases, {len(unexpected)} findings")
             await nodes.ready(nodes.names)
         await nodes.first_write("after-all")
-        is_agreed = await agreed(nodes)
+        is_agreed = await wait_for_equal_replicas(nodes)
         await nodes.close()
     return {
         "cases": counts["cases"],

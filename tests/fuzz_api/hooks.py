@@ -16,11 +16,12 @@ from typing import Any, Final
 import msgspec
 import schemathesis
 
+# Failure codes of schemathesis.
 REFUSED_THOUGH_VALID: Final = "ST202"
 LET_IN_WITHOUT_AUTH: Final = "ST401"
 WAIT: Final = "0.05"
 """Keeps long polls from using up the run."""
-BEYOND: Final = (
+UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^key: must be 1 to 256 bytes",  # a schema counts characters
     r"^keys(\[\d+\])?: ",
     r"^(shards|last_held|released|prepared|failed)(\.|\[|: )",  # shard keys again
@@ -77,6 +78,7 @@ def after_network_error(_context: Any, case: Any, _request: Any) -> None:
 
 @schemathesis.hook
 def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> bool:
+    """Return whether a failure is a finding, and record it if so."""
     detail = ""
     if response is not None:
         try:
@@ -89,7 +91,7 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
         counts["too_many_failures"] += 1  # repeated bad tokens are throttled before authentication
         return False
     is_refused = failure.code == REFUSED_THOUGH_VALID and response.status_code in {412, 422}
-    if is_refused and any(re.search(pattern, detail) for pattern in BEYOND):
+    if is_refused and any(re.search(pattern, detail) for pattern in UNEXPRESSIBLE_REJECTIONS):
         counts["beyond_any_schema"] += 1
         return False
     unexpected.append(

@@ -1,7 +1,9 @@
 """Random sequences of executor, router, operator and forged requests to three real nodes.
 
-Each step goes to a random node, is compared with the model, and is followed by a linearizable read
-of the whole routing table.
+This is a Hypothesis state machine. Each rule sends requests to a random node and compares the
+responses with the `Model`, which it then updates. After each rule, the invariant checks a
+linearizable read of the whole routing table. A rule that does not apply in the current state
+returns without a request.
 """
 
 import time
@@ -90,10 +92,11 @@ class Machine(RuleBasedStateMachine):
         self.model = Model()
         self.incarnations = 0
         self.path = ""
-        self.read = Table()
+        self.router_table = Table()
 
     @initialize(chosen=st.lists(keys, min_size=1, max_size=6), first=st.sets(names, min_size=1))
     def begin(self, chosen: list[str], first: set[str]) -> None:
+        """Create a namespace with some shards and executors."""
         self.path = self.world.namespace()
         self.declare(0, chosen)
         for name in sorted(first):
@@ -140,7 +143,7 @@ class Machine(RuleBasedStateMachine):
         return self.request(node, "POST", f"/executors/{name}/heartbeat", body)
 
     @staticmethod
-    def at(key: str) -> str:
+    def shard_path(key: str) -> str:
         return f"/shards/{quote(key, safe='')}"
 
     # Executors.
@@ -162,6 +165,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, name=names)
     def go_on(self, node: int, name: str) -> None:
+        """Send the next heartbeat of a running executor."""
         process = self.model.alive.get(name)
         if process is None:
             return
@@ -185,17 +189,21 @@ class Machine(RuleBasedStateMachine):
         process = self.model.alive.get(name)
         if process is None:
             return
-        lines = self.assignments(node, name, process)
-        stopped = [line for line in lines if line["state"] == "release"]
-        process.held = {line["key"]: line["epoch"] for line in lines if line["state"] == "run"}
+        entries = self.assignments(node, name, process)
+        stopped = [entry for entry in entries if entry["state"] == "release"]
+        process.held = {
+            entry["key"]: entry["epoch"] for entry in entries if entry["state"] == "run"
+        }
         response = self.acknowledge(node, name, process, released=stopped)
         assert response.status == 200, response.raw
-        for line in stopped:
-            if line["key"] in self.model.retired:
-                assert self.is_gone(line["key"]), "a retired shard stays after its stop"
+        for entry in stopped:
+            if entry["key"] in self.model.retired:
+                assert self.is_gone(entry["key"]), "a retired shard stays after its stop"
 
     def is_gone(self, key: str) -> bool:
-        return self.request(0, "GET", f"{self.at(key)}?consistency=linearizable").status == 404
+        return (
+            self.request(0, "GET", f"{self.shard_path(key)}?consistency=linearizable").status == 404
+        )
 
     def assignments(self, node: int, name: str, process: ExecutorProcess) -> list[dict[str, Any]]:
         response = self.request(
@@ -204,15 +212,15 @@ class Machine(RuleBasedStateMachine):
             f"/executors/{name}/assignments?incarnation={process.incarnation}&consistency=linearizable",
         )
         assert response.status == 200, response.raw
-        lines: list[dict[str, Any]] = response.body["assignments"]
-        return lines
+        entries: list[dict[str, Any]] = response.body["assignments"]
+        return entries
 
     def acknowledge(
         self, node: int, name: str, process: ExecutorProcess, **fields: Any
     ) -> ApiResponse:
         claims = {
-            kind: [{"key": line["key"], "epoch": line["epoch"]} for line in lines]
-            for kind, lines in fields.items()
+            kind: [{"key": entry["key"], "epoch": entry["epoch"]} for entry in entries]
+            for kind, entries in fields.items()
         }
         body = {"incarnation": process.incarnation, **claims}
         return self.request(node, "POST", f"/executors/{name}/acks", body)
@@ -275,6 +283,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, name=names, key=keys, epoch=epochs)
     def claim_what_was_never_given(self, node: int, name: str, key: str, epoch: int) -> None:
+        """Reporting a shard under an invented epoch changes no ownership."""
         process = self.model.alive.get(name)
         if process is None or process.held.get(key) == epoch:
             return
@@ -283,7 +292,7 @@ class Machine(RuleBasedStateMachine):
         false_report = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
         response = self.heartbeat(node, name, process, **false_report)
         assert response.status in {200, 422}, response.raw
-        self.owned_alike(before, self.table())
+        self.assert_same_owners(before, self.table())
 
     @rule(
         node=nodes,
@@ -301,7 +310,7 @@ class Machine(RuleBasedStateMachine):
             return
         response = self.acknowledge(node, name, process, **{kind: [{"key": key, "epoch": epoch}]})
         assert response.status == 200, response.raw
-        self.owned_alike(before, self.table())
+        self.assert_same_owners(before, self.table())
 
     @rule(node=nodes, name=names, key=keys)
     def acknowledge_for_another(self, node: int, name: str, key: str) -> None:
@@ -311,12 +320,12 @@ class Machine(RuleBasedStateMachine):
         owner, epoch = before.owners.get(key, (name, 0))
         if process is None or owner == name:
             return
-        line = {"key": key, "epoch": epoch}
-        response = self.acknowledge(node, name, process, released=[line], prepared=[line])
+        entry = {"key": key, "epoch": epoch}
+        response = self.acknowledge(node, name, process, released=[entry], prepared=[entry])
         assert response.status == 200, response.raw
-        self.owned_alike(before, self.table())
+        self.assert_same_owners(before, self.table())
 
-    def owned_alike(self, before: Table, after: Table) -> None:
+    def assert_same_owners(self, before: Table, after: Table) -> None:
         """Check that no owner or epoch changed."""
         for key, owned in before.owners.items():
             assert after.owners.get(key) == owned, key
@@ -369,7 +378,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
     def act_on_shard(self, node: int, key: str, verb: str) -> None:
-        response = self.request(node, "POST", f"{self.at(key)}/{verb}", {})
+        response = self.request(node, "POST", f"{self.shard_path(key)}/{verb}", {})
         if key not in self.model.keys:
             assert response.reason == "shard_not_found", response.raw
             return
@@ -387,7 +396,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, name=names)
     def pin(self, node: int, key: str, name: str) -> None:
-        response = self.request(node, "POST", f"{self.at(key)}/pin", {"executor": name})
+        response = self.request(node, "POST", f"{self.shard_path(key)}/pin", {"executor": name})
         if key not in self.model.keys:
             assert response.reason == "shard_not_found", response.raw
         elif name not in self.model.alive:
@@ -398,7 +407,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys, name=names)
     def move(self, node: int, key: str, name: str) -> None:
-        response = self.request(node, "POST", f"{self.at(key)}/move", {"to": name})
+        response = self.request(node, "POST", f"{self.shard_path(key)}/move", {"to": name})
         if key not in self.model.keys:
             assert response.reason == "shard_not_found", response.raw
         elif key in self.model.parked | self.model.retired:
@@ -413,7 +422,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys)
     def retire(self, node: int, key: str) -> None:
-        response = self.request(node, "DELETE", self.at(key))
+        response = self.request(node, "DELETE", self.shard_path(key))
         if key not in self.model.keys:
             assert response.reason == "shard_not_found", response.raw
             return
@@ -447,19 +456,20 @@ class Machine(RuleBasedStateMachine):
         assert first.status == repeated.status in {200, 201}, repeated.raw
         reused = self.request(other, "POST", "/shards", {"keys": ["x"]}, headers=headers)
         assert reused.reason == "idempotency_key_reused", reused.raw
-        response = self.request(other, "GET", f"{self.at(key)}?consistency=linearizable")
+        response = self.request(other, "GET", f"{self.shard_path(key)}?consistency=linearizable")
         if response.status == 200:  # else it was retired since the key was first used
             self.model.keys.add(key)
 
     @rule(node=nodes, name=names, key=keys, which=st.integers(0, 5))
     def only_ask_what_would_be(self, node: int, name: str, key: str, which: int) -> None:
+        """A dry run causes no server error. The model is not updated, so it must change nothing."""
         at, body = (
             (f"/executors/{name}/drain", {}),
             (f"/executors/{name}/evict", {"force": True}),
-            (f"{self.at(key)}/drain", {}),
-            (f"{self.at(key)}/pin", {"executor": name}),
+            (f"{self.shard_path(key)}/drain", {}),
+            (f"{self.shard_path(key)}/pin", {"executor": name}),
             ("/shards", {"keys": [key]}),
-            (f"{self.at(key)}/move", {"to": name}),
+            (f"{self.shard_path(key)}/move", {"to": name}),
         )[which]
         response = self.request(node, "POST", f"{at}?dry_run=true", body)
         assert response.status == 200 or 400 <= response.status < 500, response.raw
@@ -468,7 +478,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes, key=keys)
     def look_up(self, node: int, key: str) -> None:
-        at = f"{self.at(key)}/owner?create=false&consistency=linearizable"
+        at = f"{self.shard_path(key)}/owner?create=false&consistency=linearizable"
         if key in self.model.keys - self.model.parked - self.model.retired and not self.model.open:
             return  # the lookup would wait two seconds for an owner
         if self.model.pins.get(key) not in {None, *self.model.open}:
@@ -485,23 +495,24 @@ class Machine(RuleBasedStateMachine):
 
     @rule(node=nodes)
     def follow(self, node: int) -> None:
-        """Reads are monotonic even when the reader switches nodes."""
-        after = quote(self.read.cursor, safe="")
+        """Update a router's copy of the table. It never goes back, whichever node responds."""
+        after = quote(self.router_table.cursor, safe="")
         response = self.request(node, "GET", f"/routing?after={after}")
         if response.status == 200:
-            updated = self.read.updated_by(response.body)
-            assert updated.revision >= self.read.revision
-            self.read = updated
+            updated = self.router_table.updated_by(response.body)
+            assert updated.revision >= self.router_table.revision
+            self.router_table = updated
         else:
             assert response.status == 304, response.raw
         snapshot = self.table(node)
-        if snapshot.cursor == self.read.cursor:
-            assert snapshot == self.read
+        if snapshot.cursor == self.router_table.cursor:
+            assert snapshot == self.router_table
 
     # Invariants.
 
     @invariant()
     def keep_every_promise(self) -> None:
+        """Drop the retired shards that are gone, then check the routing table against the model."""
         if not self.path:
             return
         for key in sorted(self.model.retired):
@@ -515,24 +526,27 @@ class Machine(RuleBasedStateMachine):
         """Every runnable shard soon has an owner, and assignments match ownership."""
         if not self.model.open:
             return
-        bound = {key for key, name in self.model.pins.items() if name not in self.model.open}
-        due = self.model.keys - self.model.parked - self.model.retired - bound
-        self.until(lambda: due <= self.table().owners.keys(), "a shard stays without an owner")
-        self.until(lambda: self.is_told(node), "sets and table differ")
+        pinned_to_closed = {
+            key for key, name in self.model.pins.items() if name not in self.model.open
+        }
+        runnable = self.model.keys - self.model.parked - self.model.retired - pinned_to_closed
+        self.until(lambda: runnable <= self.table().owners.keys(), "a shard stays without an owner")
+        self.until(lambda: self.assignments_match_table(node), "sets and table differ")
 
-    def is_told(self, node: int) -> bool:
+    def assignments_match_table(self, node: int) -> bool:
         before = self.table(node)
         owners = {
-            line["key"]: (name, line["epoch"])
+            entry["key"]: (name, entry["epoch"])
             for name, process in self.model.alive.items()
-            for line in self.assignments(node, name, process)
-            if line["state"] != "prepare"
+            for entry in self.assignments(node, name, process)
+            if entry["state"] != "prepare"
         }
         ending = self.model.parked | self.model.retired  # still stopping, but no longer routed
         return {key: at for key, at in owners.items() if key not in ending} == before.owners
 
     @rule(node=nodes, name=names)
     def empty_a_drained_executor(self, node: int, name: str) -> None:
+        """A drained executor that follows its assignments soon owns no shard."""
         is_due = name in self.model.drained and name in self.model.alive and self.model.open
         if not is_due or name in self.model.pins.values():
             return
@@ -541,6 +555,8 @@ class Machine(RuleBasedStateMachine):
             self.follow_assignments(node, name)
             return all(owner != name for owner, _ in self.table().owners.values())
 
-        bound = [key for key, target in self.model.pins.items() if target not in self.model.open]
-        if not bound:
+        pinned_to_closed = [
+            key for key, target in self.model.pins.items() if target not in self.model.open
+        ]
+        if not pinned_to_closed:
             self.until(is_empty, "a drained executor keeps shards")

@@ -40,9 +40,11 @@ class Table:
         if body["kind"] == "snapshot":
             return Table(cursor, owners, moving, parked)
         mentioned = owners.keys() | parked | set(body["removed"])
-        left = {key: at for key, at in self.owners.items() if key not in mentioned}
-        still = {key: target for key, target in self.moving.items() if key not in mentioned}
-        return Table(cursor, left | owners, still | moving, (self.parked - mentioned) | parked)
+        kept_owners = {key: at for key, at in self.owners.items() if key not in mentioned}
+        kept_moving = {key: target for key, target in self.moving.items() if key not in mentioned}
+        return Table(
+            cursor, kept_owners | owners, kept_moving | moving, (self.parked - mentioned) | parked
+        )
 
 
 @dataclass
@@ -68,6 +70,7 @@ class Model:
         return set(self.alive) - self.cordoned - self.drained
 
     def end(self, name: str, cause: str) -> None:
+        """Close the incarnation of a running executor."""
         self.closed[name, self.alive.pop(name).incarnation] = cause
 
     def check(self, table: Table) -> None:
@@ -77,9 +80,10 @@ class Model:
             assert owner in self.alive, f"{key!r} belongs to {owner}, who is gone"
             before = self.epochs.get(key)
             if before is not None:
-                assert epoch >= before[1], f"the epoch of {key!r} fell from {before[1]} to {epoch}"
-                if owner != before[0]:
-                    assert epoch > before[1], f"{key!r} changed hands under one epoch {epoch}"
+                old_owner, old_epoch = before
+                assert epoch >= old_epoch, f"the epoch of {key!r} fell from {old_epoch} to {epoch}"
+                if owner != old_owner:
+                    assert epoch > old_epoch, f"{key!r} changed hands under one epoch {epoch}"
             self.epochs[key] = (owner, epoch)
         epochs = [epoch for _, epoch in table.owners.values()]
         assert len(epochs) == len(set(epochs)), "one epoch was given twice"

@@ -1,4 +1,13 @@
-"""Clients that request large responses and read them slowly or not at all."""
+"""Clients that request large responses and read them slowly or not at all.
+
+`ResponseBudget(bytes_max, timeout_s)` limits the total size of the large bodies being sent, and
+disconnects a client that does not read in time. Its `bytes` is the size in use. A body is large if
+it exceeds `LARGE_BYTES`.
+
+`listening` runs the node's real HTTP listener with the given limits and a stub handler, and
+`listener.count` is its number of open connections. A `RawClient` is a plain TCP socket, whose
+`read` returns b"" once the server has closed it.
+"""
 
 import asyncio
 from pathlib import Path
@@ -12,19 +21,21 @@ from tests.waiting import until
 
 SIZE = 8 << 20
 SMALL_WINDOW = 4_096
+"""A receive buffer so small that the server cannot finish sending unless the client reads."""
 
 
 def memory_bytes() -> int:
+    """The resident memory of this process, which runs the server too."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
-def handler_for(outgoing: ResponseBudget, bodies: list[bytes]):
+def handler_for(budget: ResponseBudget, bodies: list[bytes]):
     """Return a handler that responds with each body in turn."""
     remaining = iter(bodies)
 
     async def answer(request: web.Request) -> web.StreamResponse:
         try:
-            return outgoing.make_response(request, next(remaining), 200, {})
+            return budget.make_response(request, next(remaining), 200, {})
         except ApiError as refusal:
             return web.Response(status=refusal.kind.status)
 
@@ -33,9 +44,9 @@ def handler_for(outgoing: ResponseBudget, bodies: list[bytes]):
 
 async def test_large_response_arrives_complete():
     body = bytes(range(256)) * (SIZE // 256)
-    outgoing = ResponseBudget(SIZE, 20.0)
+    budget = ResponseBudget(SIZE, 20.0)
     async with (
-        listening(handler_for(outgoing, [body, b"small"])) as (_, port),
+        listening(handler_for(budget, [body, b"small"])) as (_, port),
         raw_clients() as callers,
     ):
         callers.append(caller := await RawClient.connect(port))
@@ -43,46 +54,46 @@ async def test_large_response_arrives_complete():
         arrived += await caller.read_exactly(SIZE - len(arrived))
         assert arrived == body
         assert f"Content-Length: {SIZE}".encode() in head
-        await until(lambda: outgoing.bytes == 0)
+        await until(lambda: budget.bytes == 0)
         assert (await caller.request()).endswith(b"small")  # the connection stays usable
 
 
 async def test_stalled_readers_share_one_copy_of_the_body():
     body = bytes(SIZE)
-    outgoing = ResponseBudget(SIZE, 20.0)
+    budget = ResponseBudget(SIZE, 20.0)
     readers = 40
     async with (
-        listening(handler_for(outgoing, [body] * readers)) as (_, port),
+        listening(handler_for(budget, [body] * readers)) as (_, port),
         raw_clients() as callers,
     ):
         before = memory_bytes()
         for _ in range(readers):
             callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
             await caller.send(GET)
-        await until(lambda: sum(outgoing._readers.values()) == readers)
-        assert outgoing.bytes == SIZE
+        await until(lambda: sum(budget._readers.values()) == readers)
+        assert budget.bytes == SIZE
         await asyncio.sleep(0.2)
         assert memory_bytes() - before < readers * SIZE / 4  # far below one copy per reader
 
 
 async def test_stalled_reader_is_disconnected_and_its_memory_freed():
-    outgoing = ResponseBudget(SIZE, 0.2)
+    budget = ResponseBudget(SIZE, 0.2)
     async with (
-        listening(handler_for(outgoing, [bytes(SIZE)])) as (listener, port),
+        listening(handler_for(budget, [bytes(SIZE)])) as (listener, port),
         raw_clients() as callers,
     ):
         callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await caller.send(GET)
-        await until(lambda: outgoing.bytes == SIZE)
+        await until(lambda: budget.bytes == SIZE)
         await until(lambda: listener.count == 0)
-        assert outgoing.bytes == 0
+        assert budget.bytes == 0
         assert len(await caller.read_to_end()) < SIZE
 
 
 async def test_slow_reader_is_disconnected():
-    outgoing = ResponseBudget(SIZE, 0.5)
+    budget = ResponseBudget(SIZE, 0.5)
     async with (
-        listening(handler_for(outgoing, [bytes(SIZE)])) as (listener, port),
+        listening(handler_for(budget, [bytes(SIZE)])) as (listener, port),
         raw_clients() as callers,
     ):
         callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
@@ -105,6 +116,7 @@ async def test_unread_small_responses_also_close_the_connection():
         raw_clients() as callers,
     ):
         callers.append(caller := await RawClient.connect(port, read_bytes=SMALL_WINDOW))
+        # The budget does not count these responses, but together they fill the socket's buffers.
         await caller.send(GET * 60)
         await until(lambda: listener.count == 1)
         await until(lambda: listener.count == 0)
@@ -112,24 +124,25 @@ async def test_unread_small_responses_also_close_the_connection():
 
 async def test_requests_are_rejected_while_the_response_budget_is_full():
     first, second, third = bytes(SIZE), bytes(SIZE), bytes(SIZE)
-    outgoing = ResponseBudget(SIZE + LARGE_BYTES, 20.0)
-    handler = handler_for(outgoing, [first, second, first, third])
+    budget = ResponseBudget(SIZE + LARGE_BYTES, 20.0)
+    # There is room for one body. The third request gets the same body object as the first.
+    handler = handler_for(budget, [first, second, first, third])
     async with listening(handler) as (_, port), raw_clients() as callers:
         for _ in range(4):
             callers.append(await RawClient.connect(port, read_bytes=SMALL_WINDOW))
         await callers[0].send(GET)
-        await until(lambda: outgoing.bytes == SIZE)
+        await until(lambda: budget.bytes == SIZE)
         assert b" 429 " in await callers[1].request()
         assert b" 200 " in await callers[2].request()  # a shared body counts only once
         callers[0].close()
         callers[2].close()
-        await until(lambda: outgoing.bytes == 0)
+        await until(lambda: budget.bytes == 0)
         assert b" 200 " in await callers[3].request()
 
 
 async def test_single_response_may_exceed_the_budget():
-    outgoing = ResponseBudget(LARGE_BYTES, 20.0)
+    budget = ResponseBudget(LARGE_BYTES, 20.0)
     body = bytes(LARGE_BYTES + CHUNK_BYTES)
-    async with listening(handler_for(outgoing, [body])) as (_, port), raw_clients() as callers:
+    async with listening(handler_for(budget, [body])) as (_, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
         assert b" 200 " in await caller.request()

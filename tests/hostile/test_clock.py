@@ -1,4 +1,8 @@
-"""A wall clock that runs backwards affects only displayed timestamps."""
+"""A wall clock that runs backwards affects only displayed timestamps.
+
+One real node runs with such a clock. Epochs and event IDs must still increase, and heartbeats,
+operator actions and queries must still succeed.
+"""
 
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
@@ -22,7 +26,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
     (settings,) = settings_of()
     node = Node(settings, clock=BackwardClock())
     await node.start()
-    _RUNNING.append(node)
+    _RUNNING.append(node)  # `api.namespace()` finds the node here to close its claim window
     try:
         async with api_client(node) as api:
             await ready(api)
@@ -30,15 +34,15 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
             await api.join(ns, "e1")
             await api.join(ns, "e2")
             epochs = [(await api.owner(ns, key))["epoch"] for key in "abcd"]
-            assert epochs == sorted(set(epochs))
+            assert epochs == sorted(set(epochs))  # strictly increasing
             for sequence in range(2, 6):
                 assert (await api.heartbeat(ns, "e1", sequence)).status == 200
             for verb in ("drain", "undrain", "cordon", "uncordon"):
                 response = await api.post(f"{ns}/executors/e1/{verb}", {"reason": "odd"})
                 assert response.status in {200, 202}, response.raw
             await api.release(ns, "e1")
-            for at in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
-                assert (await api.get(ns + at)).status == 200, at
+            for path in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
+                assert (await api.get(ns + path)).status == 200, path
             ids = [event["id"] for event in (await api.get(f"{ns}/events")).body["events"]]
             assert ids == sorted(ids)
             for key in "abcd":

@@ -1,4 +1,12 @@
-"""Clients that hold connections open or send slowly."""
+"""The HTTP listener's limits on clients that hold connections, send slowly or send invalid HTTP.
+
+Each open connection takes a *slot*. A connection is *silent* until it sends a request, and may be
+evicted for a new one.
+
+`listening` runs the node's real HTTP listener with the given limits and a stub handler, and
+`listener.count` is its number of open connections. A `RawClient` is a plain TCP socket, whose
+`read` returns b"" once the server has closed it.
+"""
 
 import asyncio
 import contextlib
@@ -30,31 +38,31 @@ async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
 
 
 async def test_silent_connections_are_evicted_for_new_ones():
-    async with listening(connections=3) as (listener, port), raw_clients() as silent:
+    async with listening(connections=3) as (listener, port), raw_clients() as callers:
         for _ in range(3):
-            silent.append(await RawClient.connect(port))
+            callers.append(await RawClient.connect(port))
         await until(lambda: listener.count == 3)
         for number in range(3):
             honest = await RawClient.connect(port)
             assert b" 200 " in await honest.request()
-            silent.append(honest)
-            assert await silent[number].read() == b""  # the oldest first
+            callers.append(honest)
+            assert await callers[number].read() == b""  # the oldest first
         assert listener.count == 3
 
 
 async def test_one_address_cannot_take_all_slots():
     async with (
         listening(connections=6, connections_per_address=2) as (listener, port),
-        raw_clients() as all_,
+        raw_clients() as callers,
     ):
         for _ in range(2):
-            all_.append(await RawClient.connect(port, "127.0.0.2"))
-            assert b" 200 " in await all_[-1].request()
+            callers.append(await RawClient.connect(port, "127.0.0.2"))
+            assert b" 200 " in await callers[-1].request()
         for _ in range(4):
-            all_.append(await RawClient.connect(port, "127.0.0.2"))
-            assert (await all_[-1].read_to_end()).startswith(b"HTTP/1.1 503 ")
-        all_.append(await RawClient.connect(port, "127.0.0.3"))
-        assert b" 200 " in await all_[-1].request()
+            callers.append(await RawClient.connect(port, "127.0.0.2"))
+            assert (await callers[-1].read_to_end()).startswith(b"HTTP/1.1 503 ")
+        callers.append(await RawClient.connect(port, "127.0.0.3"))
+        assert b" 200 " in await callers[-1].request()
         assert listener.count == 3
 
 
@@ -83,6 +91,7 @@ async def test_slot_is_freed_however_a_connection_ends(data: bytes):
             caller.close()
             await until(is_answered)
         await until(lambda: listener.count == 0)
+        # The listener's indexes keep no entry either.
         assert listener._by_network == {}
         assert listener._silent == {}
 
@@ -130,18 +139,18 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
         b"A: b\r\n" * (HEADERS_MAX + 1),
         b"".join(b"A%d: %s\r\n" % (n, b"a" * 4_000) for n in range(60)),
     ],
-    ids=["field", "fields", "whole"],
+    ids=["one_long_field", "too_many_fields", "total_size"],
 )
 async def test_every_header_limit_is_enforced(header: bytes, earlier_requests: int):
     async with listening() as (listener, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
         for _ in range(earlier_requests):
             assert b" 200 " in await caller.request()
-        begin = b"GET / HTTP/1.1\r\nHost: x\r\n"
+        request_start = b"GET / HTTP/1.1\r\nHost: x\r\n"
         try:
             for start in range(0, len(header), 2_000):
-                await caller.send(begin + header[start : start + 2_000])
-                begin = b""
+                await caller.send(request_start + header[start : start + 2_000])
+                request_start = b""
                 await asyncio.sleep(0.001)
             await caller.send(b"\r\n")
         except ConnectionError:
@@ -149,7 +158,7 @@ async def test_every_header_limit_is_enforced(header: bytes, earlier_requests: i
         response = await caller.read_to_end()
         assert response == b"" or response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
         await until(lambda: listener.count == 0)
-    assert HEADER_BYTES_MAX == 32_768
+    assert HEADER_BYTES_MAX == 32_768  # the documented limit, which "total_size" exceeds
 
 
 async def test_a_long_request_line_is_refused():
@@ -166,16 +175,16 @@ async def test_invalid_http_gets_an_api_error_and_is_not_logged(
     async with listening() as (_, port), raw_clients() as callers:
         caplog.clear()
         for junk in (
-            b"\x16\x03\x01\r\n\r\n",
-            b"GET / HTTP/1.1\r\nfor\tged: x\r\n\r\n",
-            GET[:-2] + b"Host: y\r\n\r\n",
+            b"\x16\x03\x01\r\n\r\n",  # the start of a TLS handshake
+            b"GET / HTTP/1.1\r\nfor\tged: x\r\n\r\n",  # a tab in a header name
+            GET[:-2] + b"Host: y\r\n\r\n",  # a second Host header
         ):
             callers.append(caller := await RawClient.connect(port))
             await caller.send(junk)
             response = await caller.read_to_end()
             assert b" 400 " in response.partition(b"\r\n")[0]
             assert b"application/problem+json" in response
-            assert b"ged" not in response
+            assert b"ged" not in response  # the invalid header name is not echoed
     assert caplog.records == []
 
 
@@ -195,6 +204,8 @@ async def test_closed_connection_leaves_no_cyclic_garbage(data: bytes):
                     await caller.send(data)
                     if data in {GET, b"\x16\x03\r\n\r\n"}:
                         await caller.read()
+                # After junk, the server closes the connection itself, so there is no count to wait
+                # for.
                 await until(lambda: listener.count == 20 or data == b"\x16\x03\r\n\r\n")
             await until(lambda: listener.count == 0)
             await asyncio.sleep(0.05)
@@ -204,6 +215,7 @@ async def test_closed_connection_leaves_no_cyclic_garbage(data: bytes):
 
 
 def collected_garbage() -> list[object]:
+    """Return the objects that only the cycle collector can free."""
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         gc.collect()
@@ -228,6 +240,7 @@ async def test_pipelined_requests_are_answered_in_order_with_backpressure():
         received = b""
         while received.count(b"HTTP/1.1 200") < 200:
             received += await caller.read()
+            # The server stops reading while its queue of parsed requests is full.
             (connection,) = (slot._protocol for slot in listener._slots)
             assert len(connection._messages) <= connection._max_msg_queue_size
         await sending

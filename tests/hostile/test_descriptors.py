@@ -1,4 +1,8 @@
-"""Behavior when the file descriptor limit is below the configured connection limit."""
+"""How a node fits its connection limit to the file descriptor limit.
+
+`RESERVED` descriptors are kept for Raft, the journal and forwarded requests, or half of them if the
+limit is low. The unit tests configure 20,000 connections.
+"""
 
 import resource
 from pathlib import Path
@@ -12,7 +16,8 @@ from tests.rig.processes import Processes
 from tests.waiting import until
 
 FILES = 200
-FEW_FILES = (
+# Python arguments that run a node with a limit of FILES descriptors.
+NODE_WITH_FEW_FILES = (
     "-c",
     (
         f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({FILES}, {FILES}));"
@@ -22,7 +27,7 @@ FEW_FILES = (
 
 
 @pytest.mark.parametrize(
-    ("files", "room"),
+    ("files", "expected_connections"),
     [
         (100_000, 20_000),
         (10_000, 10_000 - RESERVED),
@@ -31,34 +36,34 @@ FEW_FILES = (
     ],
 )
 def test_descriptors_are_reserved_for_the_node(
-    monkeypatch: pytest.MonkeyPatch, files: int, room: int
+    monkeypatch: pytest.MonkeyPatch, files: int, expected_connections: int
 ):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
-    assert max_connections(20_000) == room
+    assert max_connections(20_000) == expected_connections
 
 
 @pytest.mark.parametrize(
-    ("soft", "hard", "now"),
+    ("soft", "hard", "new_soft"),
     [
         (1_024, 1_000_000, 20_000 + RESERVED),
         (1_024, 4_096, 4_096),
         (1_024, resource.RLIM_INFINITY, 20_000 + RESERVED),
-        (500_000, 500_000, None),
+        (500_000, 500_000, None),  # high enough, so it is left alone
     ],
 )
 def test_the_limit_is_raised_as_far_as_it_is_needed_and_allowed(
-    monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, now: int | None
+    monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, new_soft: int | None
 ):
     limits_set: list[int] = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", lambda _, limits: limits_set.append(limits[0]))
     raise_limit(20_000)
-    assert limits_set == ([] if now is None else [now])
+    assert limits_set == ([] if new_soft is None else [new_soft])
 
 
 async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
     async with Processes(tmp_path) as processes, raw_clients() as callers:
-        nodes = Nodes(tmp_path, processes, size=1, program=FEW_FILES)
+        nodes = Nodes(tmp_path, processes, size=1, program=NODE_WITH_FEW_FILES)
         try:
             await nodes.start_all()
             port = int(nodes.urls[0].rpartition(":")[2])
@@ -66,10 +71,13 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             statuses = []
             for _ in range(FILES):
                 callers.append(caller := await RawClient.connect(port))
-                statuses.append((await caller.request(get))[9:12])  # empty after a reset
+                # The NNN of "HTTP/1.1 NNN"; empty after a reset.
+                statuses.append((await caller.request(get))[9:12])
+            # Connections get half of the descriptors. Later ones are rejected with 503 or reset.
             assert statuses.count(b"200") >= FILES // 4
             assert set(statuses[-10:]) - {b""} == {b"503"}
-            assert await nodes.first_write("afterwards") < 20  # on an existing connection
+            # A write over an existing connection still commits, within 20 s.
+            assert await nodes.first_write("afterwards") < 20
             for caller in callers:
                 caller.close()
 

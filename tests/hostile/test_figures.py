@@ -1,4 +1,9 @@
-"""Queries still succeed with extreme loads and capacities."""
+"""Queries still succeed with extreme loads, capacities and policy values.
+
+Overflow or division by almost zero must cause neither a server error nor a NaN or Infinity in a
+response. The `api` fixture is a client of one real node, and `api.namespace()` creates a namespace
+and returns its path.
+"""
 
 import json
 import math
@@ -10,7 +15,7 @@ from tests.api.nodes import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-TINY, HUGE = 5e-324, 1e12
+TINY, HUGE = 5e-324, 1e12  # TINY is the smallest positive float
 QUERIES = (
     "/executors",
     "/shards?sort=load",
@@ -23,7 +28,7 @@ QUERIES = (
 )
 
 
-def no_constant(text: str) -> Any:
+def reject_nan_and_infinity(text: str) -> Any:
     raise AssertionError(f"{text} is no JSON")
 
 
@@ -33,6 +38,7 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
     api: ApiClient, load: float, capacity: float
 ):
     ns = await api.namespace(balancer={"interval_s": 0.05, "high_mark": 0.8})
+    # Executor "odd" declares the extreme capacity, and "even" declares none.
     await api.join(ns, "odd", capacity=capacity)
     await api.join(ns, "even")
     keys = [chr(ord("a") + number) for number in range(8)]
@@ -49,10 +55,10 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
             }
             response = await api.heartbeat(ns, name, sequence, shards=shards, **fields)
             assert response.status == 200, response.raw
-    for at in QUERIES:
-        reply = await api.get(ns + at)
-        assert reply.status == 200, (at, reply.raw)
-        json.loads(reply.raw, parse_constant=no_constant)
+    for query in QUERIES:
+        reply = await api.get(ns + query)
+        assert reply.status == 200, (query, reply.raw)
+        json.loads(reply.raw, parse_constant=reject_nan_and_infinity)
     result = await api.post(f"{ns}/balance/what-if", {"executors": 3})
     assert result.status == 200, result.raw
     metrics = (await api.get("/metrics")).raw.decode()
@@ -73,18 +79,20 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
         {"smoothing_horizon_s": TINY},
     ],
 )
-async def test_queries_succeed_with_extreme_policy_values(api: ApiClient, policy: dict[str, float]):
-    name = await api.namespace()
-    changed = await api.request("PATCH", name, {"policy": {"balancer": policy}})
+async def test_an_extreme_policy_value_is_rejected_or_leaves_queries_working(
+    api: ApiClient, policy: dict[str, float]
+):
+    ns = await api.namespace()
+    changed = await api.request("PATCH", ns, {"policy": {"balancer": policy}})
     if changed.status == 422:
         return  # the value is out of range
-    await api.join(name, "e1")
-    await api.join(name, "e2")
+    await api.join(ns, "e1")
+    await api.join(ns, "e2")
     for key in "abc":
-        owner = await api.owner(name, key)
+        owner = await api.owner(ns, key)
         shards = {key: {"epoch": owner["epoch"], "load": HUGE}}
-        assert (await api.heartbeat(name, owner["executor"], 2, shards=shards)).status == 200
-    for at in QUERIES:
-        response = await api.get(name + at.replace("/shards/a", "/shards/b"))
-        assert response.status == 200, (at, response.raw)
-        json.loads(response.raw, parse_constant=no_constant)
+        assert (await api.heartbeat(ns, owner["executor"], 2, shards=shards)).status == 200
+    for query in QUERIES:
+        response = await api.get(ns + query.replace("/shards/a", "/shards/b"))
+        assert response.status == 200, (query, response.raw)
+        json.loads(response.raw, parse_constant=reject_nan_and_infinity)

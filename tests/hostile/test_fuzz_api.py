@@ -1,4 +1,4 @@
-"""A short run of the OpenAPI fuzzer."""
+"""A short run of the OpenAPI fuzzer in tests/fuzz_api, against three real nodes."""
 
 import json
 import subprocess
@@ -22,5 +22,6 @@ def test_requests_generated_from_openapi_get_only_documented_responses():
     )
     summary = json.loads(result.stdout)
     assert result.returncode == 0, summary["findings"] or summary["log_faults"]
+    # `--cases 1` is a minimum. It runs one whole round, which covers every operation on each node.
     assert summary["cases"] > 1_000
     assert summary["replicas_agree"]

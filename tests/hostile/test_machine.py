@@ -1,4 +1,9 @@
-"""A few model-checked request sequences. `python -m tests.hostile` runs thousands."""
+"""A few random request sequences checked against a model of the API, and tests of that model.
+
+`Machine` generates the requests and `World` runs three real nodes; `python -m tests.hostile` runs
+thousands of sequences. A `Table` is a routing table: a cursor, the (owner, epoch) of each shard,
+the targets of moving shards, and the parked shards.
+"""
 
 import pytest
 
@@ -23,6 +28,7 @@ def table(**owners: tuple[str, int]) -> Table:
 
 
 def model() -> Model:
+    """A model with executors e1 and e2 and shards a and b, which has seen e1 own a at epoch 5."""
     known = Model(alive={"e1": ExecutorProcess("i"), "e2": ExecutorProcess("j")}, keys={"a", "b"})
     known.check(table(a=("e1", 5)))
     return known

@@ -1,4 +1,7 @@
-"""The files and tests that this directory's README cites exist."""
+"""The test files and test names that this directory's README cites exist.
+
+The README abbreviates a test name to a fragment, such as `…_leaves_no_cyclic_garbage`.
+"""
 
 import re
 from pathlib import Path
@@ -9,7 +12,7 @@ HERE = Path(__file__).parent
 def test_cited_files_exist():
     text = (HERE / "README.md").read_text()
     referenced = set(re.findall(r"`((?:[a-z]+/)*(?:test_\w+|machine)\.py)`", text))
-    assert len(referenced) > 20
+    assert len(referenced) > 20  # the pattern still finds the citations
     for name in referenced:
         assert (HERE / name).exists() or (HERE.parent / name).exists(), name
 

@@ -1,4 +1,13 @@
-"""Rejected clients get an error where possible, are read no further, and are throttled."""
+"""Rejected clients get an error where possible, are read no further, and are throttled.
+
+After its body is rejected, a connection *lingers*: it stays open, unread, for `LINGER_S`, so that
+the client can read the error. Each rejection is a *strike* against the client's address. After too
+many, its new connections are queued (`listener.held_back`) and admitted at `suspects_per_s`.
+
+`listening` runs the node's real HTTP listener with the given limits and a stub handler, and
+`listener.count` is its number of open connections. A `RawClient` is a plain TCP socket, whose
+`read` returns b"" once the server has closed it.
+"""
 
 import asyncio
 from typing import Any
@@ -13,12 +22,12 @@ from coordinator.api.server.listener import Listener
 from tests.hostile.callers import GET, RawClient, listening, raw_clients
 from tests.waiting import until
 
-MANY = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
-CHUNKED = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+BODY_CHUNK = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
+CHUNKED_POST_HEADER = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 async def rejecting_handler(request: web.Request) -> web.Response:
-    """Reject every body unread, and close the connection if its declared size is large."""
+    """Reject every body unread, and close the connection unless the path is /goes-on."""
     if not request.can_read_body:
         return web.Response()
     response = web.Response(status=413, text="too much")
@@ -31,29 +40,29 @@ def post_header(path: bytes, size: int) -> bytes:
     return b"POST " + path + b" HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
 
 
-async def sent_until_nobody_listens(caller: RawClient) -> int:
+async def send_until_blocked(caller: RawClient) -> int:
     """Return how many bytes of an endless body the client manages to send."""
     size = 0
     while True:
         try:
             async with asyncio.timeout(0.2):
-                await caller.send(MANY)
+                await caller.send(BODY_CHUNK)
         except TimeoutError:
             return size
-        size += len(MANY)
+        size += len(BODY_CHUNK)
 
 
 async def test_client_receives_the_error_while_its_body_stays_unread():
     async with listening(rejecting_handler) as (listener, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
-        await caller.send(CHUNKED)
+        await caller.send(CHUNKED_POST_HEADER)
         response = await caller.read_to_end()  # the server half-closes while we still send
         assert response.startswith(b"HTTP/1.1 413 ")
         assert b"Connection: close" in response
         (connection,) = (slot._protocol for slot in listener._slots)
         assert connection.transport is not None
         assert not connection.transport.is_reading()
-        assert await sent_until_nobody_listens(caller) < 16 << 20  # both kernels' buffers
+        assert await send_until_blocked(caller) < 16 << 20  # both kernels' buffers
 
 
 async def test_rejected_connection_lingers_only_briefly(
@@ -84,8 +93,9 @@ async def test_rejected_body_is_not_read_beyond_the_discard_limit(monkeypatch: p
         callers.append(caller := await RawClient.connect(port))
         await caller.send(post_header(b"/goes-on", 1 << 30))
         assert b" 413 " in await caller.read()
+        # Four chunks of 64 KiB exceed LINGER_BYTES, the most that the server discards.
         for _ in range(4):
-            await caller.send(MANY)
+            await caller.send(BODY_CHUNK)
         assert await caller.read() == b""
         await until(lambda: listener.count == 0)
 
@@ -102,6 +112,7 @@ async def test_lingering_connections_are_evicted_first():
         assert b" 413 " in await rejected.read_to_end()
         callers.append(honest := await RawClient.connect(port))
         assert b" 200 " in await honest.request()
+        # The new connection replaced the lingering one, not the older silent one.
         assert b" 200 " in await silent.request()
         assert (listener.count, len(listener._lingering)) == (2, 0)
 
@@ -126,7 +137,7 @@ def rejections_max(monkeypatch: pytest.MonkeyPatch) -> int:
     return 5
 
 
-async def get_rejected(port: int, source: str, times: int) -> None:
+async def cause_rejections(port: int, source: str, times: int) -> None:
     for _ in range(times):
         caller = await RawClient.connect(port, source)
         await caller.send(post_header(b"/", 1 << 30))
@@ -143,9 +154,9 @@ async def test_only_new_connections_from_a_throttled_address_wait(
     ):
         callers.append(early := await RawClient.connect(port, "127.0.0.2"))
         assert b" 200 " in await early.request()
-        await get_rejected(port, "127.0.0.2", rejections_max + 1)
-        callers.append(in_time := await RawClient.connect(port, "127.0.0.2"))
-        assert b" 200 " in await in_time.request()  # admitted one at a time
+        await cause_rejections(port, "127.0.0.2", rejections_max + 1)
+        callers.append(first_admitted := await RawClient.connect(port, "127.0.0.2"))
+        assert b" 200 " in await first_admitted.request()  # the next turn is in 1,000 s
         for _ in range(3):
             callers.append(late := await RawClient.connect(port, "127.0.0.2"))
             await late.send(GET)
@@ -154,6 +165,7 @@ async def test_only_new_connections_from_a_throttled_address_wait(
         assert b" 200 " in await other.request()
         assert b" 200 " in await early.request()  # open connections are unaffected
         late.close()
+    # The throttling is logged once.
     messages = [record.getMessage() for record in caplog.records]
     assert [line for line in messages if "suspect" in line] == ["address_suspect address=127.0.0.2"]
 
@@ -167,7 +179,7 @@ def test_queued_connections_are_admitted_without_data_loss(rejections_max: int, 
             listening(rejecting_handler, suspects_per_s=50) as (listener, port),
             raw_clients() as callers,
         ):
-            await get_rejected(port, "127.0.0.2", rejections_max + 1)
+            await cause_rejections(port, "127.0.0.2", rejections_max + 1)
             for _ in range(5):
                 callers.append(caller := await RawClient.connect(port, "127.0.0.2"))
                 await caller.send(GET[:10])
@@ -186,7 +198,7 @@ async def create_waiting_client(
     listener: Listener, port: int, callers: list[RawClient], rejections_max: int
 ) -> RawClient:
     """Return a queued client of a throttled address, after another one was admitted."""
-    await get_rejected(port, "127.0.0.2", rejections_max + 1)
+    await cause_rejections(port, "127.0.0.2", rejections_max + 1)
     callers.append(first := await RawClient.connect(port, "127.0.0.2"))
     assert b" 200 " in await first.request()
     callers.append(second := await RawClient.connect(port, "127.0.0.2"))

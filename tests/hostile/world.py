@@ -97,6 +97,7 @@ class World:
         return path
 
     def forget(self, path: str) -> None:
+        """Delete the namespace at this path."""
         name = path.rpartition("/")[2]
         response = self.request(0, "DELETE", f"{path}?confirm={name}&force=true")
         assert response.status == 204, response.raw

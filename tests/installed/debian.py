@@ -71,7 +71,7 @@ def wait_for(condition: Callable[[], bool], within_s: float = BOOT_WITHIN_S) -> 
 
 
 class Machine:
-    """Runs commands in a booted Debian container."""
+    """Runs commands in a booted Debian container, whose systemd has the process ID `init`."""
 
     def __init__(self, init: int) -> None:
         self._init = init
@@ -91,6 +91,7 @@ class Machine:
         return self.execute(f"systemctl show --property={name} --value shard-coordinator")
 
     def until(self, name: str, value: str, within_s: float = BOOT_WITHIN_S) -> None:
+        """Wait until a property of the systemd unit has this value."""
         wait_for(lambda: self.unit(name) == value, within_s)
 
     def _inside(self) -> list[str]:
@@ -120,6 +121,7 @@ def booted(system: Path) -> Iterator[Machine]:
 
 
 def _init_of(container: int) -> int:
+    """Wait for the container's systemd to start, and return its process ID."""
     pids: list[int] = []
 
     def is_there() -> bool:
@@ -135,4 +137,5 @@ def _name(pid: str) -> str:
     return Path(f"/proc/{pid}/comm").read_text().strip()
 
 
+# Skips a test unless this machine has the prerequisites.
 needed = pytest.mark.skipif(bool(missing()), reason=missing())

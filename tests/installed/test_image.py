@@ -1,6 +1,8 @@
-"""Builds the image from the Containerfile and runs a node in it.
+"""Builds the container image as docs/deployment.md says, and runs a node in it.
 
-A local Debian with Python replaces the python:slim base, so no container registry is needed.
+A local Debian with Python (the `debian` fixture) replaces the python:slim base, so no container
+registry is needed. `steps(heading)` returns the guide's commands, and the `needed` mark skips the
+tests without root or the tools.
 """
 
 import os
@@ -18,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needed]
 
 BASE = "docker.io/library/python:3.13-slim"
 SETTINGS = "/etc/shard-coordinator/node.toml"
-USER = 10001
+UNPRIVILEGED_UID = 10001
 
 
 class Images:
@@ -37,6 +39,7 @@ class Images:
 
 @pytest.fixture(scope="module")
 def images(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Images]:
+    """An image store in which the local Debian has the name of the base image."""
     folder = tmp_path_factory.mktemp("image")
     (debian / "usr/local/bin/python").symlink_to("/usr/bin/python3")
     images = Images(folder)
@@ -51,6 +54,7 @@ def images(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[I
 @pytest.fixture(scope="module")
 def node(images: Images, tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], int]:
     """Return the command that runs the server in a container, and its API port."""
+    # Run the guide's `podman build` with buildah, which takes the same arguments.
     build = steps("In a container").splitlines()[0].split()
     assert build[:2] == ["podman", "build"]
     images.execute("build", "--pull=never", *build[2:])
@@ -82,6 +86,7 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
 ) -> None:
     program, api = node
     ping = [*program, "--config", SETTINGS, "--ping"]
+    # `--ping`, the health check, fails until the node runs.
     assert subprocess.run(ping, capture_output=True, check=False).returncode != 0
     log = tmp_path / "log"
     with log.open("wb") as stderr:
@@ -90,7 +95,7 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
         ready = ["curl", "--silent", "--fail", f"http://127.0.0.1:{api}/readyz"]
         wait_for(lambda: subprocess.run(ready, capture_output=True, check=False).returncode == 0)
         run(*ping)
-        assert int(run("ps", "-o", "uid=", "-p", str(find_node(serving.pid)))) == USER
+        assert int(run("ps", "-o", "uid=", "-p", str(find_node(serving.pid)))) == UNPRIVILEGED_UID
     finally:
         # Signal only the node. Signalling buildah's wrapper would kill it without a clean stop.
         if pid := find_node(serving.pid):
@@ -103,6 +108,6 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
 
 @pytest.mark.usefixtures("node")
 def test_image_defines_a_health_check(images: Images) -> None:
-    image = steps("In a container").splitlines()[0].split()
-    output = images.execute("inspect", f"localhost/{image[image.index('-t') + 1]}")
+    build = steps("In a container").splitlines()[0].split()
+    output = images.execute("inspect", f"localhost/{build[build.index('-t') + 1]}")
     assert "--ping" in output.partition('"Healthcheck"')[2]

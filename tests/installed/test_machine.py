@@ -1,4 +1,10 @@
-"""The systemd unit handles starts, reloads, crashes and invalid settings as documented."""
+"""The systemd unit handles starts, reloads, crashes and invalid settings as documented.
+
+The commands of docs/deployment.md install a node in a Debian container, which the tests share in
+file order. `machine.execute` runs a shell command there, `machine.unit` reads a property of the
+unit, and `machine.until` waits for one. The `needed` mark skips the tests without root or the
+tools.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +25,8 @@ def machine(debian: Path) -> Iterator[Machine]:
     """Install with the guide's commands, deferring those that need systemd until after boot."""
     install, separator, start = steps("On machines").partition("systemctl daemon-reload")
     assert separator
-    # `init` runs once the package is installed, in place of the copy from the operator's machine.
+    # In the guide, the operator runs `shard-coordinator init` elsewhere and copies its files here.
+    # The test runs it in the container, just before those files are installed.
     before, separator, after = install.partition("install -D -g")
     assert separator
     init = "/opt/shard-coordinator/bin/shard-coordinator init localhost --out ~/cluster"

@@ -1,4 +1,8 @@
-"""Keys that are looked up together share a command, but each gets its own outcome."""
+"""`Declarations` creates the shards that lookups ask for, with one command for concurrent keys.
+
+A command holds at most `KEYS_MAX` keys, but each key gets its own outcome: `declare` returns None
+on success, or the refusal. The tests use the store of one real node.
+"""
 
 import asyncio
 
@@ -31,7 +35,7 @@ async def store():
 
 
 @pytest.fixture
-def proposed(store, monkeypatch):
+def proposed_sizes(store, monkeypatch):
     """The number of keys in each proposed declaration."""
     sizes, execute = [], store.execute
 
@@ -48,23 +52,27 @@ def declare_all(declarations, keys):
     return asyncio.gather(*(declarations.declare("jobs", str(key)) for key in keys))
 
 
-async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed):
+async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed_sizes):
+    # Every key is requested twice, but proposed once.
     outcomes = await declare_all(Declarations(store), [*range(KEYS_MAX + 2)] * 2)
     assert set(outcomes) == {None}
-    assert proposed == [KEYS_MAX, 2]
+    assert proposed_sizes == [KEYS_MAX, 2]
     assert len(store.state.namespaces["jobs"].shards) == KEYS_MAX + 2
 
 
-async def test_the_last_room_is_used_and_a_full_namespace_writes_nothing(store, proposed):
+async def test_keys_are_accepted_up_to_max_shards_and_then_refused_without_a_proposal(
+    store, proposed_sizes
+):
     declarations, keys = Declarations(store), range(SHARDS_MAX + 7)
     outcomes = await declare_all(declarations, keys)
     shards = store.state.namespaces["jobs"].shards
     assert len(shards) == SHARDS_MAX
+    # Exactly the callers whose shard was created are told of success.
     assert [outcome is None for outcome in outcomes] == [str(key) in shards for key in keys]
-    proposed.clear()
+    proposed_sizes.clear()
     outcomes = await declare_all(declarations, "abc")
     assert [outcome.reason for outcome in outcomes] == [Reason.QUOTA_EXCEEDED] * 3
-    assert proposed == []
+    assert proposed_sizes == []
 
 
 async def test_a_cancelled_caller_does_not_affect_the_others(store):

@@ -1,4 +1,9 @@
-"""When the leader loop pauses between steps."""
+"""When the leader loop pauses between controller steps, so that other tasks can run.
+
+Each function gets the commands of one step. A step that only writes a load checkpoint is
+*background* work, and is always followed by a pause. Any other step with commands is *busy*, and is
+followed by one only after `BUSY_STEPS_MAX` in a row. An *idle* step has no commands.
+"""
 
 from coordinator.core.commands import Command, RecordLoads, SettleLease
 from coordinator.leader.loop import (
@@ -11,39 +16,43 @@ from coordinator.leader.loop import (
     pause_s,
 )
 
-LOADS: Command = RecordLoads(namespace="jobs", sweep_ms=0, number=0, chunk=b"", is_last=False)
-OTHER: Command = SettleLease(namespace="jobs", policy_version=1)
+CHECKPOINT: Command = RecordLoads(namespace="jobs", sweep_ms=0, number=0, chunk=b"", is_last=False)
+OTHER_COMMAND: Command = SettleLease(namespace="jobs", policy_version=1)
 
 
 def test_checkpoint_steps_pause_and_do_not_count_as_busy():
-    assert is_background((LOADS, LOADS))
-    assert is_pause_due((LOADS,), 0)
-    assert not is_background((LOADS, OTHER))
-    assert not is_pause_due((LOADS, OTHER), BUSY_STEPS_MAX - 1)
+    assert is_background((CHECKPOINT, CHECKPOINT))
+    assert is_pause_due((CHECKPOINT,), 0)
+    assert not is_background((CHECKPOINT, OTHER_COMMAND))
+    assert not is_pause_due((CHECKPOINT, OTHER_COMMAND), BUSY_STEPS_MAX - 1)
 
 
 def test_an_always_busy_controller_pauses():
-    assert not is_pause_due((OTHER,), BUSY_STEPS_MAX - 1)
-    assert is_pause_due((OTHER,), BUSY_STEPS_MAX)
+    assert not is_pause_due((OTHER_COMMAND,), BUSY_STEPS_MAX - 1)
+    assert is_pause_due((OTHER_COMMAND,), BUSY_STEPS_MAX)
 
 
 def test_checkpoint_steps_reset_the_busy_count():
-    busy, pauses = 0, 0
+    busy_steps, busy_pauses = 0, 0
     for _ in range(BUSY_STEPS_MAX):
-        for commands in ((OTHER,), (OTHER,), (LOADS,)):
-            busy = count_busy_steps(commands, busy)
-            pauses += is_pause_due(commands, busy) and not is_background(commands)
-    assert pauses == 0
+        for commands in ((OTHER_COMMAND,), (OTHER_COMMAND,), (CHECKPOINT,)):
+            busy_steps = count_busy_steps(commands, busy_steps)
+            busy_pauses += is_pause_due(commands, busy_steps) and not is_background(commands)
+    assert busy_pauses == 0
+    # A step with a checkpoint and another command is busy.
     for _ in range(BUSY_STEPS_MAX):
-        busy = count_busy_steps((LOADS, OTHER), busy)
-    assert is_pause_due((LOADS, OTHER), busy)
-    assert count_busy_steps((), busy) == 0
+        busy_steps = count_busy_steps((CHECKPOINT, OTHER_COMMAND), busy_steps)
+    assert is_pause_due((CHECKPOINT, OTHER_COMMAND), busy_steps)
+    # An idle step resets the count too.
+    assert count_busy_steps((), busy_steps) == 0
 
 
 def test_a_long_step_is_followed_by_a_pause_only_if_it_is_background_work():
-    assert [pause_s((OTHER,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
-    assert pause_s((LOADS,), 0.03) == 0.03
+    # A busy step is padded to PAUSE_MIN_S (10 ms). A background step pauses for as long as it took.
+    assert [pause_s((OTHER_COMMAND,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
+    assert pause_s((CHECKPOINT,), 0.03) == 0.03
 
 
 def test_only_a_slow_idle_step_delays_the_next_and_the_delay_is_bounded():
+    # No delay below 10 ms. Above, four times the duration of the step, up to 0.25 s.
     assert [idle_pause_s(step_s) for step_s in (0.005, 0.02, 3.0)] == [0.0, 0.08, 0.25]

@@ -1,4 +1,10 @@
-"""A shard that outgrew its executor starts again, through the real API, leader and kit."""
+"""A shard whose reported memory fits on no executor is still started again.
+
+Only a running shard reports its memory, so one that last reported more than any `max_memory` would
+stay unassigned forever. The leader therefore resets the recorded figure: at once if it saw the
+shard outgrow its executor, and otherwise, as after an election, after `RESET_INTERVAL_S`.
+`LocalCluster` runs the real API, leader and kit in virtual time.
+"""
 
 import pytest
 
@@ -9,6 +15,8 @@ from shard_coordinator.testing import LocalCluster
 @pytest.mark.parametrize(("has_election", "wait_s"), [(False, 20), (True, RESET_INTERVAL_S + 20)])
 async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
     def executor(name, memory):
+        """An executor with a ceiling of 100, on which the shard reports this much memory."""
+
         async def start(shard):
             shard.set_memory(memory)
 

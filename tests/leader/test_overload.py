@@ -1,4 +1,8 @@
-"""A leader that is short of time refuses new executors, and renews leases before other work."""
+"""An overloaded leader refuses new executors, and renews leases before other work.
+
+The leader estimates its capacity from `busy_s`, the time for which its thread has had work.
+`LocalCluster` runs in virtual time, so the sleeps here take no real time.
+"""
 
 import asyncio
 import time
@@ -18,6 +22,8 @@ CALLBACKS = {"on_start": noop, "on_stop": noop}
 
 
 async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeypatch, caplog):
+    # The leader appears to be busy all the time, so it admits only its guaranteed minimum: here,
+    # one executor.
     monkeypatch.setattr(admission, "SMALL_FLEET", 1)
     monkeypatch.setattr(loop, "busy_s", lambda: asyncio.get_running_loop().time())
 
@@ -32,12 +38,15 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
                 await join(cluster, "b", 120)
             warnings = [record for record in caplog.records if record.name == "client.heartbeats"]
+            # One warning per attempt: "b" kept retrying for 120 s, but with a backoff.
             assert 8 <= len(warnings) <= 30
             assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()
             (hold,) = [hold for hold in await cluster.operator().holds() if hold.needs_attention]
             assert "Executor b cannot join: the cluster admits no new executor" in hold.message
+            # The executor that had already joined is unaffected.
             assert len(running) == 2
             assert first.running() == running
+            # "b" tries again, and joins only after "a" leaves at the end of this block.
             second = asyncio.create_task(join(cluster, "b", 120))
             await asyncio.sleep(30)
             left_at = cluster.now()
@@ -47,10 +56,11 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
 
 @pytest.mark.parametrize(("wait_s", "is_paused"), [(0.1, False), (0.9, True)])
 async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paused):
-    steps, step, confirm = [], Controller.step, SingleNodeConsensus.confirm_leadership
+    """If a heartbeat waited 0.4 s or more, the next controller step is delayed by as long."""
+    step_times, step, confirm = [], Controller.step, SingleNodeConsensus.confirm_leadership
 
     def record_step(self, state, now, at_ms):
-        steps.append(now)
+        step_times.append(now)
         return step(self, state, now, at_ms)
 
     async def confirm_slowly(self):
@@ -61,8 +71,9 @@ async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paus
         monkeypatch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
         monkeypatch.setattr(Controller, "step", record_step)
         await asyncio.sleep(20)
-        longest_s = max(map(float.__sub__, steps[1:], steps))
-        assert longest_s == pytest.approx(1.0 + is_paused * wait_s, abs=0.05)
+        longest_gap_s = max(map(float.__sub__, step_times[1:], step_times))
+        # An idle controller steps once per second.
+        assert longest_gap_s == pytest.approx(1.0 + is_paused * wait_s, abs=0.05)
 
 
 def test_busy_time_includes_cpu_time():

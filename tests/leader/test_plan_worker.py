@@ -1,4 +1,9 @@
-"""Planner queries are shared between callers and do not block the event loop."""
+"""`PlanWorker` answers expensive balance queries without blocking the event loop.
+
+For a large namespace, callers share one computation of the balance status, which is then cached.
+Each computation creates a new `status.bound` object, so its identity shows whether a result was
+reused.
+"""
 
 import asyncio
 import sys
@@ -35,19 +40,19 @@ async def test_concurrent_callers_share_one_computation_without_blocking() -> No
     large, clock = LargeNamespace(), Clock()
     assert len(large.namespace.shards) > UNCACHED_SHARDS_MAX
     worker = PlanWorker(clock)
-    turns = 0
+    loop_iterations = 0
 
-    async def turning() -> None:
-        nonlocal turns
+    async def count_loop_iterations() -> None:
+        nonlocal loop_iterations
         while True:
-            turns += 1
+            loop_iterations += 1
             await asyncio.sleep(0)
 
-    task = asyncio.create_task(turning())
+    task = asyncio.create_task(count_loop_iterations())
     tasks = [worker.balance_status(large.namespace, large.soft, AT_MS) for _ in range(3)]
     first, second, third = await asyncio.gather(*tasks)
     task.cancel()
-    assert turns > 2
+    assert loop_iterations > 2  # other tasks ran during the computation
     assert first == second == third == balance_status(large.namespace, large.soft, clock.now, AT_MS)
     assert first.bound is second.bound
 
@@ -61,12 +66,12 @@ async def test_status_is_cached_briefly_unless_something_changed() -> None:
     clock.now += CACHE_TTL_S
     third = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert third.bound is not first.bound
-    start(large.state, "1", "e2")
+    start(large.state, "1", "e2")  # a new handoff must show although the cache is fresh
     fourth = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert fourth.in_flight == 1
 
 
-async def test_an_operator_action_invalidates_the_cached_status() -> None:
+async def test_a_pause_during_the_computation_shows_in_the_returned_status() -> None:
     large, clock = LargeNamespace(), Clock()
     worker = PlanWorker(clock)
     task = asyncio.create_task(worker.balance_status(large.namespace, large.soft, AT_MS))
@@ -75,7 +80,8 @@ async def test_an_operator_action_invalidates_the_cached_status() -> None:
     assert (await task).skipped == "paused"
 
 
-async def test_a_calculation_shortens_the_switch_interval() -> None:
+async def test_the_thread_switch_interval_is_short_during_a_calculation_and_then_restored() -> None:
+    """While a thread computes, a short GIL switch interval keeps the event loop responsive."""
     worker = PlanWorker(Clock())
     usual_s = sys.getswitchinterval()
     assert await worker.run_in_thread(sys.getswitchinterval) == pytest.approx(SWITCH_INTERVAL_S)

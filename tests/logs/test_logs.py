@@ -1,4 +1,10 @@
-"""Log lines are structured, bounded and free of secrets."""
+"""Log lines are structured, bounded, rate-limited and free of secrets.
+
+The coordinator logs *events* with templates such as "leader_elected node=%s". The formatters take
+the event name and the fields from the template, and write them as text or JSON. Messages of other
+forms, or from libraries, stay plain text. The rate limiter passes `LINES_MAX` lines per template in
+each `WINDOW_S`, and the next line reports the number dropped as `left_out`.
+"""
 
 import asyncio
 import contextlib
@@ -25,8 +31,8 @@ from coordinator.logs.rate_limit import (
 from tests.api.nodes import running, settings_of
 from tests.waiting import until
 
-OWN = "coordinator.leader"
-SEED = """
+OWN_LOGGER = "coordinator.leader"
+NAMESPACE_SETTINGS = """
 [namespaces.orders]
 kind = "open"
 policy = { lease_ttl_s = 1.0, heartbeat_interval_s = 0.5 }
@@ -34,7 +40,7 @@ policy = { lease_ttl_s = 1.0, heartbeat_interval_s = 0.5 }
 """A namespace whose claim window closes soon, so that the leader logs a decision."""
 
 
-def record(template: str, *args: Any, name: str = OWN, level: int = logging.INFO) -> Any:
+def record(template: str, *args: Any, name: str = OWN_LOGGER, level: int = logging.INFO) -> Any:
     return logging.LogRecord(name, level, "file.py", 1, template, args, None)
 
 
@@ -46,6 +52,7 @@ def as_json(log_record: logging.LogRecord) -> dict[str, Any]:
 
 
 def as_text(log_record: logging.LogRecord) -> str:
+    """The text line without its time, level and logger name."""
     return TextFormatter().format(log_record).partition(f"{log_record.name} ")[2]
 
 
@@ -126,7 +133,7 @@ def test_an_external_value_cannot_forge_or_flood_a_line() -> None:
         "token shc_abcDEF-123_456 in a path",
     ],
 )
-@pytest.mark.parametrize("name", [OWN, "aiohttp.server"])
+@pytest.mark.parametrize("name", [OWN_LOGGER, "aiohttp.server"])
 def test_no_credential_reaches_the_log(text: str, name: str) -> None:
     for log_record in (record(f"x {text}", name=name), record("x why=%s", text, name=name)):
         for line in (TextFormatter().format(log_record), JsonFormatter().format(log_record)):
@@ -136,14 +143,14 @@ def test_no_credential_reaches_the_log(text: str, name: str) -> None:
 
 
 def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
-    def deep(left: int) -> None:
+    def raise_at_depth(left: int) -> None:
         if left == 0:
             raise ValueError("Bearer shc_abcDEF-123_456")
         with contextlib.suppress(KeyError):
-            deep(left - 1)
+            raise_at_depth(left - 1)
 
     try:
-        deep(300)
+        raise_at_depth(300)
     except ValueError as error:
         log_record = record("request_failed route=%s", "/")
         log_record.exc_info = (type(error), error, error.__traceback__)
@@ -151,10 +158,11 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
     assert len(line) < 40_000
     assert "ValueError" in line
     assert "shc_abc" not in line
-    first, *below = TextFormatter().format(log_record).splitlines()
+    first, *traceback_lines = TextFormatter().format(log_record).splitlines()
     assert "request_failed" in first
-    assert all(line.startswith("  | ") for line in below)
-    assert "shc_abc" not in "".join(below)
+    # The prefix keeps a line of a traceback from passing for a log line.
+    assert all(line.startswith("  | ") for line in traceback_lines)
+    assert "shc_abc" not in "".join(traceback_lines)
 
 
 @pytest.mark.parametrize("exc_info", [None, False])
@@ -165,7 +173,7 @@ def test_exc_info_none_or_false_adds_no_traceback(exc_info: object) -> None:
     assert "traceback" not in json.loads(JsonFormatter().format(log_record))
 
 
-# Repeats.
+# Rate limiting.
 
 
 class FakeClock:
@@ -183,7 +191,7 @@ def test_a_repeated_event_is_rate_limited_and_counted() -> None:
         for number in range(LINES_MAX + 50)
     ]
     assert sum(written) == LINES_MAX
-    assert limiter.filter(record("another node=%s", "n1")), "others are not kept back for it"
+    assert limiter.filter(record("another node=%s", "n1")), "each template has its own limit"
     assert limiter.lines == Counter(info=LINES_MAX + 1, left_out=50)
     assert limiter.lines.keys() == set(COUNTED), "each counter exists before its first event"
     clock.now = WINDOW_S
@@ -215,6 +223,7 @@ def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
     limiter = LogRateLimiter(clock)
     log = LimitedLogger("coordinator.limited", limiter)
     built: list[logging.LogRecord] = []
+    # The first filter collects every record that is built, and passes it on to the limiter.
     monkeypatch.setattr(
         log.logger, "filters", [lambda log_record: not built.append(log_record), limiter]
     )
@@ -228,7 +237,7 @@ def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
     assert built[-1].getMessage() == "order by=boss left_out=50"
 
 
-def test_named_arguments_are_left_unchanged() -> None:
+def test_a_message_with_named_arguments_gets_no_left_out_count() -> None:
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     for _ in range(LINES_MAX + 1):
@@ -300,7 +309,7 @@ async def test_a_leaders_decisions_have_no_request_id(caplog: pytest.LogCaptureF
     caplog.set_level(logging.INFO, "coordinator.leader")
     in_request = REQUEST_ID.set("r-of-long-ago")
     try:
-        async with running(*settings_of(extra=SEED)):
+        async with running(*settings_of(extra=NAMESPACE_SETTINGS)):
             await until(lambda: any("decided" in record.getMessage() for record in caplog.records))
     finally:
         REQUEST_ID.reset(in_request)
@@ -309,24 +318,27 @@ async def test_a_leaders_decisions_have_no_request_id(caplog: pytest.LogCaptureF
 
 
 def test_the_context_callback_may_log_itself() -> None:
-    binding = ContextFilter(lambda: {"nested": binding.filter(record("inner"))})
+    context_filter = ContextFilter(lambda: {"nested": context_filter.filter(record("inner"))})
     log_record = record("outer")
-    assert binding.filter(log_record)
+    assert context_filter.filter(log_record)
     assert as_json(log_record)["nested"] is True
 
 
 @pytest.mark.parametrize("mark", ["\u202e", "\u2066", "\u200f", "\u2028", "\ud800", "\x85", "\x1b"])
 def test_an_external_key_cannot_reverse_or_break_a_line(mark: str) -> None:
+    """Direction marks, line separators, surrogates and escapes are replaced by plain ASCII."""
     cleaned = clean(f"a{mark}b")
     assert cleaned.isprintable()
     assert cleaned.encode("ascii")
+    # Ordinary non-ASCII letters are kept.
     assert clean("\u043a\u043b\u044e\u0447 \u00e9") == "\u043a\u043b\u044e\u0447 \u00e9"
 
 
-def test_json_lines_keep_the_spacing_that_operators_search_for() -> None:
+def test_json_lines_have_a_space_after_colons_and_commas_so_that_searches_match() -> None:
     line = JsonFormatter().format(record("failed key=%s ok=%s", "é", False, level=logging.ERROR))
     assert (
-        f'"level": "error", "logger": "{OWN}", "event": "failed", "key": "é", "ok": false' in line
+        f'"level": "error", "logger": "{OWN_LOGGER}", "event": "failed", "key": "é", "ok": false'
+        in line
     )
 
 

@@ -1,4 +1,4 @@
-"""Input series that trigger each alert."""
+"""Input series that trigger each Prometheus alert. test_alerts.py feeds them to promtool."""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -20,6 +20,7 @@ class Scenario:
     growing: dict[str, float] = field(default_factory=dict)
     """Increase per minute by series."""
     labels: dict[str, str] = field(default_factory=dict)
+    """The labels that the firing alert must have, besides its name and severity."""
 
 
 def histogram(name: str, at_s: float, labels: str = "") -> dict[str, float]:

@@ -1,4 +1,9 @@
-"""Alert rules use existing metrics, match the runbook, and fire at the right time."""
+"""Prometheus alert rules use existing metrics, match the runbook, and fire at the right time.
+
+For each alert, scenarios.py has input series and the minute at which it must fire. `promtool test
+rules` evaluates them. In its notation, "1x9" is the value 1 followed by nine more, "0+5x9" grows by
+5 per sample, and "stale" ends a series.
+"""
 
 import json
 import re
@@ -20,6 +25,7 @@ CONFIGS = Path(__file__).parents[2] / "configs"
 ALERTS = CONFIGS / "prometheus" / "alerts.yml"
 RUNBOOK = (CONFIGS.parent / "docs" / "runbook.md").read_text()
 NAME = "ShardCoordinator"
+"""The prefix of every alert name."""
 RULES: dict[str, dict[str, Any]] = {
     rule["alert"].removeprefix(NAME): rule
     for group in yaml.safe_load(ALERTS.read_text())["groups"]
@@ -48,7 +54,7 @@ def served_names() -> set[str]:
 @pytest.mark.parametrize("path", ["prometheus/alerts.yml", "grafana/shard-coordinator.json"])
 def test_referenced_metrics_exist(path: str) -> None:
     referenced = set(re.findall(rf"{PREFIX}[a-z_]+", (CONFIGS / path).read_text()))
-    assert len(referenced) > 15
+    assert len(referenced) > 15  # the pattern still finds the names
     assert referenced - served_names() == set()
 
 
@@ -63,6 +69,7 @@ def test_referenced_label_values_exist() -> None:
         "level": {"error", "critical"},
     }
     text = " ".join(rule["expr"] for rule in RULES.values())
+    # Every label matcher: label="value", with =, !=, =~ or !~.
     for label, values in re.findall(r'(\w+)[!=]~?"([^"]*)"', text):
         assert set(values.split("|")) <= known[label], label
 
@@ -72,7 +79,7 @@ def test_runbook_has_one_section_per_alert() -> None:
     assert documented == list(RULES)
     paragraphs = re.split(rf"^### {NAME}\w+$", RUNBOOK, flags=re.MULTILINE)[1:]
     for alert, paragraph in zip(documented, paragraphs, strict=True):
-        assert len(paragraph) > 150, alert
+        assert len(paragraph) > 150, alert  # more than a stub
         assert "**Fix:**" in paragraph, alert
         assert RULES[alert]["annotations"]["runbook"] == f"docs/runbook.md#{NAME}{alert}".lower()
 
@@ -99,13 +106,14 @@ def test_promtool_accepts_the_rules_and_configuration() -> None:
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-def step_of(scenario: Scenario) -> int:
+def step_minutes(scenario: Scenario) -> int:
     """Minutes between evaluations. Long scenarios use larger steps to keep promtool fast."""
     return 1 if scenario.minutes < 60 else 10
 
 
-def series_of(scenario: Scenario) -> list[dict[str, str]]:
-    step = step_of(scenario)
+def input_series(scenario: Scenario) -> list[dict[str, str]]:
+    """The scenario's series in promtool's notation, lasting beyond the time of the alert."""
+    step = step_minutes(scenario)
     times = scenario.minutes // step + 2
     constant = [{"series": name, "values": f"{v}x{times}"} for name, v in scenario.series.items()]
     growing = [
@@ -115,6 +123,7 @@ def series_of(scenario: Scenario) -> list[dict[str, str]]:
 
 
 def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
+    """promtool checks that the alert fires on time, and not one evaluation earlier."""
     labels = {
         "alertname": NAME + alert,
         "alertstate": "firing",
@@ -124,7 +133,7 @@ def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
     text = ",".join(f'{key}="{value}"' for key, value in labels.items())
     fires = {"labels": f"ALERTS{{{text}}}", "value": 1}
     query = f'ALERTS{{alertname="{NAME}{alert}",alertstate="firing"}}'
-    at, step = scenario.minutes, step_of(scenario)
+    at, step = scenario.minutes, step_minutes(scenario)
     quiet = [{"expr": query, "eval_time": f"{at - step}m", "exp_samples": []}] if at else []
     return [*quiet, {"expr": query, "eval_time": f"{at}m", "exp_samples": [fires]}]
 
@@ -139,17 +148,18 @@ def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
             {
                 "name": alert,
                 "interval": f"{step}m",
-                "input_series": series_of(scenario),
+                "input_series": input_series(scenario),
                 "promql_expr_test": expectations(alert, scenario),
             }
             for alert, scenario in SCENARIOS.items()
-            if step_of(scenario) == step
+            if step_minutes(scenario) == step
         ],
     }
     run_suite(tmp_path, suite)
 
 
 def test_no_rule_aggregates_over_clusters() -> None:
+    """Every aggregation must keep the labels `job` and `cluster`, which identify a cluster."""
     for alert, rule in RULES.items():
         pattern = r"\b(sum|min|max|avg|count|group)\b(?! by \(job, cluster)"
         assert not re.search(pattern, rule["expr"]), alert
@@ -158,6 +168,7 @@ def test_no_rule_aggregates_over_clusters() -> None:
 @promtool
 @pytest.mark.parametrize("label", ["job", "cluster"])
 def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
+    # A target that is down but is not a coordinator node must raise no alert.
     series = {f'up{{{label}="healthy",instance="another-program"}}': "0x9"}
     for name, up, is_leader in [
         ("healthy", "1x9", "1x9"),

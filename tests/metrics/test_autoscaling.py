@@ -1,4 +1,9 @@
-"""The KEDA example never reads a gap as zero, nor two leaders as twice the need."""
+"""The KEDA autoscaling example never reads missing data as zero, nor counts two leaders twice.
+
+configs/kubernetes/scaled-object.yaml scales executors by a Prometheus query of `executors_needed`,
+which only the leader exports. The query takes the maximum over all nodes and the last two minutes.
+docs/placement.md shows it, and a variant for one pool.
+"""
 
 import json
 import re
@@ -15,8 +20,11 @@ SPEC = yaml.safe_load((CONFIGS / "kubernetes" / "scaled-object.yaml").read_text(
 MANUAL = (CONFIGS.parent / "docs" / "placement.md").read_text()
 QUERY, POOL_QUERY = re.findall(r"^max\(.*", MANUAL, re.MULTILINE)
 HPA_TOLERANCE = 0.1
+"""Kubernetes does not scale while the metric is within this fraction of its target."""
 
-# By case: the samples of two nodes, 15 s apart, and the results from minute 1 on. None is empty.
+# By case: the samples of node 1 and node 2, 15 s apart, and the query's results at minutes 1 to 4,
+# where None is an empty result. In promtool's notation, "7x3" is a 7 and three more, "_x3" is three
+# missing samples, and "stale" ends a series.
 CASES: dict[str, tuple[str, str, list[int | None]]] = {
     "one leader": ("7x20", "_x20", [7, 7, 7, 7]),
     "two leaders at once": ("7x20", "_x3 7x16", [7, 7, 7, 7]),
@@ -37,6 +45,7 @@ def test_an_empty_result_is_an_error_that_keeps_the_replicas() -> None:
 
 def test_the_autoscaler_tolerates_no_shortfall() -> None:
     assert TRIGGER["metricType"] == "AverageValue"
+    # Replicas = value / threshold, so the threshold must add at least the tolerance as spare.
     assert float(TRIGGER["metadata"]["threshold"]) * (1 + HPA_TOLERANCE) <= 1
 
 
@@ -58,7 +67,7 @@ def test_the_manual_shows_the_query_of_the_example() -> None:
     ],
     ids=["namespace", "pool"],
 )
-def test_promtool_evaluates_the_query(
+def test_the_query_gives_the_expected_result_in_every_case(
     tmp_path: Path, query: str, metric: str, labels: str, others: str
 ) -> None:
     name = f"shard_coordinator_{metric}"
@@ -70,6 +79,7 @@ def test_promtool_evaluates_the_query(
             "input_series": [
                 {"series": f'{name}{{instance="n1",{labels}}}', "values": first},
                 {"series": f'{name}{{instance="n2",{labels}}}', "values": second},
+                # A series of another namespace or pool, which the query must ignore.
                 {"series": f'{name}{{instance="n1",{others}}}', "values": "99x20"},
             ],
             "promql_expr_test": [

@@ -1,13 +1,16 @@
-"""Metric names and units follow Prometheus conventions."""
+"""Metric names and units follow Prometheus conventions.
+
+`METRICS` maps each name to its help text and labels. A gauge without a unit in its name must be
+listed here as a count, a flag (0 or 1) or a load, so that adding one is a deliberate choice.
+"""
 
 import re
 
 from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, METRICS, PREFIX
 
 UNITS = {"seconds", "bytes", "ratio"}
-COUNTED = {
+COUNTS = {
     "shards_waiting", "pool_executors_needed",
-    # Counts need no unit.
     "raft_term", "raft_members", "raft_peers_connected", "raft_commit_index", "raft_applied_index",
     "raft_log_entries", "watch_waiters", "watch_waiters_max", "http_connections",
     "http_connections_held_back", "http_connections_max", "namespaces", "namespaces_unlisted",
@@ -27,19 +30,20 @@ LOADS = {"fleet_load_max", "fleet_load_mean", "fleet_load_min", "fleet_load_floo
 
 
 def test_gauges_have_a_unit_unless_counts_flags_or_loads() -> None:
-    measured = {name for name in GAUGES if name.rpartition("_")[2] in UNITS}
-    assert measured | COUNTED | FLAGS | LOADS == set(GAUGES)
-    assert not measured & (COUNTED | FLAGS | LOADS)
+    with_unit = {name for name in GAUGES if name.rpartition("_")[2] in UNITS}
+    assert with_unit | COUNTS | FLAGS | LOADS == set(GAUGES)
+    assert not with_unit & (COUNTS | FLAGS | LOADS)
 
 
-def test_flags_are_described_and_names_use_base_units() -> None:
+def test_help_texts_follow_the_conventions_and_names_use_base_units() -> None:
+    # The help text of a flag, and of no other gauge, begins with what the value 1 means.
     assert {name for name, (text, _) in GAUGES.items() if text.startswith("1 ")} == FLAGS
     for name, (text, _) in METRICS.items():
         assert not re.search(r"(?:^|_)(ms|millis|minutes|hours|percent|kb|mb)(?:_|$)", name), name
         assert not text.endswith("."), name
 
 
-def test_counter_and_histogram_names() -> None:
+def test_names_are_snake_case_with_the_suffix_that_their_type_requires() -> None:
     assert all(not name.endswith("_total") for name in COUNTERS), "the encoder adds the suffix"
     assert all(name.endswith("_seconds") for name in HISTOGRAMS)
     assert re.fullmatch(r"[a-z]+(_[a-z]+)*_", PREFIX)
@@ -47,6 +51,7 @@ def test_counter_and_histogram_names() -> None:
 
 
 def test_labels_are_a_fixed_set_without_shard_keys() -> None:
+    """A label with unbounded values, such as a shard key, would create unbounded series."""
     labels = {label for _, labels in METRICS.values() for label in labels}
     assert labels == {
         "pool",

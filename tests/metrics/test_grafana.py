@@ -1,4 +1,7 @@
-"""The Grafana dashboard's layout and queries."""
+"""The layout and PromQL queries of the Grafana dashboard in configs/grafana.
+
+Tests marked `promtool` need Prometheus's command-line tool, and are skipped without it.
+"""
 
 import json
 import re
@@ -21,14 +24,14 @@ def test_panels_have_unique_ids_and_do_not_overlap() -> None:
     assert len(ids) == len(set(ids))
     taken: set[tuple[int, int]] = set()
     for panel in PANELS:
-        at = panel["gridPos"]
+        position = panel["gridPos"]
         cells = {
             (x, y)
-            for x in range(at["x"], at["x"] + at["w"])
-            for y in range(at["y"], at["y"] + at["h"])
+            for x in range(position["x"], position["x"] + position["w"])
+            for y in range(position["y"], position["y"] + position["h"])
         }
         assert not cells & taken, panel["title"]
-        assert at["x"] + at["w"] <= COLUMNS
+        assert position["x"] + position["w"] <= COLUMNS
         taken |= cells
 
 
@@ -37,12 +40,14 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
         for target in panel.get("targets", []):
             assert target["datasource"]["uid"] == "${datasource}"
     names = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
+    # Every $variable is defined by the dashboard or built into Grafana.
     assert set(re.findall(r"\$\{?(\w+)", TEXT)) <= names | {"__rate_interval", "__all"}
     for query in QUERIES:
         for name, matchers in re.findall(rf"{PREFIX}(\w+)(\{{[^}}]*\}})?", query):
             assert 'job="$job",cluster=~"$cluster"' in matchers, query
             base = re.sub(r"_(total|bucket)$", "", name)
-            if "namespace" in METRICS[base][1]:
+            _, labels = METRICS[base]
+            if "namespace" in labels:
                 assert 'namespace=~"$namespace"' in matchers, query
 
 
@@ -79,6 +84,7 @@ def test_promtool_accepts_every_query(tmp_path: Path) -> None:
 
 
 def test_panels_named_in_the_runbook_exist() -> None:
+    # The runbook writes panel titles in *italics*.
     referenced = set(re.findall(r" \*(\w[\w ]+)\*", " ".join(RUNBOOK.split())))
     assert referenced
     assert referenced <= {panel["title"] for panel in PANELS}
@@ -93,6 +99,7 @@ def test_replication_lag_has_a_value_per_node(tmp_path: Path) -> None:
     ]
     expected = {
         "expr": query.replace("$job", "").replace("$cluster", ".*"),
+        # The lag of n2 is the highest commit index, 10, minus its own applied index, 7.
         "exp_samples": [{"labels": '{instance="n2"}', "value": 3}],
     }
     case = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}

@@ -1,4 +1,8 @@
-"""The number of series is bounded, however many namespaces and executors exist."""
+"""The number of metric series is bounded, however many namespaces and executors exist.
+
+Only the oldest namespaces and executors are *listed*, that is, get series of their own. The second
+argument of `listed_executors` is how many may still be listed.
+"""
 
 from dataclasses import replace
 
@@ -40,6 +44,7 @@ def test_new_namespaces_do_not_displace_listed_ones() -> None:
 
 def test_newest_executors_are_omitted_first() -> None:
     state = fleet(executors=0)
+    # They join in this order, so e2 is the newest. The results are sorted by name.
     for number, name in enumerate(("e3", "e1", "e2")):
         applied(state, replace(join(name), at_ms=AT_MS + number))
     assert listed_executors(namespace_of(state), 3) == ["e1", "e2", "e3"]
@@ -49,6 +54,7 @@ def test_newest_executors_are_omitted_first() -> None:
 
 
 def test_limits_fit_the_series_budget() -> None:
+    # The approximate number of series that each one adds.
     per_namespace, per_executor = 80, 4
     assert NAMESPACES_MAX * per_namespace <= 8_000
     assert EXECUTORS_MAX * per_executor <= 4_000

@@ -14,10 +14,12 @@ from coordinator.metrics.namespaces import EXECUTORS_MAX, NAMESPACES_MAX
 
 PAGE = Path(__file__).parents[2] / "docs" / "metrics.md"
 SCOPES = {"": "", "leader only": ", leader only", "leader only, resets each term": ", per term"}
-"""The endings of help texts, and what each adds to the title of its table."""
+"""A help text may end in "; SCOPE". Metrics of each scope get a table of their own, and this maps
+the scope to the ending of that table's title."""
 
 
 def section(title: str, table: Definitions, suffix: str = "") -> str:
+    """Render these metrics as Markdown tables, one per scope. `suffix` is added to each name."""
     rows: dict[str, list[str]] = {}
     for name, (text, labels) in table.items():
         description, _, scope = text.rpartition("; ")

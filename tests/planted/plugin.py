@@ -1,4 +1,8 @@
-"""A pytest plugin that records how each test ended, and which source files were imported."""
+"""A pytest plugin that records how each test ended, and which source files were imported.
+
+runner.py reads the report to tell a failed assertion, which catches a planted bug, from any other
+error.
+"""
 
 import json
 import sys

@@ -25,7 +25,7 @@ class InconclusiveError(Exception):
 
 @dataclass(frozen=True)
 class Bug:
-    """An entry of bugs.toml."""
+    """An entry of bugs.toml: replacing `old` by `new` in `file` must make the test `check` fail."""
 
     file: str
     old: str

@@ -1,4 +1,9 @@
-"""The list of bugs matches the source, each bug is caught, and only a real catch counts."""
+"""Mutation testing with chosen bugs: the list matches the source, and each bug is caught.
+
+Each entry of bugs.toml replaces `old` by `new` in one file, and names the test (`check`) that must
+then fail. The runner plants it in a copy of the tree. The bug is *caught* only if an assertion of
+that test fails, and *survives* if the test passes. Any other failure is inconclusive.
+"""
 
 import importlib
 import shutil
@@ -11,6 +16,7 @@ from tests.planted.runner import BUGS, ROOT, Bug, InconclusiveError, catching_te
 
 
 def marks_of(holder):
+    """The names of the pytest marks on a module or function."""
     marks = getattr(holder, "pytestmark", [])
     return {mark.name for mark in (marks if isinstance(marks, list) else [marks])}
 
@@ -35,6 +41,7 @@ def test_a_bug_is_caught(name):
 
 # The runner, on a tree with one module and one test.
 
+# A bug that makes `double` triple its argument.
 DOUBLE = Bug("coordinator/sums.py", "n * 2", "n * 3", "tests/test_sums.py::test_double")
 TESTS = """\
 import pytest
@@ -77,6 +84,7 @@ def test_a_failed_assertion_is_a_catch_and_the_bug_is_removed_again(tree):
 
 @pytest.mark.long
 def test_a_survivor_fails_the_command(tree, monkeypatch, capsys):
+    # n + n equals n * 2, so no test can catch this change.
     monkeypatch.setattr("tests.planted.__main__.BUGS", {"same": replace(DOUBLE, new="n + n")})
     monkeypatch.setattr(
         "tests.planted.__main__.copy_tree", lambda to: shutil.copytree(tree, to, dirs_exist_ok=True)
@@ -96,7 +104,7 @@ def test_a_survivor_fails_the_command(tree, monkeypatch, capsys):
         ({"check": "tests/test_sums.py::test_other"}, "does not import"),
     ],
 )
-def test_another_failure_is_no_catch(tree, change, reason):
+def test_a_failure_other_than_a_test_assertion_is_inconclusive(tree, change, reason):
     with pytest.raises(InconclusiveError, match=reason):
         catching_test(tree, replace(DOUBLE, **change))
 

@@ -16,6 +16,7 @@ from tests.ports import free_port
 servers, chromium_path = asgi.servers, browsers.chromium_path
 
 ADDED = "  # added"
+"""Ends each line that a recipe adds to an ordinary application."""
 NO_TELEMETRY = {
     "GRADIO_ANALYTICS_ENABLED": "False",  # also turns off the version check
     "HF_HUB_DISABLE_TELEMETRY": "1",
@@ -30,7 +31,7 @@ def read_recipe(title):
 
 
 class Service:
-    """Workers "w0", "w1" and so on. Each request to `url` goes to the next one."""
+    """Workers "w0", "w1" and so on, behind a round-robin load balancer at `url`."""
 
     def __init__(self, servers, operator):
         self.servers, self.operator = servers, operator
@@ -38,6 +39,7 @@ class Service:
         self._turns = itertools.count()
 
     async def start(self, title, *, has_middleware=True, ending=""):
+        """Run a recipe in three workers, with or without its added lines, plus `ending`."""
         lines = read_recipe(title).splitlines()
         self.namespace = re.search(r'namespace="(\w+)"', "".join(lines))[1]
         assert 0 < sum(line.endswith(ADDED) for line in lines) <= 3

@@ -1,4 +1,11 @@
-"""Each recipe works through a scale-out, and fails without its added lines."""
+"""Each recipe of docs/recipes.md works through a scale-out, and fails without its added lines.
+
+A recipe adds the sharding middleware to an application built on a third-party library. The
+`service` fixture runs it in three uvicorn workers behind a round-robin load balancer. Most recipes
+keep a counter per session in one worker's memory, so counting works only if all requests of a
+session reach that worker. Each `…_counter` helper provides a function that increments one session's
+counter and returns the new value.
+"""
 
 import asyncio
 import contextlib
@@ -26,7 +33,7 @@ JOB, YJS = "A job that is polled by id", "Yjs with pycrdt-websocket"
 
 
 async def check_counting(service, counters):
-    """Each session counts on, also when a new worker receives some of its requests."""
+    """Assert that each session counts from 1 to 6, while a fourth worker joins."""
     for number in range(1, 7):
         if number == 3:
             await service.add_worker()
@@ -46,16 +53,17 @@ async def mcp_counter(service):
         yield count
 
 
-async def test_mcp(service):
+async def test_mcp_sessions_keep_their_state(service):
     await service.start("MCP")
     async with contextlib.AsyncExitStack() as stack:
         counters = [await stack.enter_async_context(mcp_counter(service)) for _ in range(24)]
         await check_counting(service, counters)
+    # Every original worker created sessions, so they were really spread.
     for name in ("w0", "w1", "w2"):
         assert "Created new" in service.servers.log(name)
 
 
-async def test_mcp_without_the_middleware(service):
+async def test_mcp_loses_sessions_without_the_middleware(service):
     await service.start("MCP", has_middleware=False)
     with pytest.raises(ExceptionGroup) as raised:
         async with mcp_counter(service) as count:
@@ -75,7 +83,7 @@ async def socketio_counter(service, transports):
         await client.eio.disconnect(abort=True)  # otherwise it waits for its last poll
 
 
-async def test_socketio(service):
+async def test_socketio_sessions_keep_their_state_on_every_transport(service):
     await service.start("Socket.IO")
     async with contextlib.AsyncExitStack() as stack:
         kinds = [["polling"], ["websocket"], ["polling", "websocket"]] * 3
@@ -85,7 +93,7 @@ async def test_socketio(service):
         await check_counting(service, counters)
 
 
-async def test_socketio_without_the_middleware(service):
+async def test_socketio_loses_sessions_without_the_middleware(service):
     import socketio
 
     await service.start("Socket.IO", has_middleware=False)
@@ -125,14 +133,14 @@ def page_counter(page, within_s=60):
     return count
 
 
-async def test_gradio(service, open_page):
+async def test_gradio_sessions_keep_their_state(service, open_page):
     await service.start("Gradio")
     async with contextlib.AsyncExitStack() as stack:
         counters = [await stack.enter_async_context(gradio_counter(service)) for _ in range(3)]
         await check_counting(service, [*counters, page_counter(await open_page(service.url))])
 
 
-async def test_gradio_without_the_middleware(service, open_page):
+async def test_gradio_loses_sessions_without_the_middleware(service, open_page):
     await service.start("Gradio", has_middleware=False)
     with pytest.raises((AssertionError, TimeoutError)):
         await check_counting(service, [page_counter(await open_page(service.url), 5)])
@@ -142,7 +150,7 @@ async def test_gradio_without_the_middleware(service, open_page):
             await check_counting(service, [count])
 
 
-async def test_nicegui(service, open_page):
+async def test_nicegui_pages_keep_their_state_across_a_reconnect(service, open_page):
     await service.start("NiceGUI")
     pages = [await open_page(service.url) for _ in range(3)]
     for page in pages:
@@ -151,10 +159,10 @@ async def test_nicegui(service, open_page):
     for page in pages:  # the new connection must find the page's state
         await page.evaluate("window.did_handshake = false; window.socket.io.engine.close()")
         await page.wait_for_function("window.did_handshake")
-        assert await page_counter(page)() == 7
+        assert await page_counter(page)() == 7  # `check_counting` stopped at 6
 
 
-async def test_nicegui_without_the_middleware(service, open_page):
+async def test_nicegui_reloads_pages_without_the_middleware(service, open_page):
     await service.start("NiceGUI", has_middleware=False)
     for _ in range(20):  # one socket in three reaches its page's worker by chance
         page = await open_page(service.url)
@@ -179,12 +187,14 @@ async def editing(service, document):
 
 
 def new_documents(count):
+    """Yjs documents that each have one distinct entry."""
     from pycrdt import Doc, Map
 
     return [Doc({"map": Map({str(number): number})}) for number in range(count)]
 
 
 async def edit_together(service, documents, within_s=20):
+    """Connect the documents to one room, and return how many entries each has after syncing."""
     async with contextlib.AsyncExitStack() as stack:
         for document in documents:
             await stack.enter_async_context(editing(service, document))
@@ -196,7 +206,7 @@ async def edit_together(service, documents, within_s=20):
     return [len(document["map"]) for document in documents]
 
 
-async def test_yjs(service):
+async def test_yjs_editors_share_one_document_across_a_move(service):
     await service.start(YJS)
     documents = new_documents(5)
     assert await edit_together(service, documents[:3]) == [3] * 3
@@ -205,11 +215,11 @@ async def test_yjs(service):
         await service.move("room")
         async for _ in socket:
             pass
-        assert socket.close_code == 1012
+        assert socket.close_code == 1012  # "service restart": the client should reconnect
     assert await edit_together(service, documents) == [5] * 5
 
 
-async def test_yjs_without_the_middleware(service):
+async def test_yjs_editors_see_only_their_own_edits_without_the_middleware(service):
     await service.start(YJS, has_middleware=False)
     assert await edit_together(service, new_documents(3), 1) == [1] * 3
 
@@ -224,7 +234,7 @@ async def poll_job(http, job):
         return await response.json()
 
 
-async def test_a_polled_job(service):
+async def test_a_polled_job_is_found_unless_its_worker_is_killed(service):
     await service.start(JOB)
     async with aiohttp.ClientSession(service.url) as http:
         jobs = {number: await start_job(http, number) for number in range(1, 10)}
@@ -232,6 +242,7 @@ async def test_a_polled_job(service):
         for number, job in [*jobs.items()] * 4:
             assert await until(lambda job=job: poll_job(http, job)) == number**2
 
+        # Only the jobs of a killed worker are lost, and polling them returns 404.
         await service.servers.processes.kill("w0")
         del service.ports["w0"]
         polls = (poll_job(http, job) for job in jobs.values())
@@ -241,41 +252,46 @@ async def test_a_polled_job(service):
         assert len(lost) < len(jobs)
 
 
-async def test_a_polled_job_without_the_middleware(service):
+async def test_a_polled_job_is_not_found_without_the_middleware(service):
     await service.start(JOB, has_middleware=False)
     async with aiohttp.ClientSession(service.url) as http:
         with pytest.raises(aiohttp.ClientResponseError, match="404"):
             await poll_job(http, await start_job(http, 1))
 
 
-def reports(service):
+def reporting_pids(service):
+    """The process ID of the worker for each run of the scheduled job so far."""
     return re.findall(r"report from (\d+)", "".join(map(service.servers.log, service.ports)))
 
 
-async def test_apscheduler(service):
+async def test_apscheduler_runs_in_one_worker_at_a_time(service):
     await service.start("APScheduler")
-    await until(lambda: len(reports(service)) >= 3, 60)
-    (first,) = set(reports(service))
+    await until(lambda: len(reporting_pids(service)) >= 3, 60)
+    (first_pid,) = set(reporting_pids(service))
     await service.add_worker()
     await service.move("cron")
-    await until(lambda: len(set(reports(service))) == 2, 60)
-    before = reports(service)
-    await until(lambda: len(reports(service)) >= len(before) + 3)
-    assert set(reports(service)) == set(before)
-    assert reports(service).count(first) == before.count(first)
+    await until(lambda: len(set(reporting_pids(service))) == 2, 60)
+    before = reporting_pids(service)
+    await until(lambda: len(reporting_pids(service)) >= len(before) + 3)
+    # Since the move, the job has run neither in a third worker nor in the first.
+    assert set(reporting_pids(service)) == set(before)
+    assert reporting_pids(service).count(first_pid) == before.count(first_pid)
 
 
-async def test_apscheduler_without_the_middleware(service):
+async def test_apscheduler_runs_in_every_worker_without_the_middleware(service):
     ending = "import contextlib\napp = FastAPI(lifespan=contextlib.asynccontextmanager(schedule))"
     await service.start("APScheduler", has_middleware=False, ending=ending)
-    await until(lambda: len(set(reports(service))) == 3)
+    await until(lambda: len(set(reporting_pids(service))) == 3)
 
 
 async def test_one_shard_calls_another(service):
     await service.start("One shard calls another")
     names = [*"abcdefgh", "é ?"]
     async with aiohttp.ClientSession(service.url, raise_for_status=True) as http:
+        # Eight users greet the last name, which needs URL escaping. Each response lists all
+        # greeters so far.
         for count, name in enumerate("abcdefgh", 1):
             async with http.post(f"/users/{name}/greet", params={"to": names[-1]}) as response:
                 assert await response.json() == names[:count]
+    # The shards are on several workers, so some of those calls crossed processes.
     assert len({(await service.operator.shard("mail", name)).executor for name in names}) > 1

@@ -17,6 +17,7 @@ from coordinator.core.planner import (
 )
 
 CEILING_RATIO: Final = 1.25
+"""Each executor's memory ceiling, as a multiple of the mean memory per executor."""
 PASSES_MAX: Final = 500
 
 

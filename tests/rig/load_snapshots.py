@@ -63,8 +63,8 @@ def _snapshot(sheet: Sheet) -> Snapshot:
 def executor_counts(snapshot: Snapshot) -> tuple[int, ...]:
     """Return two executor counts: one based on size, and one at which no shard dominates.
 
-    The second is the largest count up to the first at which no shard exceeds the mean executor
-    load, so an even balance is possible. If that equals the first count, it is halved.
+    A shard dominates if it exceeds the mean executor load, which makes an even balance impossible.
+    If none dominates at the first count, the second is half of the first.
     """
     first = count_by_size(len(snapshot.loads))
     second = min(first, count_without_dominant(snapshot))

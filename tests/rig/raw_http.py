@@ -56,6 +56,7 @@ class Client:
         leader = _LEADER.search(head) if self._follows_leader else None
         if leader is not None and leader[1].decode() != self._url:
             self._switch_to(leader[1].decode())
+        # Bytes 9 to 11 of "HTTP/1.1 NNN" are the status.
         elif int(head[9:12]) in _UNAVAILABLE and leader is None:
             self._move_on()
         return int(head[9:12]), content

@@ -1,4 +1,10 @@
-"""Writing load checkpoints, and restoring them on a new leader."""
+"""Writing load checkpoints, and restoring them on a new leader.
+
+Every `PERIOD_S` the leader saves its smoothed loads in the log, one chunk per `RecordLoads`
+command. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so
+a restored checkpoint lets a new leader begin it sooner. `World` simulates one leader and its
+executors in virtual time.
+"""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -21,16 +27,20 @@ from tests.core.controller_world import World, quick_policy
 
 HORIZON_S = 240.0
 SAMPLE_S = HORIZON_S / 2
+"""How long loads are measured before fine tuning begins."""
 
 
-def uneven(key: str) -> float:
+def uneven_load(key: str) -> float:
     return 1.0 + int(key) % 5
 
 
 def build_world(shards: int = 40, **policy: float) -> World:
     fields = {"smoothing_horizon_s": HORIZON_S, "cooldown_s": 1.0, **policy}
     return World(
-        4, shards, policy=replace(quick_policy(), balancer=balancer(**fields).balancer), load=uneven
+        4,
+        shards,
+        policy=replace(quick_policy(), balancer=balancer(**fields).balancer),
+        load=uneven_load,
     )
 
 
@@ -39,13 +49,14 @@ def leader_loads(world: World) -> dict[str, float]:
 
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
-    busy = build_world().run(2 * PERIOD_S + 5)
-    assert len(busy.sent(c.RecordLoads)) == 2
-    for member in busy.members.values():
+    world = build_world().run(2 * PERIOD_S + 5)
+    assert len(world.sent(c.RecordLoads)) == 2
+    for member in world.members.values():
         member.is_cut_off = True
-    before = busy.now
-    busy.run(2 * PERIOD_S)
-    assert len(busy.sent(c.RecordLoads, since=before)) <= 1
+    cut_off_at = world.now
+    world.run(2 * PERIOD_S)
+    # One more checkpoint may save the reports that arrived before the executors were cut off.
+    assert len(world.sent(c.RecordLoads, since=cut_off_at)) <= 1
 
 
 def test_a_large_checkpoint_completes_within_its_period() -> None:
@@ -54,22 +65,23 @@ def test_a_large_checkpoint_completes_within_its_period() -> None:
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
     loads = LoadTracker(HORIZON_S, 2.0)
     loads.record_loads("e1", dict.fromkeys(keys, 1.0), keys, 0.0)
-    record = LoadCheckpointer.begin(namespace_of(state), 0.0)
-    now, sent = 0.0, []
+    checkpointer = LoadCheckpointer.begin(namespace_of(state), 0.0)
+    now, sent_at = 0.0, []
     while namespace_of(state).saved_loads.complete is None:
-        for command in record.write(namespace_of(state), loads, now, 7):
+        for command in checkpointer.write(namespace_of(state), loads, now, 7):  # 7 is any wall time
             assert isinstance(command, c.RecordLoads)
-            sent.append(now)
+            sent_at.append(now)
             applied(state, command)
-            record.record_outcome(command, now, is_applied=True)
+            checkpointer.record_outcome(command, now, is_applied=True)
         now += 0.1
-    sweep = namespace_of(state).saved_loads.complete
-    assert len(sweep.chunks) > 3
-    assert all(len(chunk) <= CHUNK_BYTES for chunk in sweep.chunks)
-    result = [key for chunk in sweep.chunks for key, _, _ in unpack_chunk(chunk)]
-    assert sorted(result) == sorted(keys)
-    assert min(later - at for at, later in pairwise(sent)) > PERIOD_S / 2 / len(sent)
-    assert sent[-1] - sent[0] < PERIOD_S
+    saved = namespace_of(state).saved_loads.complete
+    assert len(saved.chunks) > 3
+    assert all(len(chunk) <= CHUNK_BYTES for chunk in saved.chunks)
+    saved_keys = [key for chunk in saved.chunks for key, _, _ in unpack_chunk(chunk)]
+    assert sorted(saved_keys) == sorted(keys)
+    # The chunks are spread over the period instead of being sent in one burst.
+    assert min(later - at for at, later in pairwise(sent_at)) > PERIOD_S / 2 / len(sent_at)
+    assert sent_at[-1] - sent_at[0] < PERIOD_S
 
 
 def test_a_checkpoint_is_truncated_at_the_chunk_limit(
@@ -79,56 +91,58 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
     state = empty(kind=NamespaceKind.OPEN)
     keys = [f"{'k' * 240}{number}" for number in range(900)]
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
-    sweep = list(checkpoint._chunk_keys(namespace_of(state)))
-    assert [is_last for _, is_last in sweep] == [False, True]
-    assert 0 < sum(len(chunk) for chunk, _ in sweep) < len(keys)
+    chunks = list(checkpoint._chunk_keys(namespace_of(state)))
+    assert [is_last for _, is_last in chunks] == [False, True]
+    assert 0 < sum(len(chunk) for chunk, _ in chunks) < len(keys)
 
 
 def test_a_new_leader_restores_loads_and_tunes_early() -> None:
-    warm = build_world().run(SAMPLE_S + 2 * PERIOD_S)
-    saved_loads = leader_loads(warm)
-    warm.elect()
-    warm.run(1.0)
-    assert set(leader_loads(warm)) == set(saved_loads)
-    for key, load in leader_loads(warm).items():
+    world = build_world().run(SAMPLE_S + 2 * PERIOD_S)
+    saved_loads = leader_loads(world)
+    world.elect()
+    world.run(1.0)
+    assert set(leader_loads(world)) == set(saved_loads)
+    for key, load in leader_loads(world).items():
         assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
-    soft = warm.soft
-    assert soft.balancer.tuning_from <= soft.began_at + warm.namespace.info.policy.lease_ttl_s
+    soft = world.soft
+    assert soft.balancer.tuning_from <= soft.began_at + world.namespace.info.policy.lease_ttl_s
 
 
-def test_a_short_saved_sample_does_not_shorten_the_wait() -> None:
-    cold = build_world().run(PERIOD_S + 10)
-    assert cold.namespace.saved_loads.complete is not None
-    cold.elect()
-    cold.run(1.0)
-    soft = cold.soft
+def test_a_checkpoint_of_too_few_reports_does_not_start_fine_tuning_early() -> None:
+    world = build_world().run(PERIOD_S + 10)
+    assert world.namespace.saved_loads.complete is not None
+    world.elect()
+    world.run(1.0)
+    soft = world.soft
     assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
 
 
-def test_a_newcomer_is_filled_soon_after_an_election() -> None:
-    late = build_world().run(SAMPLE_S + 2 * PERIOD_S)
-    late.elect()
-    late.add("e5")
-    took_s = late.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
+def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
+    world = build_world().run(SAMPLE_S + 2 * PERIOD_S)
+    world.elect()
+    world.add("e5")
+    took_s = world.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
     assert took_s < 60.0
 
 
 def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
-    lossy = build_world().run(20.0)
-    soft = lossy.soft
+    world = build_world().run(20.0)
+    soft = world.soft
     at_ms = 1
-    assert soft.checkpoint.write(lossy.namespace, soft.loads, lossy.now + PERIOD_S, at_ms) == []
-    assert soft.checkpoint.next_at <= lossy.now + PERIOD_S  # at once, in the next step
-    (command,) = soft.checkpoint.write(lossy.namespace, soft.loads, lossy.now + PERIOD_S, at_ms)
-    lossy.controller.record_outcome(command, None, lossy.state, lossy.now + PERIOD_S)
+    # The first call only begins the checkpoint. The second returns its first chunk.
+    assert soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms) == []
+    assert soft.checkpoint.next_at <= world.now + PERIOD_S  # at once, in the next step
+    (command,) = soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms)
+    # None means that the leader does not know whether the command was committed.
+    world.controller.record_outcome(command, None, world.state, world.now + PERIOD_S)
     assert soft.checkpoint.writing is None
-    lossy.run(3 * PERIOD_S)
-    assert lossy.namespace.saved_loads.complete is not None
+    world.run(3 * PERIOD_S)
+    assert world.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
-    odd = build_world(3)
-    odd.namespace.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
-    odd.elect()
-    odd.run(20.0)
-    assert odd.is_settled()
+    world = build_world(shards=3)
+    world.namespace.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
+    world.elect()
+    world.run(20.0)
+    assert world.is_settled()

@@ -1,4 +1,10 @@
-"""Logging, replaying and measuring balancing decisions."""
+"""Logging, replaying and measuring balancing decisions.
+
+A decision is a balancing pass that planned moves. The leader's `DecisionLog` keeps recent ones,
+newest first, with the planner's inputs for replay and the balance measured afterwards (`realised`).
+It also keeps a `history` of all passes. `World` simulates one leader and its executors in virtual
+time.
+"""
 
 from dataclasses import replace
 
@@ -27,7 +33,7 @@ from tests.core.builders import set_policy
 from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import fleet
 
-AIMS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
+OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 
 
 def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
@@ -39,17 +45,18 @@ def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
 
 
 def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Decision:
+    """A decision to move shards from "a" to "b", with stored inputs of `shards` shards, if any."""
     layout = fleet(a=[3, 2, 2], b=[])
     holdings = Holdings.of(layout.shards)
     inputs = None
     if shards:
-        stack = ShardLoads([f"s{number}-{at}" for at in range(shards)], [1.0] * shards)
-        inputs = PlanInputs(layout.executors, Holdings({"a": stack}), AIMS)
+        shard_loads = ShardLoads([f"s{number}-{at}" for at in range(shards)], [1.0] * shards)
+        inputs = PlanInputs(layout.executors, Holdings({"a": shard_loads}), OPTIONS)
     return Decision(
         id=str(number),
         at_ms=number,
         at=0.0,
-        plan=plan_pass(layout.executors, holdings, AIMS),
+        plan=plan_pass(layout.executors, holdings, OPTIONS),
         is_dry=is_dry,
         inputs=inputs,
     )
@@ -59,72 +66,74 @@ def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Dec
 
 
 def test_the_log_is_bounded() -> None:
-    tracker = DecisionLog()
+    log = DecisionLog()
     for number in range(DECISIONS_MAX + 10):
-        tracker.add(build_decision(number, INPUT_SHARDS_MAX // 10))
-    assert len(tracker) == DECISIONS_MAX
-    assert tracker.find("0") is None
-    with_inputs = [decision for decision in tracker.all() if decision.inputs is not None]
+        log.add(build_decision(number, INPUT_SHARDS_MAX // 10))
+    assert len(log) == DECISIONS_MAX
+    assert log.find("0") is None
+    with_inputs = [decision for decision in log.all() if decision.inputs is not None]
+    # Each decision used a tenth of the limit on inputs, so only the ten newest keep theirs.
     assert len(with_inputs) == 10
-    assert tracker.all()[0].inputs is not None
-    assert len(tracker.pending()) == PENDING_MAX
+    assert log.all()[0].inputs is not None
+    assert len(log.pending()) == PENDING_MAX
     for number in range(HISTORY_MAX + 10):
-        tracker.record_pass(PassEntry(number, number, 1, f"reason {number}"))
-    assert len(tracker.history) == HISTORY_MAX
+        log.record_pass(PassEntry(number, number, 1, f"reason {number}"))
+    assert len(log.history) == HISTORY_MAX
 
 
-def test_dropping_a_decision_frees_its_inputs() -> None:
-    tracker = DecisionLog()
+def test_inputs_of_dropped_decisions_do_not_count_toward_the_input_limit() -> None:
+    log = DecisionLog()
     for number in range(3 * DECISIONS_MAX):
-        tracker.add(build_decision(number, INPUT_SHARDS_MAX // DECISIONS_MAX))
-    assert all(decision.inputs is not None for decision in tracker.all())
+        log.add(build_decision(number, INPUT_SHARDS_MAX // DECISIONS_MAX))
+    assert all(decision.inputs is not None for decision in log.all())
 
 
-def test_simulation_ignores_removed_executors() -> None:
+def test_simulating_a_plan_skips_moves_to_a_removed_executor() -> None:
     plan = build_decision(1).plan
     weights = {move.key: 1.0 for move in plan.moves}
-    both = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
-    assert both.hottest_utilisation == 7.0 - len(plan.moves)
-    result = simulate_plan({"a": 7.0}, {}, plan, weights)
-    assert result.hottest_utilisation == 7.0
+    with_target = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
+    assert with_target.hottest_utilisation == 7.0 - len(plan.moves)
+    without_target = simulate_plan({"a": 7.0}, {}, plan, weights)
+    assert without_target.hottest_utilisation == 7.0
 
 
 def test_lookup_by_shard_ignores_dropped_decisions() -> None:
-    tracker = DecisionLog()
+    log = DecisionLog()
     for number in range(DECISIONS_MAX + 1):
-        tracker.add(build_decision(number))
+        log.add(build_decision(number))
     moved = build_decision(0).plan.moves[0].key
-    result = tracker.of_shard(moved)
+    result = log.of_shard(moved)
     assert result is not None
     assert result.id == str(DECISIONS_MAX)
-    assert tracker.of_shard("other") is None
+    assert log.of_shard("other") is None
     for number in range(DECISIONS_MAX):
-        tracker.add(
+        log.add(
             replace(build_decision(1000 + number), plan=replace(build_decision(0).plan, moves=()))
         )
-    assert tracker.of_shard(moved) is None
+    assert log.of_shard(moved) is None
 
 
 def test_a_repeated_dry_run_is_stored_once() -> None:
-    tracker = DecisionLog()
-    first = tracker.add(build_decision(1, is_dry=True))
-    again_ = tracker.add(build_decision(2, is_dry=True))
-    assert (len(tracker), again_.id, again_.repeats, first.repeats) == (1, "1", 1, 0)
-    tracker.add(build_decision(3))
-    assert len(tracker) == 2
+    log = DecisionLog()
+    first = log.add(build_decision(1, is_dry=True))
+    repeated = log.add(build_decision(2, is_dry=True))
+    assert len(log) == 1
+    assert (repeated.id, repeated.repeats, first.repeats) == ("1", 1, 0)
+    log.add(build_decision(3))
+    assert len(log) == 2
 
 
 def test_identical_consecutive_passes_share_an_entry() -> None:
-    tracker = DecisionLog()
+    log = DecisionLog()
     for at_ms, outcome in ((1, "level"), (2, "level"), (3, "paused"), (4, "level")):
-        tracker.record_pass(PassEntry(at_ms, at_ms, 1, outcome))
-    response = [(entry.first_ms, entry.last_ms, entry.count) for entry in tracker.history]
-    assert response == [(1, 2, 2), (3, 3, 1), (4, 4, 1)]
+        log.record_pass(PassEntry(at_ms, at_ms, 1, outcome))
+    entries = [(entry.first_ms, entry.last_ms, entry.count) for entry in log.history]
+    assert entries == [(1, 2, 2), (3, 3, 1), (4, 4, 1)]
 
 
-def test_ids_increase_within_a_millisecond() -> None:
-    tracker = DecisionLog()
-    assert [tracker.new_id(5), tracker.new_id(5), tracker.new_id(9), tracker.new_id(1)] == [
+def test_ids_are_the_time_in_ms_but_increase_even_if_the_clock_does_not() -> None:
+    log = DecisionLog()
+    assert [log.new_id(5), log.new_id(5), log.new_id(9), log.new_id(1)] == [
         "5",
         "6",
         "9",
@@ -133,9 +142,9 @@ def test_ids_increase_within_a_millisecond() -> None:
 
 
 def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
-    tracker = DecisionLog()
-    tracker.record_effect("gone", MeasuredEffect(1, fleet_stats({}, {}), 0.0))
-    assert len(tracker) == 0
+    log = DecisionLog()
+    log.record_effect("gone", MeasuredEffect(1, fleet_stats({}, {}), 0.0))
+    assert len(log) == 0
 
 
 # Decisions of a running leader.
@@ -152,8 +161,8 @@ def test_stored_inputs_reproduce_the_plan() -> None:
 
 def test_the_effect_is_measured_after_the_moves_complete() -> None:
     world = skewed_world().run(40)
-    tracker = world.soft.balancer.decisions
-    first = tracker.all()[-1]
+    log = world.soft.balancer.decisions
+    first = log.all()[-1]
     assert first.effect is EffectStatus.PENDING
     world.run(AFTER_MIN_S + 20)
     measured = world.soft.balancer.decisions.find(first.id)
@@ -161,6 +170,7 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
     assert measured.effect is EffectStatus.MEASURED
     assert measured.realised is not None
     assert measured.realised.figures.spread < first.plan.before.spread
+    # The moves take shards off e1, where each has a load of 3.
     assert measured.realised.moved_load == pytest.approx(3.0 * len(first.plan.moves), rel=0.2)
 
 
@@ -170,9 +180,9 @@ def test_a_move_event_names_its_prediction_and_decision() -> None:
     started = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
     assert started
     for event in started:
-        response, _, number = event.detail.partition(" (decision ")
-        assert number.removesuffix(")") in ids
-        assert response.startswith(f"it takes {event.executor} from")
+        prediction, _, decision_id = event.detail.partition(" (decision ")
+        assert decision_id.removesuffix(")") in ids
+        assert prediction.startswith(f"it takes {event.executor} from")
 
 
 def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
@@ -185,12 +195,13 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
     assert oldest.is_dry
     assert oldest.realised is not None
     # Nothing moved, so the effect is simulated.
-    now = fleet_stats(*_loads(world))
-    assert oldest.realised.figures.spread < now.spread
+    actual = fleet_stats(*loads_and_capacities(world))
+    assert oldest.realised.figures.spread < actual.spread
+    # At least one entry of the pass history refers to a decision.
     assert {entry.decision for entry in world.soft.balancer.decisions.history} - {None}
 
 
-def _loads(world: World) -> tuple[dict[str, float], dict[str, float]]:
+def loads_and_capacities(world: World) -> tuple[dict[str, float], dict[str, float]]:
     loads = {
         name: sum(world.load(key) or 0.0 for key in world.namespace.owned(name))
         for name in world.namespace.executors
@@ -217,6 +228,7 @@ def test_a_large_namespace_logs_decisions_without_inputs(
 
 
 def test_the_hash_baseline_is_measured_once_a_minute() -> None:
+    """The baseline is the balance that static hashing would give, by modulo and by hash ring."""
     world = skewed_world().run(20)
     soft = world.soft
     assert soft.samples.baseline is not None
@@ -236,6 +248,7 @@ def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
 
 
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
+    """While no loads are reported, the balancer weighs every shard as 1 ("by count")."""
     world = settled(World(2, 12, policy=quick_policy(), load=lambda _: None))
     world.add("e3")
     decisions = world.soft.balancer.decisions
@@ -246,6 +259,6 @@ def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
     world.run(70)
     first = decisions.all()[-1]
     assert first.is_by_count
-    assert first.realised.figures.total == 12
+    assert first.realised.figures.total == 12  # the number of shards, not their load of 12 * 7
     assert not world.soft.balancer.last_pass.is_by_count
     assert not world.soft.stats.is_by_count

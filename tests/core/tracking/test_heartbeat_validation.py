@@ -1,4 +1,10 @@
-"""Which heartbeats the leader accepts, and what it must commit before it responds."""
+"""Which heartbeats the leader accepts, and what it must commit before it responds.
+
+`validate_heartbeat` returns None to accept, a `Refused`, or the `RequiredAction` that must come
+first. `record_heartbeat` returns whether it renewed the lease. `fleet(executors, shards)` has
+executors e1, e2, … with incarnations e1-1, e2-1, …, and `build_heartbeat()` is from e1 and has no
+shard list.
+"""
 
 import pytest
 
@@ -18,16 +24,17 @@ from tests.core.controller_world import ReportedShard
 from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
 
 
-def test_a_claim_window_requires_a_shard_list() -> None:
+def test_a_claim_window_requires_one_shard_list_from_each_executor() -> None:
     state = force_recovery(fleet(1, 1))
     soft = new_soft_state(state)
     refused = soft.validate_heartbeat(namespace_of(state), build_heartbeat())
     assert isinstance(refused, c.Refused)
     assert refused.reason is Reason.RECOVERING
-    ack = build_heartbeat(shards={"0": ReportedShard(epoch(state), None)})
-    assert soft.validate_heartbeat(namespace_of(state), ack) is None
-    assert soft.record_heartbeat(namespace_of(state), ack)
+    with_list = build_heartbeat(shards={"0": ReportedShard(epoch(state), None)})
+    assert soft.validate_heartbeat(namespace_of(state), with_list) is None
+    assert soft.record_heartbeat(namespace_of(state), with_list)
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
+    # Outside a claim window, no list is required.
     assert (
         new_soft_state(fleet(1, 1)).validate_heartbeat(namespace_of(fleet(1, 1)), build_heartbeat())
         is None
@@ -79,6 +86,7 @@ def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
     state = fleet(2, 0)
     applied(state, evict("e1"))
     soft = new_soft_state(state)
+    # The cause is found with or without an entry in the table of closed incarnations.
     for closed in ({("e1", "e1-1"): CloseCause.EVICTED}, {}):
         namespace_of(state).closed = dict(closed)
         verdict = soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True))
@@ -92,6 +100,7 @@ def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_noth
     soft.leases.close("e1", "e1-1")
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat()) is RequiredAction.WAIT
     assert not soft.record_heartbeat(namespace_of(state), build_heartbeat(received_at=NOW + 5))
+    # Still the first lease: 10 s from the start of the term, plus 1 % for clock error.
     assert soft.leases.deadline("e1", "e1-1") == pytest.approx(NOW + 10.1)
 
 

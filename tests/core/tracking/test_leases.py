@@ -1,4 +1,12 @@
-"""Lease renewal, expiry and silence on the leader."""
+"""Lease renewal, expiry and silence in the leader's `LeaseTracker`.
+
+A lease belongs to an executor ("a") and an incarnation ("i1"). The leader adds 1 % for clock error,
+so a 10 s lease ends after 10.1 s. While a proposal to end an incarnation is in the log, the
+incarnation is *closing* and is not renewed: `close` records such a proposal, and `reopen` its
+failure.
+
+The main calls are `renew(executor, incarnation, ttl_s, received_at)` and `silent(ttl_s, now)`.
+"""
 
 import random
 
@@ -9,6 +17,7 @@ from coordinator.core.tracking.leases import LeaseTracker
 
 
 def tracker_with(*executors: str, ttl_s: float = 10.0, at: float = 0.0) -> LeaseTracker:
+    """A tracker in which incarnation "i1" of each executor was renewed at time `at`."""
     tracker = LeaseTracker(clock_error=0.01)
     for executor in executors:
         tracker.renew(executor, "i1", ttl_s, at)
@@ -44,6 +53,7 @@ def test_a_renewal_never_moves_the_deadline_back() -> None:
     assert tracker.renew("a", "i1", 2.0, 6.0)
     assert tracker.deadline("a", "i1") == 5.0 + 10.1
     assert tracker.last_heard("a") == 6.0
+    # A heartbeat that is processed out of order does not move `last_heard` back either.
     tracker.renew("a", "i1", 10.0, 3.0)
     assert tracker.last_heard("a") == 6.0
 
@@ -87,6 +97,7 @@ def test_a_closing_incarnation_is_not_renewed_until_it_is_reopened() -> None:
 
 def test_renewal_resumes_only_after_all_close_proposals_end() -> None:
     tracker = tracker_with("a")
+    # There are two proposals: this command and, by default, the expiry. Repeats count once.
     close_command = object()
     tracker.close("a", "i1", close_command)
     tracker.close("a", "i1")
@@ -133,7 +144,7 @@ def test_the_next_deadline_skips_past_ones() -> None:
     assert tracker.next_deadline(after=15.1) is None
 
 
-def test_a_shorter_lease_after_a_return_expires_on_time() -> None:
+def test_an_executor_that_rejoins_with_a_shorter_lease_expires_on_time() -> None:
     tracker = tracker_with("a", ttl_s=100.0)
     tracker.forget("a")
     tracker.renew("a", "i1", 1.0, 0.0)
@@ -144,7 +155,7 @@ def test_a_shorter_lease_after_a_return_expires_on_time() -> None:
     assert tracker.next_deadline() is None
 
 
-def test_repeated_returns_of_one_name_leak_nothing() -> None:
+def test_an_executor_that_rejoins_repeatedly_leaves_no_lease_or_deadline_behind() -> None:
     tracker = LeaseTracker()
     for at in range(1000):
         tracker.renew("a", "i1", 10.0, float(at))
@@ -165,7 +176,7 @@ def test_a_leader_stall_shifts_all_deadlines_and_does_not_count_as_silence() -> 
 
 
 @pytest.mark.parametrize("gap_s", [0.0, -3.0])
-def test_a_stall_of_zero_changes_nothing(gap_s: float) -> None:
+def test_a_stall_of_zero_or_negative_length_changes_nothing(gap_s: float) -> None:
     tracker = tracker_with("a")
     tracker.add_pause(gap_s)
     assert tracker.deadline("a", "i1") == 10.1
@@ -202,6 +213,8 @@ def test_the_older_lease_counts_once_the_newest_incarnation_is_forgotten() -> No
     tracker.renew("a", "i2", 10.0, 4.0)
     assert tracker.silent(10.0, 8.9) == {"b"}
     tracker.forget("a", "i2")
+    # The remaining lease of "a" ends at 10.1, about 6 s after its last heartbeat at 4.0. So "a" is
+    # silent after half of that time, from about 7.0.
     assert tracker.silent(10.0, 6.9) == {"b"}
     assert tracker.silent(10.0, 7.1) == {"a", "b"}
 
@@ -210,7 +223,7 @@ def test_an_unknown_executor_is_not_silent() -> None:
     assert not LeaseTracker().is_silent("a", 10.0, 1e9)
 
 
-def test_the_lease_end_can_be_computed_for_any_heartbeat() -> None:
+def test_the_lease_end_includes_the_configured_clock_error() -> None:
     assert LeaseTracker(clock_error=0.5).lease_end(100.0, 10.0) == 115.0
 
 
@@ -227,7 +240,7 @@ def test_the_lease_end_can_be_computed_for_any_heartbeat() -> None:
         (500, 1000, True),
     ],
 )
-def test_mass_failure_needs_the_ratio_and_three_executors(
+def test_mass_failure_needs_half_of_the_fleet_and_at_least_three_executors_silent(
     silent: int, total: int, *, is_mass: bool
 ) -> None:
     assert is_mass_failure(silent, total, 0.5) is is_mass

@@ -1,4 +1,13 @@
-"""Block storage of smoothed loads."""
+"""`LoadTable`, which stores smoothed shard loads in blocks of arrays.
+
+A shard's entry is (weighted sum, weight, time of the last report), and its mean is the sum divided
+by the weight. `put_block` stores one executor's shards together, and `put` adds a single shard to a
+shared block. A removed shard leaves an unused slot until its block is compacted. Sealing a block
+turns its keys into a tuple, which the garbage collector does not track.
+
+The last tests cover `LoadTracker.record_same_shards`, a fast path that updates a whole block and
+returns False if the report needs the general path, `record_loads`.
+"""
 
 import gc
 
@@ -10,16 +19,16 @@ from coordinator.core.tracking.loads.table import LOOSE_MAX, SPARSE, LoadBlock, 
 from coordinator.core.tracking.loads.tracker import LoadTracker
 
 KEYS = [f"s{number}" for number in range(40)]
-few = st.lists(st.sampled_from(KEYS), unique=True, min_size=1)
-figure = st.floats(0.01, 100.0)
-change = st.one_of(
-    st.tuples(st.just("put"), st.sampled_from(KEYS), figure),
-    st.tuples(st.just("remove"), st.sampled_from(KEYS), figure),
-    st.tuples(st.just("lay"), few, figure),
+key_lists = st.lists(st.sampled_from(KEYS), unique=True, min_size=1)
+values = st.floats(0.01, 100.0)
+table_changes = st.one_of(
+    st.tuples(st.just("put"), st.sampled_from(KEYS), values),
+    st.tuples(st.just("remove"), st.sampled_from(KEYS), values),
+    st.tuples(st.just("put_block"), key_lists, values),
 )
 
 
-@given(st.lists(change, max_size=60))
+@given(st.lists(table_changes, max_size=60))
 def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     table, model = LoadTable(), {}
     for action, subject, value in changes:
@@ -35,6 +44,7 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
                 model.update(dict.fromkeys(subject, (value, 2.0, value)))
     assert {key: table.get(key) for key in table} == model
     assert len(table) == len(model)
+    # A block is at least half full, unless it is smaller than SPARSE slots.
     assert table.slots <= 2 * len(model) + SPARSE * len(model)
     known = sorted(model)
     assert table.means_of(known) == [model[key][0] / model[key][1] for key in known]
@@ -44,12 +54,14 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
         assert table.look_up(known, oldest) == (table.means_of(known), fresh)
 
 
-work = st.one_of(
-    change, st.tuples(st.just("fold"), few, figure), st.tuples(st.just("rescale"), few, figure)
+changes_and_updates = st.one_of(
+    table_changes,
+    st.tuples(st.just("update"), key_lists, values),
+    st.tuples(st.just("rescale"), key_lists, values),
 )
 
 
-@given(st.lists(work, max_size=40))
+@given(st.lists(changes_and_updates, max_size=40))
 def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
     table = LoadTable()
     for action, subject, value in changes:
@@ -58,27 +70,28 @@ def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
                 table.put(subject, (value, 0.5, value))
             case "remove":
                 table.remove(subject)
-            case "lay":
+            case "put_block":
                 weights = [0.5 if key < "s2" else value / 100.0 for key in subject]
                 table.put_block(tuple(subject), [value] * len(subject), weights, value)
-            case "fold":
-                for run in table.blocks():
-                    run.update([value] * len(run.keys), 0.9, 0.1, value)
+            case "update":
+                for load_block in table.blocks():
+                    load_block.update([value] * len(load_block.keys), 0.9, 0.1, value)
             case _:
                 table.rescale(20.0, 10.0)
-        for run in table.blocks():
-            assert run.total == pytest.approx(sum(run.means))
+        for load_block in table.blocks():
+            assert load_block.total == pytest.approx(sum(load_block.means))
 
 
 def test_a_sparse_block_is_compacted() -> None:
     table = LoadTable()
     keys = tuple(f"k{number}" for number in range(1_000))
-    run = table.put_block(keys, [1.0] * 1_000, [1.0] * 1_000, 5.0)
-    assert run.has_keys(keys)
+    load_block = table.put_block(keys, [1.0] * 1_000, [1.0] * 1_000, 5.0)
+    assert load_block.has_keys(keys)
     for removed in keys[:501]:
         table.remove(removed)
+    # More than half of the slots became unused, so the rest was copied to a new block.
     assert table.slots == 499
-    assert not run.has_keys(keys)
+    assert not load_block.has_keys(keys)
     assert table.get(keys[999]) == (1.0, 1.0, 5.0)
     for removed in keys[501:]:
         table.remove(removed)
@@ -97,7 +110,7 @@ def test_single_shards_share_bounded_blocks() -> None:
     assert table.slots == 1
 
 
-def test_the_collector_does_not_track_keys_of_full_blocks() -> None:
+def test_the_garbage_collector_does_not_track_keys_of_full_or_compacted_blocks() -> None:
     table = LoadTable()
     block = table.put_block(
         tuple(f"a{number}" for number in range(100)), [1.0] * 100, [1.0] * 100, 5.0
@@ -105,25 +118,28 @@ def test_the_collector_does_not_track_keys_of_full_blocks() -> None:
     for number in range(LOOSE_MAX + 1):
         table.put(f"k{number}", (1.0, 1.0, 0.0))
     gc.collect()
-    full = [run for run in table.blocks() if len(run.keys) == LOOSE_MAX]
-    assert [gc.is_tracked(run.keys) for run in (block, *full)] == [False, False]
+    full = [load_block for load_block in table.blocks() if len(load_block.keys) == LOOSE_MAX]
+    assert [gc.is_tracked(load_block.keys) for load_block in (block, *full)] == [False, False]
+    # Removing more than half of the 100 keys compacts the block to the other 49.
     for removed in block.keys[:51]:
         table.remove(removed)
     gc.collect()
-    packed = [run for run in table.blocks() if len(run.keys) == 49]
-    assert [gc.is_tracked(run.keys) for run in packed] == [False]
+    compacted = [load_block for load_block in table.blocks() if len(load_block.keys) == 49]
+    assert [gc.is_tracked(load_block.keys) for load_block in compacted] == [False]
+    # A shard of the compacted block can still be updated.
     table.put("a70", (2.0, 1.0, 0.0))
     assert table.get("a70") == (2.0, 1.0, 0.0)
 
 
 def test_a_sealed_block_can_be_extended() -> None:
-    run = LoadBlock(1)
-    run.append("a", (1.0, 1.0, 0.0))
-    run.seal()
-    run.append("b", (2.0, 1.0, 0.0))
-    assert (run.has_keys(("a", "b")), run.live) == (False, 2)
-    run.seal()
-    assert run.has_keys(("a", "b"))
+    load_block = LoadBlock(1)
+    load_block.append("a", (1.0, 1.0, 0.0))
+    load_block.seal()
+    load_block.append("b", (2.0, 1.0, 0.0))
+    # `has_keys` matches only a sealed block.
+    assert (load_block.has_keys(("a", "b")), load_block.live) == (False, 2)
+    load_block.seal()
+    assert load_block.has_keys(("a", "b"))
 
 
 def test_an_unmeasured_shard_is_not_found() -> None:
@@ -149,23 +165,22 @@ reports = st.lists(
 @given(reports)
 def test_the_fast_path_matches_the_general_path(reported) -> None:
     keys = ("a", "b", "c")
-    long, short = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
+    general, fast = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
     now = 0.0
     for loads, gap_s in reported:
         now += gap_s
         listed = dict(zip(keys, loads, strict=True))
-        long.record_loads("e", listed, keys, now)
-        if not short.record_same_shards("e", keys, loads, now):
-            short.record_loads("e", listed, keys, now)
-        assert short.entries(keys) == long.entries(keys)
-        assert short.take_changed() == long.take_changed()
+        general.record_loads("e", listed, keys, now)
+        if not fast.record_same_shards("e", keys, loads, now):
+            fast.record_loads("e", listed, keys, now)
+        assert fast.entries(keys) == general.entries(keys)
+        assert fast.take_changed() == general.take_changed()
 
 
 def test_the_fast_path_rejects_irregular_reports() -> None:
     tracker = LoadTracker(60.0, 2.0)
-    assert not tracker.record_same_shards(
-        "e", ("a", "b"), [1.0, 2.0], 0.0
-    )  # nothing was reported before
+    # Nothing was reported before.
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], 0.0)
     tracker.record_loads("e", {"a": 1.0, "b": 2.0}, ["a", "b"], 2.0)
     for loads in ([1.0, None], [1.0, -1.0], [1.0, float("inf")], [1.0, float("nan")]):
         assert not tracker.record_same_shards("e", ("a", "b"), loads, 4.0)
@@ -173,9 +188,9 @@ def test_the_fast_path_rejects_irregular_reports() -> None:
     assert not tracker.record_same_shards("e", ("a",), [1.0], 4.0)
     assert tracker.smoothed("a") == 1.0
     tracker.take_changed()
-    assert tracker.record_same_shards(
-        "e", ("a", "b"), [1.0, 2.0], 2.0
-    )  # a repetition: no window, no change
+    # A report at the time of the previous one is accepted and changes nothing, but it cannot add
+    # a shard ("c").
+    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], 2.0)
     assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], 2.0, ["c"])
     assert tracker.take_changed() == set()
     tracker.forget("b")
@@ -186,6 +201,7 @@ def test_a_moved_shard_joins_the_block_of_its_new_owner() -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.record_loads("e", {"a": 1.0, "b": 2.0}, ["a", "b"], 2.0)
     tracker.record_loads("f", {"b": 4.0, "c": 3.0}, ["b", "c"], 3.0)
+    # "b" has left the block of "e", so only "f" can use the fast path.
     assert not tracker.record_same_shards("e", ("a", "b"), [9.0, 9.0], 4.0)
     assert tracker.record_same_shards("f", ("b", "c"), [4.0, 3.0], 5.0)
     assert tracker.smoothed("a") == 1.0

@@ -1,4 +1,12 @@
-"""Smoothing of reported loads, and saturation signals."""
+"""`LoadTracker`: smoothing of reported shard loads, and executors' saturation signals.
+
+A smoothed load is an exponentially weighted mean whose time constant is the *horizon*. Reports that
+cover t seconds (`measured_s`, the observed time) have the weight 1 - exp(-t / horizon). An executor
+is *saturated* if its event loop lag or backlog shows more work than its load does.
+
+The main calls are `LoadTracker(horizon_s, interval_s)` and `record_loads(executor, loads,
+owned_keys, now)`. `entries` and `restore` exchange (key, mean, weight) tuples.
+"""
 
 from math import exp, inf, nan
 
@@ -66,6 +74,7 @@ def test_a_listed_shard_without_a_load_is_ignored() -> None:
 def test_an_owned_shard_missing_from_the_report_counts_as_zero() -> None:
     tracker = tracker_of(6.0, horizon_s=2.0)
     tracker.record_loads("a", {}, {"s"}, 2.0)
+    # The weights of the two reports. Each covers one horizon, and the first has decayed by one.
     first, second = (1 - exp(-1)) * exp(-1), 1 - exp(-1)
     assert tracker.smoothed("s") == pytest.approx(6.0 * first / (first + second))
 
@@ -104,9 +113,10 @@ def test_a_first_report_counts_for_one_interval() -> None:
 def test_a_new_incarnation_starts_with_a_first_report_again() -> None:
     tracker = tracker_of(5.0)
     tracker.restart("a")
+    # This report counts for one interval of 2 s, like the first, and not for the 1,000 s gap.
     tracker.record_loads("a", {"s": 5.0}, {"s"}, 1000.0)
     assert tracker.measured_s("s") == pytest.approx(4.0)
-    tracker.restart("never seen")
+    tracker.restart("never seen")  # must not raise
 
 
 def test_a_new_interval_applies_to_later_first_reports() -> None:
@@ -120,6 +130,7 @@ def test_a_moved_shard_keeps_its_history() -> None:
     tracker = tracker_of(*[8.0] * 30)
     tracker.record_loads("b", {}, [], 58.0)
     tracker.record_loads("b", {"s": 2.0}, {"s"}, 60.0)
+    # The 60 s at load 8 on "a" decay for 2 s, and 2 s at load 2 on "b" are added.
     decay = exp(-2 / 60)
     weight = 1 - exp(-60 / 60)
     expected = (8.0 * weight * decay + 2.0 * (1 - decay)) / (weight * decay + 1 - decay)
@@ -133,7 +144,7 @@ def test_a_shard_is_settled_once_it_was_observed_for_long_enough() -> None:
     assert not tracker.is_settled("s", 10.01)
 
 
-def test_observed_time_saturates() -> None:
+def test_observed_time_is_infinite_after_many_horizons() -> None:
     tracker = tracker_of(*[1.0] * 3, horizon_s=0.01)
     assert tracker.measured_s("s") == inf
     assert tracker.is_settled("s", 1e12)
@@ -146,13 +157,14 @@ def test_changing_the_horizon_keeps_means_and_observed_time() -> None:
     assert tracker.horizon_s == 600.0
     assert tracker.smoothed("s") == pytest.approx(mean)
     assert tracker.measured_s("s") == pytest.approx(6.0)
+    # With the longer horizon, a new report moves the mean less.
     tracker.record_loads("a", {"s": 100.0}, {"s"}, 6.0)
-    slow = tracker.smoothed("s")
-    other = tracker_of(1.0, 2.0, 3.0)
-    other.set_horizon(60.0)
-    other.record_loads("a", {"s": 100.0}, {"s"}, 6.0)
-    assert slow is not None
-    assert slow < (other.smoothed("s") or 0.0)
+    long_horizon_mean = tracker.smoothed("s")
+    short_horizon = tracker_of(1.0, 2.0, 3.0)
+    short_horizon.set_horizon(60.0)
+    short_horizon.record_loads("a", {"s": 100.0}, {"s"}, 6.0)
+    assert long_horizon_mean is not None
+    assert long_horizon_mean < (short_horizon.smoothed("s") or 0.0)
 
 
 def test_a_retired_shard_is_forgotten() -> None:
@@ -166,7 +178,7 @@ def test_a_retired_shard_is_forgotten() -> None:
 @pytest.mark.parametrize(
     ("loads", "mean"), [([], 0.0), ([4.0], 4.0), ([1.0, 9.0], 5.0), ([9.0, 1.0, 2.0], 4.0)]
 )
-def test_unmeasured_shards_default_to_the_mean(loads: list[float], mean: float) -> None:
+def test_mean_averages_the_loads_of_all_measured_shards(loads: list[float], mean: float) -> None:
     tracker = LoadTracker(60.0, 2.0)
     loads_by_key = {f"s{at}": load for at, load in enumerate(loads)}
     tracker.record_loads("a", loads_by_key, loads_by_key.keys(), 0.0)
@@ -174,7 +186,7 @@ def test_unmeasured_shards_default_to_the_mean(loads: list[float], mean: float) 
     assert tracker.means() == pytest.approx(loads_by_key)
 
 
-def test_shards_are_stale_when_unmeasured_or_not_reported_in_time() -> None:
+def test_count_fresh_counts_only_shards_reported_since_the_given_time() -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.record_loads("a", {"old": 1.0}, ["old"], 0.0)
     tracker.record_loads("b", {"new": 1.0}, ["new"], 8.0)
@@ -194,40 +206,43 @@ def test_entries_restore_means_and_observed_times() -> None:
     tracker.record_loads("b", {"t": 3.0}, ["t"], 1.0)
     entries = tracker.entries(["t", "unheard", "s"])
     assert [key for key, _, _ in entries] == ["t", "s"]
-    warm = LoadTracker(60.0, 2.0)
-    warm.restore(entries, 500.0)
-    assert warm.means() == pytest.approx(tracker.means())
-    assert warm.measured_s("s") == pytest.approx(4.0)
-    assert warm.count_fresh(["s", "t"], 496.0) == 2
-    assert warm.count_fresh(["s", "t"], 501.0) == 0
+    restored = LoadTracker(60.0, 2.0)
+    restored.restore(entries, 500.0)
+    assert restored.means() == pytest.approx(tracker.means())
+    assert restored.measured_s("s") == pytest.approx(4.0)
+    # Restored shards count as reported at the time of the restore.
+    assert restored.count_fresh(["s", "t"], 496.0) == 2
+    assert restored.count_fresh(["s", "t"], 501.0) == 0
 
 
-def test_restored_loads_rank_as_older_than_new_measurements() -> None:
+def test_restoring_after_new_reports_equals_receiving_all_reports_in_order() -> None:
     loads = [3.0, 8.0, 1.0, 4.0, 4.0, 9.0]
-    before, full = tracker_of(*loads[:3]), tracker_of(*loads)
-    after = LoadTracker(60.0, 2.0)
+    old_leader, uninterrupted = tracker_of(*loads[:3]), tracker_of(*loads)
+    new_leader = LoadTracker(60.0, 2.0)
     for turn, load in enumerate(loads[3:]):
-        after.record_loads("a", {"s": load}, {"s"}, 6.0 + turn * 2.0)
-    after.restore(before.entries(["s"]), 10.0)
-    assert after.means() == pytest.approx(full.means())
-    assert after.measured_s("s") == pytest.approx(full.measured_s("s"))
+        new_leader.record_loads("a", {"s": load}, {"s"}, 6.0 + turn * 2.0)
+    new_leader.restore(old_leader.entries(["s"]), 10.0)
+    assert new_leader.means() == pytest.approx(uninterrupted.means())
+    assert new_leader.measured_s("s") == pytest.approx(uninterrupted.measured_s("s"))
 
 
 def test_restored_loads_lose_weight_with_age() -> None:
     tracker = LoadTracker(60.0, 2.0)
     tracker.restore([("s", 8.0, 1.0)], 0.0, age_s=60.0)
     assert tracker.smoothed("s") == pytest.approx(8.0)
-    assert tracker.entries(["s"])[0][2] == pytest.approx(exp(-1))
+    ((_, _, weight),) = tracker.entries(["s"])
+    assert weight == pytest.approx(exp(-1))  # one horizon old
 
 
 def test_invalid_entries_are_not_restored() -> None:
     tracker = tracker_of(9.0)
+    # A weight of 0, a weight above 1, a mean of NaN, and then a weight that has decayed to 0.
     tracker.restore([("zero", 1.0, 0.0), ("much", 1.0, 1.5), ("bad", nan, 0.5)], 10.0)
     tracker.restore([("old", 1.0, 1.0)], 10.0, age_s=1e9)
     assert tracker.means() == pytest.approx({"s": 9.0})
 
 
-def test_saturation_signals_are_kept_apart_and_end_with_the_incarnation() -> None:
+def test_the_latest_saturation_signals_are_kept_until_the_executor_restarts() -> None:
     tracker = LoadTracker(60.0, 2.0)
     assert tracker.process("a") is None
     tracker.observe_process("a", ProcessSignals(cpu_cores=0.5))
@@ -263,7 +278,7 @@ def test_means_stay_within_reported_loads_and_weights_within_one(
         assert 0.0 < weight <= 1.0
 
 
-# The two load models that fail.
+# Why the tracker uses means and saturation signals instead of peak loads.
 
 
 def test_peaks_do_not_add_up_and_means_do() -> None:
@@ -276,11 +291,11 @@ def test_peaks_do_not_add_up_and_means_do() -> None:
         peaks = {key: max(peaks[key], load) for key, load in loads.items()}
         total = max(total, sum(loads.values()))
     assert sum(peaks.values()) == 8.0  # as if eight cores were needed
-    assert total == 1.0  # one is
+    assert total == 1.0  # only one core is ever in use
     assert sum(tracker.means().values()) == pytest.approx(1.0, rel=0.01)
 
 
-def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
+def test_only_saturation_signals_tell_an_overloaded_executor_from_a_bursty_one() -> None:
     """One core with a demand of 0.5 and of 3 cores: the peaks are the same."""
     tracker = LoadTracker(600.0, 2.0)
     peaks = {}
@@ -305,8 +320,9 @@ def test_the_peak_of_a_metric_with_a_ceiling_is_always_the_ceiling() -> None:
     assert (tracker.is_saturated("calm"), tracker.is_saturated("swamped")) == (False, True)
 
 
-def test_one_bad_report_or_a_shrinking_backlog_is_not_saturation() -> None:
+def test_saturation_needs_sustained_lag_or_a_backlog_that_does_not_shrink() -> None:
     tracker = LoadTracker(60.0, 2.0)
+    # Saturation takes three consecutive reports of high lag, or of a backlog that does not shrink.
     for lag_s in (0.5, 0.5, 0.0, 0.5):
         tracker.observe_process("a", ProcessSignals(event_loop_lag_s=lag_s))
     assert not tracker.is_saturated("a")

@@ -1,4 +1,10 @@
-"""How the loads and signals in heartbeats reach the leader's soft state."""
+"""How the loads and signals in heartbeats reach the leader's soft state.
+
+In `fleet(executors, shards)`, shard "0" belongs to e1, "1" to the next executor, and so on.
+`report(s0=2.0)` lists shard "0" with a load of 2. `start` begins a handoff and `release` completes
+it. An executor in `reports.steady` owned every shard that it last reported, so its next report may
+take a fast path.
+"""
 
 import gc
 import random
@@ -83,11 +89,11 @@ def test_an_unchanged_report_of_a_moved_shard_is_a_stray() -> None:
     state = fleet(2, 2)
     soft = new_soft_state(state)
     moved = min(namespace_of(state).owned("e1"))
-    same = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned("e1")}
+    unchanged_report = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned("e1")}
     for number in range(3):
         soft.record_heartbeat(
             namespace_of(state),
-            build_heartbeat("e1", number, shards=same, received_at=NOW + number),
+            build_heartbeat("e1", number, shards=unchanged_report, received_at=NOW + number),
         )
     assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
     start(state, moved, "e2")
@@ -95,12 +101,12 @@ def test_an_unchanged_report_of_a_moved_shard_is_a_stray() -> None:
     assert moved not in namespace_of(state).owned("e1")
     before = soft.loads.entries([moved])
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", 4, shards=same, received_at=NOW + 4)
+        namespace_of(state), build_heartbeat("e1", 4, shards=unchanged_report, received_at=NOW + 4)
     )
     assert soft.loads.entries([moved]) == before
     assert len(soft.strays) == 1
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", 5, shards=same, received_at=NOW + 5)
+        namespace_of(state), build_heartbeat("e1", 5, shards=unchanged_report, received_at=NOW + 5)
     )
     assert soft.loads.entries([moved]) == before
 
@@ -114,7 +120,7 @@ def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
     assert soft.loads.process("e1") is None
 
 
-def test_an_executor_with_another_incarnation_alive_is_not_forgotten() -> None:
+def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> None:
     state = fleet(1, 1)
     soft = new_soft_state(state)
     applied(state, join("e1", "e1-2"))
@@ -125,7 +131,7 @@ def test_an_executor_with_another_incarnation_alive_is_not_forgotten() -> None:
     assert soft.loads.process("e1") is not None
 
 
-def test_a_join_resets_reports_and_restarts_the_initial_hold() -> None:
+def test_resetting_an_executor_forgets_its_reported_keys() -> None:
     state = fleet(1, 1)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
@@ -133,7 +139,7 @@ def test_a_join_resets_reports_and_restarts_the_initial_hold() -> None:
     assert "e1" not in soft.reports.keys
 
 
-def test_the_collector_does_not_track_reported_keys() -> None:
+def test_the_garbage_collector_does_not_track_reported_keys() -> None:
     state = fleet(1, 3)
     soft = new_soft_state(state)
     for sequence in (1, 2):
@@ -161,13 +167,13 @@ def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
     assert sorted(soft.loads.means()) == ["2", "3"]
 
 
-def test_reported_keys_are_stored_once() -> None:
+def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
     state = fleet(1, 1)
     soft = new_soft_state(state)
     (own_key,) = namespace_of(state).owned("e1")
-    response = "".join([*own_key])
-    assert response is not own_key
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{response: 1.0})))
+    equal_copy = "".join([*own_key])
+    assert equal_copy is not own_key
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{equal_copy: 1.0})))
     last_report = soft.loads.last_report("e1")
     assert last_report is not None
     assert last_report.keys[0] is own_key
@@ -177,26 +183,27 @@ def test_reported_keys_are_stored_once() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int) -> None:
     rng, state = random.Random(seed), fleet(3, 30)
-    short, long = new_soft_state(state), new_soft_state(state)
+    fast, general = new_soft_state(state), new_soft_state(state)
     keys = [*namespace_of(state).shards]
-    ack: dict[str, list[str]] = {name: [] for name in namespace_of(state).executors}
+    known_assignments: dict[str, list[str]] = {name: [] for name in namespace_of(state).executors}
     for turn in range(1, 80):
-        name, key = rng.choice([*ack]), rng.choice(keys)
+        name, key = rng.choice([*known_assignments]), rng.choice(keys)
         if rng.random() < 0.4 and shard(state, key).executor != name:
             start(state, key, name)
             release(state, key)
         if rng.random() < 0.7:  # otherwise it has not received its new assignments yet
-            ack[name] = [*namespace_of(state).owned(name)]
-        held = {other_key: ReportedShard(1, rng.random()) for other_key in ack[name]}
-        long.reports.steady.clear()
-        for soft in (short, long):
+            known_assignments[name] = [*namespace_of(state).owned(name)]
+        held = {other_key: ReportedShard(1, rng.random()) for other_key in known_assignments[name]}
+        general.reports.steady.clear()  # disables the fast path
+        for soft in (fast, general):
             soft.record_heartbeat(
                 namespace_of(state),
                 build_heartbeat(name, turn, shards=held, received_at=NOW + turn),
             )
-        assert short.loads.entries(keys) == long.loads.entries(keys)
-        assert (short.reports.keys, len(short.strays)) == (long.reports.keys, len(long.strays))
-        loads = long.loads.loads_of([*namespace_of(state).owned(name)])
-        totals = short.totals.of(namespace_of(state), name)
+        assert fast.loads.entries(keys) == general.loads.entries(keys)
+        assert (fast.reports.keys, len(fast.strays)) == (general.reports.keys, len(general.strays))
+        # The executor's cached totals match the loads of its shards.
+        loads = general.loads.loads_of([*namespace_of(state).owned(name)])
+        totals = fast.totals.of(namespace_of(state), name)
         assert (totals.shards, totals.unmeasured) == (len(loads), loads.count(None))
         assert totals.load == pytest.approx(sum(filter(None, loads)))

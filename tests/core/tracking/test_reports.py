@@ -1,4 +1,9 @@
-"""When the leader lets an executor omit its shard list, and what an omitted list means."""
+"""When the leader lets an executor omit its shard list, and what an omitted list means.
+
+The report interval is how long an executor may omit an unchanged list: by default 10 s (five
+heartbeats), or 0 if the leader needs the list now. Shard keys are single digits, so "01" lists
+shards "0" and "1", which e1 owns in `fleet(1, 2)`. None omits the list.
+"""
 
 import pytest
 
@@ -17,7 +22,7 @@ from tests.core.controller_world import ReportedShard
 from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
 
 
-def interval_after(state, soft, executor="e1", keys=None):
+def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
     """Record a heartbeat that lists these keys, and return the report interval."""
     shards = None if keys is None else dict.fromkeys(keys, ReportedShard(1, 0.1))
     sequence = sum(soft.reports.sequences.values()) + 1
@@ -32,30 +37,33 @@ def interval_after(state, soft, executor="e1", keys=None):
 def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
     state = fleet(1, 2)
     soft = new_soft_state(state)
-    assert interval_after(state, soft, keys=keys) == interval_s
-    assert interval_after(state, soft) == interval_s
+    assert send_heartbeat_and_get_interval(state, soft, keys=keys) == interval_s
+    # A heartbeat without a list leaves the interval as it was.
+    assert send_heartbeat_and_get_interval(state, soft) == interval_s
 
 
 def test_a_claim_window_needs_every_list():
     state = force_recovery(fleet(1, 2))
-    assert interval_after(state, new_soft_state(state), keys="01") == 0.0
+    assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 0.0
 
 
 def test_a_short_horizon_needs_more_reports():
     state = fleet(1, 2)
     applied(state, set_policy(balancer(smoothing_horizon_s=60.0)))
-    assert interval_after(state, new_soft_state(state), keys="01") == 3.0
+    # The leader wants 20 reports per smoothing horizon: 60 s / 20.
+    assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 3.0
 
 
 def test_an_omitted_list_does_not_complete_a_start():
     state = fleet(2, 2)
     soft = new_soft_state(state)
-    assert interval_after(state, soft, "e2", held(state, "e2")) == 10.0
+    assert send_heartbeat_and_get_interval(state, soft, "e2", held(state, "e2")) == 10.0
     start(state, "0", "e2")
     release(state, "0")
-    assert interval_after(state, soft, "e2") == 0.0
+    assert send_heartbeat_and_get_interval(state, soft, "e2") == 0.0
+    # Shard "0" has moved to e2, and counts as starting until e2 lists it.
     assert [*soft.starts.keys()] == ["0"]
-    assert interval_after(state, soft, "e2", "10") == 10.0
+    assert send_heartbeat_and_get_interval(state, soft, "e2", "10") == 10.0
     assert not soft.starts.keys()
 
 

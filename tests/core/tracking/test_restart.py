@@ -1,4 +1,13 @@
-"""Detecting old journals after a restart of all nodes, and recovering from them."""
+"""Detecting old journals after a restart of all nodes, and recovering from them.
+
+A journal is a node's stored Raft log. If all nodes restart from old copies, the cluster has lost
+entries without knowing it. `RestartGuard` therefore *holds* back assignments for one lease (10.1 s
+with clock error) and looks for *evidence*: an epoch, incarnation, lease or cursor that only lost
+entries can explain. Evidence starts a recovery, which opens a claim window.
+
+`check_heartbeat` returns whether the lease may be renewed. A heartbeat's `last_held` has the epochs
+of shards that were stopped after a lost lease. A *run* is one ownership of a shard.
+"""
 
 from dataclasses import replace
 
@@ -41,13 +50,18 @@ RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="c
 CLOSE = c.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
 
 
-def restarted():
+def restart_cluster():
+    """Return a state and a guard whose hold began at time 0.
+
+    e1 owns shard "0" under epoch 1,000 and e2 owns "1" under 1,001, so 1,002 was never issued.
+    """
     state, guard = fleet(2, 2), RestartGuard(has_journal=True)
     guard.begin(state, 0.0)
     return state, guard
 
 
 def build_heartbeat(state, **changes):
+    """A heartbeat during the hold in which e1 reports shard "0" under its current epoch."""
     usual = Heartbeat(
         executor="e1",
         incarnation="e1-1",
@@ -62,10 +76,12 @@ def build_heartbeat(state, **changes):
 
 
 def test_assignments_and_planning_wait_for_one_lease():
-    state, guard = restarted()
+    state, guard = restart_cluster()
+    # Until a node knows whether its peers restarted too, it holds without a time limit.
     assert RestartGuard(has_journal=True).holds(NS, 1e6)
     assert [guard.holds(NS, 10.09), guard.holds_any(10.09)] == [True, True]
     assert [guard.holds(NS, 10.11), guard.holds_any(10.11)] == [False, False]
+    # Leases granted at -5 s have expired by 10 s, but the controller acts only after the hold.
     controller = Controller(state, -5.0, paused_until=guard.hold_ends)
     assert not controller.step(state, 10.0, 0).commands
     assert controller.step(state, 10.2, 0).commands
@@ -78,7 +94,7 @@ def test_assignments_and_planning_wait_for_one_lease():
     [
         ({}, ""),
         ({"executor": "new", "joining": True, "shards": None}, ""),
-        ({"last_held": {"1": 2**53 - 1}}, ""),
+        ({"last_held": {"1": 2**53 - 1}}, ""),  # too high for any cluster to have issued
         ({"last_held": {"1": 9_999}}, "reports epoch 9999 of shard '1'"),
         ({"shards": {"new": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard 'new'"),
         ({"shards": {"1": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard '1'"),
@@ -87,36 +103,36 @@ def test_assignments_and_planning_wait_for_one_lease():
         ({"lease_s": 60.0}, "has a lease of 60 s"),
     ],
 )
-def test_a_heartbeat_from_a_later_history_is_not_renewed(changes, evidence):
-    state, guard = restarted()
-    for _ in range(2):
+def test_a_heartbeat_is_renewed_unless_it_is_evidence_of_lost_entries(changes, evidence):
+    state, guard = restart_cluster()
+    for _ in range(2):  # a retry gets the same result
         assert guard.check_heartbeat(namespace_of(state), build_heartbeat(state, **changes)) == (
             not evidence
         )
     assert guard.evidence(state).removeprefix(f"executor e1 of {NS} ") == evidence
 
 
-def moved(state):
+def move_shard(state):
     applied(state, move("0", "e2"))
     release(state)
 
 
-def retired(state):
+def retire_shard(state):
     applied(state, retire("0"))
     release(state)
 
 
-def retired_and_declared_again(state):
-    retired(state)
+def retire_and_declare_again(state):
+    retire_shard(state)
     applied(state, declare("0"))
 
 
-def parked(state):
+def park_shard(state):
     applied(state, park("0"))
     release(state)
 
 
-def namespace_recreated(state):
+def recreate_namespace(state):
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     applied(state, create(NamespaceKind.FIXED, 2))
     close_window(state)
@@ -124,16 +140,16 @@ def namespace_recreated(state):
 
 @pytest.mark.parametrize("is_stopping", [True, False])
 @pytest.mark.parametrize(
-    "ended", [moved, retired, retired_and_declared_again, parked, namespace_recreated]
+    "end_run", [move_shard, retire_shard, retire_and_declare_again, park_shard, recreate_namespace]
 )
-def test_a_run_that_ended_before_the_restart_is_no_evidence(ended, is_stopping):
+def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping):
     state, guard = fleet(2, 2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
     late = (
         build_heartbeat(state)
         if is_stopping
         else build_heartbeat(state, shards={}, last_held={"0": epoch(state)})
     )
-    ended(state)
+    end_run(state)
     guard.begin(state, 0.0)
     assert guard.check_heartbeat(namespace_of(state), late)
     assert not guard.evidence(state)
@@ -143,9 +159,13 @@ def test_a_run_that_ended_before_the_restart_is_no_evidence(ended, is_stopping):
     ("executor", "kept", "is_evidence"),
     [("e1", 100, False), ("e2", 100, True), ("e1", 2, False), ("e1", 1, False)],
 )
-def test_a_run_that_began_and_ended_since_the_restart_is_no_evidence(
+def test_a_run_since_the_restart_is_evidence_only_if_another_executor_reports_it(
     executor, kept, is_evidence, monkeypatch
 ):
+    """Shard "0" ran on e1, so only a report from e2 is evidence.
+
+    `kept` is the size of the ownership history. A run that was dropped from it is no evidence.
+    """
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", kept)
     state, guard = empty(2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
     guard.begin(state, 0.0)
@@ -153,29 +173,32 @@ def test_a_run_that_began_and_ended_since_the_restart_is_no_evidence(
         applied(state, join(name))
     assign(state, ("0", "e1"), ("1", "e2"))
     late = build_heartbeat(state, executor=executor, incarnation=f"{executor}-1")
-    retired(state)
+    retire_shard(state)
     guard.check_heartbeat(namespace_of(state), late)
     assert bool(guard.evidence(state)) == is_evidence
 
 
 def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
-    state, guard = restarted()
+    state, guard = restart_cluster()
     lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
+    # The restart of e2 assigns shard "1" again, under the epoch that e1 reports for it.
     applied(state, join("e2", "e2-2", dead="e2-1"))
     assert epoch(state, "1") == lost.shards["1"].epoch
     assert not guard.check_heartbeat(namespace_of(state), lost)
 
 
-def test_a_node_that_caught_up_late_sees_an_epoch_above_the_owners():
+def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
     state, guard = fleet(2, 2), RestartGuard(has_journal=True)
     lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
+    # A new entry uses up the lost epoch before the guard begins, so the epoch counter is past it.
     applied(state, join("e1", "e1-2", dead="e1-1"))
     guard.begin(state, 0.0)
     assert not guard.check_heartbeat(namespace_of(state), replace(lost, incarnation="e1-2"))
 
 
 @pytest.mark.parametrize(("ahead", "is_evidence"), [(-5, False), (5, True), (1 << 30, False)])
-def test_claims_from_another_cluster_are_no_evidence(ahead, is_evidence):
+def test_in_a_claim_window_only_an_epoch_slightly_ahead_is_evidence(ahead, is_evidence):
+    """An epoch behind the counter is known, and one far ahead of it is from another cluster."""
     state, guard = empty(2, is_recovering=True), RestartGuard(has_journal=True)
     guard.begin(state, 0.0)
     guard.check_heartbeat(
@@ -185,15 +208,16 @@ def test_claims_from_another_cluster_are_no_evidence(ahead, is_evidence):
 
 
 def test_an_expired_lease_from_before_a_policy_change_is_no_evidence():
-    state, guard = restarted()
+    state, guard = restart_cluster()
     applied(state, set_policy(Policy(lease_ttl_s=8.0)))
     expired = build_heartbeat(state, lease_s=60.0, shards={}, last_held={"0": epoch(state)})
     assert guard.check_heartbeat(namespace_of(state), expired)
+    # The same lease is evidence if the executor still runs shards under it.
     assert not guard.check_heartbeat(namespace_of(state), build_heartbeat(state, lease_s=60.0))
 
 
-def test_an_executor_must_list_its_shards_once():
-    state, guard = restarted()
+def test_an_executor_is_not_renewed_until_it_has_listed_its_shards_once():
+    state, guard = restart_cluster()
     heartbeats = [
         build_heartbeat(state, shards=None),
         build_heartbeat(state),
@@ -207,8 +231,8 @@ def test_an_executor_must_list_its_shards_once():
 
 
 def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
-    state, guard = restarted()
-    other = epoch(state, "1")
+    state, guard = restart_cluster()
+    other_epoch = epoch(state, "1")
     for _ in range(IGNORED_HEARTBEATS):
         assert not plan_ignored_assignments(guard, WALL_MS)
         assert guard.check_heartbeat(
@@ -217,12 +241,13 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     assert not guard.evidence(state)
     for command in plan_ignored_assignments(guard, WALL_MS):
         applied(state, command)
+    # The new epoch comes from the wall clock (Unix seconds << 20), so it exceeds any lost epoch.
     assert epoch(state) > WALL_MS // 1000 << 20
-    assert epoch(state, "1") == other
+    assert epoch(state, "1") == other_epoch
 
 
 def test_an_assignment_that_is_being_released_need_not_start():
-    state, guard = restarted()
+    state, guard = restart_cluster()
     applied(state, move("0", "e2"))
     for _ in range(IGNORED_HEARTBEATS):
         assert guard.check_heartbeat(
@@ -233,13 +258,14 @@ def test_an_assignment_that_is_being_released_need_not_start():
 
 
 def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
-    state, guard = restarted()
+    state, guard = restart_cluster()
+    # A cursor beyond the current revision is evidence, and lost entries may have used its number.
     for ahead in (0, 1):
         guard.check_cursor(namespace_of(state), namespace_of(state).revision + ahead)
         assert guard.is_ambiguous(state, namespace_of(state).revision + ahead, 1.0) == bool(ahead)
         assert bool(guard.evidence(state)) == bool(ahead)
     assert guard.is_checking(state, CHECK_S)
-    assert not guard.is_checking(state, CHECK_S + 11.0)
+    assert not guard.is_checking(state, CHECK_S + 11.0)  # CHECK_S counts from the end of the hold
     assert applied(state, RECOVER).created
     assert not applied(state, replace(RECOVER, cluster_id="3")).created
     assert not guard.evidence(state)
@@ -247,6 +273,7 @@ def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
 
 
 def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
+    """After this kind of recovery, a claim window is first sealed: open, but closed to claims."""
     state = fleet(2, 2)
     for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
         applied(state, command)
@@ -267,13 +294,14 @@ def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
     world.apply_command(RECOVER)
     world.members["e2"].last_held[key] = 9_999
     world.run(9.0).members["e1"].is_cut_off = True
+    # e2 claims the shard with a higher epoch, but must wait for the 10 s lease of e1 to end.
     assert world.run_until(lambda w: w.runs(key) == ["e2"], 12.0) > 10.0
 
 
 def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
     world = settled(World())
     world.apply_command(RECOVER)
-    for _ in range(21):
+    for _ in range(21):  # just over two leases
         ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
         world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
         world.run(1.0)

@@ -1,4 +1,8 @@
-"""A namespace's soft state follows its policy and is freed with it."""
+"""A namespace's soft state follows its policy and is freed with it.
+
+The `Controller` keeps one `SoftState` per namespace. `fleet(executors, shards)` builds a replicated
+state with one namespace.
+"""
 
 from itertools import pairwise
 
@@ -40,6 +44,7 @@ def test_a_deleted_namespace_is_forgotten() -> None:
     controller = Controller(state, NOW)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     step = controller.step(state, NOW, AT_MS)
+    # With no namespace left, the step has no commands and sleeps for the idle interval of 1 s.
     assert (step.commands, step.wake_at) == ((), NOW + 1.0)
 
 
@@ -51,7 +56,10 @@ def test_soft_state_is_freed_in_slices() -> None:
     loads = {f"s{number}": 1.0 for number in range(shards)}
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**loads)))
     assert len(soft.loads) == shards
-    left = [len(soft.loads) for _ in controller.free()]
+    # `free` is a generator that yields after each slice.
+    left_after_slice = [len(soft.loads) for _ in controller.free()]
     assert len(soft.loads) == len(soft.reports.keys) == 0
-    assert max(before - after for before, after in pairwise([shards, *left])) == FREE_MAX
+    assert (
+        max(before - after for before, after in pairwise([shards, *left_after_slice])) == FREE_MAX
+    )
     assert not [*controller.free()]

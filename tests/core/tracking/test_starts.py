@@ -1,4 +1,11 @@
-"""Slow and failing starts: pacing, probes, and retries of automatic parks."""
+"""Slow and failing starts: limits on moves, start probes, and retries of automatic parks.
+
+A moved shard counts toward the limit on handoffs in flight until its new owner has started it.
+`World` simulates one leader and its executors in virtual time; `World(3, 12)` has 3 executors and
+12 shards. `run(seconds)` returns the world, and `counts` has the number of shards per executor. A
+simulated executor's `starts_slowly`, `fails_on` and `dies_of` are the shards whose start stays
+pending, fails or crashes it.
+"""
 
 import pytest
 
@@ -13,11 +20,13 @@ from tests.core.controller_world import World, settled
 
 
 def probes(world):
+    """The (shard, target) of each start probe so far."""
     moves = (move for command in world.sent(c.StartHandoffs) for move in command.moves)
     return [(move.key, move.target) for move in moves if move.note.startswith("probe")]
 
 
-def slow_drain():
+def start_stalled_drain():
+    """Drain e1 of its 4 shards for 10 s: two are stuck starting, and two wait for a free slot."""
     world = settled(World(3, 12, policy=Policy(drain_in_flight=2))).run(3)
     for name in ("e2", "e3"):
         world.members[name].starts_slowly = set(world.namespace.owned("e1"))
@@ -27,32 +36,32 @@ def slow_drain():
 
 
 def test_a_handoff_counts_until_its_start_completes():
-    world = slow_drain()
+    world = start_stalled_drain()
     for member in world.members.values():
         member.starts_slowly.clear()
     assert world.run(3).counts["e1"] == 0
 
 
 def test_a_hung_start_stops_counting():
-    world = slow_drain()
+    world = start_stalled_drain()
     assert world.run(START_TIMEOUT_S - 15).counts["e1"] == 2
     assert world.run(10).counts["e1"] == 0
 
 
 def test_parking_a_starting_shard_frees_its_slot():
-    world = slow_drain()
+    world = start_stalled_drain()
     world.apply_command(park(min(world.soft.starts.keys())))
     assert world.run(3).counts["e1"] == 1
 
 
 def test_a_leaving_executor_does_not_wait_for_slow_starts():
-    world = slow_drain()
+    world = start_stalled_drain()
     world.members["e2"].announce_leaving()
     assert world.run(3).counts["e2"] == 0
 
 
 def test_a_new_leader_counts_moved_shards_that_are_still_starting():
-    world = slow_drain()
+    world = start_stalled_drain()
     starting = set(world.soft.starts.keys())
     world.elect()
     for member in world.members.values():
@@ -67,9 +76,10 @@ def test_a_failing_executor_is_probed_with_a_light_shard_until_it_recovers():
     world.run(120)
     assert list(backed_off(world.namespace, world.soft, world.now)) == ["bad"]
     assert probes(world)[0] == ("7", "bad")
+    # Only a few shards were sent to "bad" to fail.
     assert sum(len(ack.failed) for ack in world.acks) <= 6
     world.members["bad"].fails_on.clear()
-    assert world.run(150).counts["bad"] >= 5
+    assert world.run(150).counts["bad"] >= 5  # about half of the 12 shards
 
 
 def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
@@ -79,15 +89,17 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
         member.fails_on = set(world.owners)
     world.run(120)
     assert world.soft.balancer.last_pass.skipped == "starts_failing"
+    # Only the first moves to "new" took shards down. The other 20 shards keep running.
     assert sum(not world.runs(key) for key in world.owners) == 4
     for member in world.members.values():
         member.fails_on.clear()
+    # The longest retry delay is 30 s. Afterwards, the 24 shards spread evenly over 3 executors.
     assert settled(world, 31).sent(c.ParkPoison) == []
     assert set(world.run(60).counts.values()) == {8}
 
 
 def world_with_broken_shard(symptom="fails_on", policy=None):
-    """Return a settled fleet in which shard 0 fails at its next start."""
+    """Return a fleet in which shard "0" is being moved and has this symptom on every executor."""
     world = settled(World(3, 12, policy=policy)).run(30)
     for member in world.members.values():
         getattr(member, symptom).add("0")
@@ -105,11 +117,13 @@ def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
     world.run_until(is_parked, 90)
     assert len(probes(world)) == 1
     assert world.run_until(lambda w: not is_parked(w), 99) == pytest.approx(delay_s, abs=1.5)
+    # The retry fails too, so the shard is parked again for twice as long.
     world.run_until(is_parked, 1)
     assert world.soft.parks.retry_at("0") == pytest.approx(world.now + 2 * delay_s)
     for member in world.members.values():
         member.fails_on.clear()
     assert world.run(2 * delay_s + 2).runs("0")
+    # After MEMORY_S the park is forgotten, so there is no retry left to postpone.
     world.soft.parks.take_due(world.namespace, world.now + parks.MEMORY_S)
     world.soft.parks.postpone("0", world.now)
     assert world.soft.parks.retry_at("0") is None
@@ -131,11 +145,11 @@ def test_an_operators_park_is_never_retried():
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
-def test_probes_need_the_balancer(mode):
+def test_no_probe_is_sent_while_the_balancer_is_off_or_in_a_dry_run(mode):
     assert probes(world_with_broken_shard(policy=balancer(mode=mode)).run(60)) == []
 
 
-def test_a_pinned_shard_is_no_probe():
+def test_a_pinned_shard_is_not_used_as_a_probe():
     world = world_with_broken_shard()
     for key, owner in world.owners.items():
         if key != "0":
@@ -143,7 +157,8 @@ def test_a_pinned_shard_is_no_probe():
     assert probes(world.run(60)) == []
 
 
-def test_a_probe_waits_for_a_users_budget():
+def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
     world = world_with_broken_shard(policy=balancer(budget_window_s=3600.0))
+    # Use up the budget: spend two moves in this namespace of 12 shards.
     world.soft.balancer.budget.take(2, 12, world.now)
     assert probes(world.run(40)) == []

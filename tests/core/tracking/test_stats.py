@@ -1,4 +1,10 @@
-"""Leader statistics: histograms, handoffs, passes and time without an owner."""
+"""`LeaderStats`, the counters and histograms behind the leader's metrics.
+
+They cover handoffs, balancing passes and the time that shards have no owner. The last argument of
+each `record_…` and `update_…` call is the current time, and `update_handoffs` also takes the (key,
+epoch) of the handoffs in progress. A handoff ends as `ARRIVED` if its target got the shard, and as
+`OTHERWISE` if not. `World` simulates one leader and its executors in virtual time.
+"""
 
 from math import inf
 
@@ -60,6 +66,7 @@ def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
 def test_refused_handoffs_and_lost_targets_are_not_timed() -> None:
     state = fleet(executors=2, shards=2)
     stats = LeaderStats()
+    # Neither of these handoffs is in the state, as if their commands had been refused.
     stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), 1.0)
     stats.record_handoff(namespace_of(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), 1.0)
     stats.update_handoffs(namespace_of(state), [], 2.0)
@@ -69,7 +76,7 @@ def test_refused_handoffs_and_lost_targets_are_not_timed() -> None:
     move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
     applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
     stats.update_handoffs(namespace_of(state), [("0", move.epoch)], 3.0)
-    applied(state, close(target))
+    applied(state, close(target))  # the target is lost during the handoff
     stats.update_handoffs(namespace_of(state), [], 4.0)
     assert stats.handoff_ends == {HandoffEnd.OTHERWISE: 1}
     assert stats.handoffs.total_s == 0.0
@@ -90,8 +97,11 @@ def test_unowned_seconds_are_summed_over_shards() -> None:
     assert stats.vacant_since == 100.0
 
 
-LEVEL = tune((PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9)
-STUCK = tune(
+BALANCED_PLAN = tune(
+    (PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9
+)
+# "a" has all the load, but its shards are pinned.
+BLOCKED_PLAN = tune(
     (PlanExecutor("a"), PlanExecutor("b")),
     {"a": [PlanShard(f"a{number}", 1.0, ShardHold.PINNED) for number in range(3)]},
     start_gap=0.1,
@@ -100,9 +110,13 @@ STUCK = tune(
 )
 
 
-def test_passes_are_counted_by_their_end_and_blocks_by_their_reason() -> None:
+def test_passes_are_counted_by_outcome_and_blocked_plans_by_reason() -> None:
     stats = LeaderStats()
-    for outcome, plan, seconds in (("level", LEVEL, 0.0), ("off", None, 0.0), ("no", STUCK, 0.2)):
+    for outcome, plan, seconds in (
+        ("level", BALANCED_PLAN, 0.0),
+        ("off", None, 0.0),
+        ("no", BLOCKED_PLAN, 0.2),
+    ):
         stats.record_pass_start(50.0)
         stats.record_pass_end(outcome, plan, 50.0 + seconds)
     assert stats.outcomes == {"level": 1, "no": 1, "off": 1}
@@ -113,36 +127,36 @@ def test_passes_are_counted_by_their_end_and_blocks_by_their_reason() -> None:
 
 def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off() -> None:
     stats = LeaderStats()
-    stats.record_pass_end("nothing_worth_it", STUCK, 1.0)
+    stats.record_pass_end("nothing_worth_it", BLOCKED_PLAN, 1.0)
     for reason in ("suspect_executor", "stale_data", "mixed_versions", "mass_failure"):
         stats.record_pass_end(reason, None, 2.0)
-        assert stats.plan is STUCK
-    for rest in LASTING_SKIPS:
-        stats.plan = STUCK
-        stats.record_pass_end(rest, None, 3.0)
+        assert stats.plan is BLOCKED_PLAN
+    for lasting_reason in LASTING_SKIPS:
+        stats.plan = BLOCKED_PLAN
+        stats.record_pass_end(lasting_reason, None, 3.0)
         assert stats.plan is None
 
 
 def test_a_leader_times_drain_handoffs_and_failover_gaps() -> None:
     world = settled(World(executors=3, shards=12, policy=quick_policy()))
-    world.run(30.0)  # long enough for loads to be judged by
+    world.run(30.0)  # long enough for the balancer to trust the loads
     controller = world.controller
     assert controller is not None
     stats = controller.soft_state(world.namespace, world.now).stats
-    before = len(world.namespace.owned("e1"))
+    drained_shards = len(world.namespace.owned("e1"))
     world.apply_command(drain("e1"))
     world.run_until(lambda w: w.status("e1") == "drained", 60.0)
     world.run(2.0)
-    assert stats.handoff_ends[HandoffEnd.ARRIVED] >= before > 0
-    assert 0.0 < stats.handoffs.total_s < before * 5.0
+    assert stats.handoff_ends[HandoffEnd.ARRIVED] >= drained_shards > 0
+    assert 0.0 < stats.handoffs.total_s < drained_shards * 5.0
     assert stats.outcomes
     unowned_s = stats.vacant_shard_s
-    lost = len(world.namespace.owned("e2"))
+    lost_shards = len(world.namespace.owned("e2"))
     world.members["e2"].die(world.now)
     world.run_until(lambda w: "e2" not in w.namespace.executors, 60.0)
     settled(world)
     world.run(1.5)
-    assert lost > 0
-    # An expiry reassigns the shards in the same commit, so no shard was unowned.
-    assert stats.vacant_shard_s - unowned_s <= lost * 1.0
+    assert lost_shards > 0
+    # An expiry reassigns the shards in the same commit, so at most a second each is counted.
+    assert stats.vacant_shard_s - unowned_s <= lost_shards * 1.0
     assert vacant_count(world.namespace) == 0

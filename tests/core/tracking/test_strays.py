@@ -1,4 +1,11 @@
-"""Detection of shards that run without ownership, with no false alarms."""
+"""Detection of shards that run without ownership, with no false alarms.
+
+A stray is *confirmed* once an executor has reported it for two heartbeat intervals (4 s by
+default), so that a report that merely crossed a handoff does not count. The leader then commits
+`NoteStrays`, which records an event and names the `other` executor that runs the shard, if any. In
+`fleet(2, n)`, e1 owns the even shards, e2 the odd ones, and "x" does not exist. `World` simulates
+one leader and its executors in virtual time.
+"""
 
 import random
 from dataclasses import dataclass, replace
@@ -15,7 +22,7 @@ from coordinator.core.tracking.strays import STRAYS_MAX, StrayTracker
 from tests.core.builders import AT_MS, applied, fleet, move, namespace_of
 from tests.core.controller_world import World, quick_policy, settled
 
-OFF = quick_policy(
+NO_BALANCING = quick_policy(
     Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, handoff=HandoffPolicy(release_timeout_s=2.0)),
     mode=BalancerMode.OFF,
 )
@@ -32,10 +39,11 @@ def reported(*keys: str, epoch: int = 7) -> dict[str, ReportedShard]:
 
 
 def confirmed(state: ClusterState, tracker: StrayTracker, now: float) -> list[tuple[str, str, int]]:
+    """The (executor, key, epoch) of each stray that is confirmed at `now`."""
     return list(tracker.confirmed(namespace_of(state), now))
 
 
-# The book.
+# Confirming strays in StrayTracker.
 
 
 def test_a_stray_is_confirmed_after_two_intervals() -> None:
@@ -50,8 +58,8 @@ def test_a_stray_is_confirmed_after_two_intervals() -> None:
 
 def test_a_clean_report_resets_the_timer() -> None:
     state, tracker = fleet(2, 2), StrayTracker()
-    for at, strays_ in ((10.0, reported("x")), (12.0, {}), (14.0, reported("x"))):
-        tracker.record_report("e1", strays_, at)
+    for at, strays in ((10.0, reported("x")), (12.0, {}), (14.0, reported("x"))):
+        tracker.record_report("e1", strays, at)
     assert confirmed(state, tracker, 14.0) == []
     assert len(tracker) == 1
 
@@ -74,6 +82,7 @@ def test_a_heartbeat_without_shards_repeats_the_last_report() -> None:
 def test_invalid_keys_are_ignored() -> None:
     state, tracker = fleet(2, 2), StrayTracker()
     for at in (10.0, 14.0):
+        # Only the last key is valid: a key has 1 to 256 bytes and no line break.
         tracker.record_report("e1", reported("", "a\nb", "x" * 257, "x" * 256), at)
     assert confirmed(state, tracker, 14.0) == [("e1", "x" * 256, 7)]
 
@@ -90,7 +99,7 @@ def test_a_shard_owned_by_now_is_not_a_stray() -> None:
     state, tracker = fleet(2, 2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("0", "1"), at)
-    assert len(confirmed(state, tracker, 14.0)) == 1
+    assert len(confirmed(state, tracker, 14.0)) == 1  # e1 owns "0", so only "1" is a stray
 
 
 def test_a_leader_stall_does_not_confirm_a_stray() -> None:
@@ -122,6 +131,7 @@ def test_tracked_strays_are_bounded() -> None:
 
 
 def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState:
+    """A soft state in which each (executor, key) is a confirmed stray at time 14."""
     soft = SoftState(namespace_of(state), 0.0)
     for executor in dict.fromkeys(name for name, _ in reports):
         keys = [key for name, key in reports if name == executor]
@@ -130,7 +140,7 @@ def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState
     return soft
 
 
-def test_a_reporting_owner_is_the_other_holder() -> None:
+def test_the_owner_is_named_as_the_other_holder_only_if_it_reports_the_shard() -> None:
     state = fleet(2, 2)
     applied(state, move("0", "e2"))
     owner = namespace_of(state).shards["0"].executor
@@ -173,7 +183,7 @@ def test_each_stray_is_reported_once_in_bounded_commands() -> None:
     assert (events[0].executor, events[0].detail) == ("e1", "held under epoch 7")
 
 
-# With executors.
+# With simulated executors.
 
 
 def hand_off(world: World, key: str, target: str) -> None:
@@ -182,9 +192,9 @@ def hand_off(world: World, key: str, target: str) -> None:
 
 
 def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
-    world = settled(World(3, 6, policy=OFF))
+    world = settled(World(3, 6, policy=NO_BALANCING))
     owner = world.owners["0"] or ""
-    world.members[owner].keeps = {"0"}
+    world.members[owner].keeps = {"0"}  # acknowledges the stop, but keeps running it
     target = next(name for name in world.members if name != owner)
     hand_off(world, "0", target)
     world.run(4)
@@ -205,14 +215,14 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
 
 
 def test_a_stop_that_outlasts_its_lease_is_reported() -> None:
-    world = settled(World(3, 6, policy=OFF))
+    world = settled(World(3, 6, policy=NO_BALANCING))
     owner = world.owners["0"] or ""
     world.members[owner].hangs_on = {"0"}
     world.apply_command(move("0", next(name for name in world.members if name != owner)))
     world.run_until(lambda w: bool(w.sent(c.NoteStrays)), 20)
     assert world.owners["0"] != owner
-    (status,) = world.sent(c.NoteStrays)
-    assert [(stray.key, stray.executor) for stray in status.strays] == [("0", owner)]
+    (command,) = world.sent(c.NoteStrays)
+    assert [(stray.key, stray.executor) for stray in command.strays] == [("0", owner)]
 
 
 def apply_harmless_event(world: World, rng: random.Random) -> None:
@@ -239,7 +249,7 @@ def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(part: int) 
     for seed in range(part, 24, 4):
         rng = random.Random(seed)
         handoff = HandoffPolicy(warmup=seed % 2 == 0)
-        world = World(4, 8, policy=replace(OFF, handoff=handoff))
+        world = World(4, 8, policy=replace(NO_BALANCING, handoff=handoff))
         for member in world.members.values():
             member.restarts_after_s = rng.choice((0.3, 6.0))
         world.run(7)

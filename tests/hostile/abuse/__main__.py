@@ -78,6 +78,7 @@ async def until(holds: Callable[[], Any], timeout_s: float) -> float | None:
 
 
 async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row], dict[str, Any]]:
+    """Measure the leader before, during and after the attack. Return figures and a summary."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes, has_tls=arguments.tls, extra=LIMITS)
         await nodes.start_all()
@@ -88,7 +89,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
             await fleet.start()
             fleet.log.take()
             await asyncio.sleep(QUIET_S)
-            before, at_rest = fleet.log.take(), read_usage(pid)
+            before, initial_usage = fleet.log.take(), read_usage(pid)
             owners = await fleet.owners()
             progress("executors are running; starting the attack")
             usages: list[Usage] = []
@@ -100,31 +101,31 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
             async def is_over() -> bool:
                 # Each executor keeps one extra connection that it opened while responses were slow.
                 return (
-                    read_usage(pid).files <= at_rest.files + EXECUTORS
+                    read_usage(pid).files <= initial_usage.files + EXECUTORS
                     and await waiters(nodes, url) <= 0
                 )
 
             recovered_s = await until(is_over, RECOVERY_S)
             fleet.log.take()
             await asyncio.sleep(QUIET_S)
-            after, in_the_end = fleet.log.take(), read_usage(pid)
+            after, final_usage = fleet.log.take(), read_usage(pid)
             lost, waiting = await fleet.lost(), await waiters(nodes, url)
-            is_same = await fleet.owners() == owners
+            has_same_owners = await fleet.owners() == owners
             still_leads = await nodes.leader() == name
         finally:
             await fleet.stop()
             await nodes.close()
-    top = max(usages, key=lambda usage: usage.rss_mb)
+    peak = max(usages, key=lambda usage: usage.rss_mb)
     rows = [
-        *waits("before", before),
-        *waits("during", during),
-        *waits("after", after),
-        Row("memory_before", at_rest.rss_mb, "MB"),
-        Row("memory_most", top.rss_mb, "MB"),
-        Row("memory_after", in_the_end.rss_mb, "MB"),
+        *latency_rows("before", before),
+        *latency_rows("during", during),
+        *latency_rows("after", after),
+        Row("memory_before", initial_usage.rss_mb, "MB"),
+        Row("memory_most", peak.rss_mb, "MB"),
+        Row("memory_after", final_usage.rss_mb, "MB"),
         Row("files_most", max(usage.files for usage in usages), "descriptors"),
-        Row("files_before", at_rest.files, "descriptors"),
-        Row("files_after", in_the_end.files, "descriptors"),
+        Row("files_before", initial_usage.files, "descriptors"),
+        Row("files_after", final_usage.files, "descriptors"),
         Row("waiters_after", waiting, "long polls"),
         Row("recovery", -1.0 if recovered_s is None else recovered_s, "s"),
     ]
@@ -134,10 +135,10 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         *([f"p99 of heartbeats {p99_ms:.0f} ms"] if not p99_ms < P99_MAX_MS else []),
         *([f"{lost} leases lost"] if lost else []),
         *(during.failed[:5]),
-        *([] if is_same else ["shards moved"]),
+        *([] if has_same_owners else ["shards moved"]),
         *([] if still_leads else ["the leader changed"]),
         *([] if recovered_s is not None else ["connections or long polls leaked"]),
-        *([] if top.rss_mb - at_rest.rss_mb < memory_max_mb else ["too much memory"]),
+        *([] if peak.rss_mb - initial_usage.rss_mb < memory_max_mb else ["too much memory"]),
         *([] if outcomes.get("waiter_429") else ["long polls were not limited"]),
         *_faults(folder, nodes.names),
     ]
@@ -146,7 +147,7 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
         "heartbeats": len(during.waited_s),
         "heartbeats_failed": len(during.failed),
         "leases_lost": lost,
-        "memory_grown_mb": round(top.rss_mb - at_rest.rss_mb, 1),
+        "memory_grown_mb": round(peak.rss_mb - initial_usage.rss_mb, 1),
         "memory_bound_mb": memory_max_mb,
         "recovered_s": recovered_s,
         "attackers": outcomes,
@@ -184,7 +185,8 @@ async def attack(
     return outcomes
 
 
-def waits(when: str, log: HeartbeatLog) -> list[Row]:
+def latency_rows(when: str, log: HeartbeatLog) -> list[Row]:
+    """The median and 99th percentile of heartbeat latency in one phase of the run."""
     ordered = sorted(log.waited_s)
     return [
         Row(f"heartbeat_p{name}_{when}", percentile(ordered, share) * 1e3, "ms")

@@ -23,7 +23,7 @@ from tests.rig.cpu import lower_priority
 
 NICENESS: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.
-The outcomes in `became` show that they still get enough CPU."""
+The outcomes in `outcomes` show that they still get enough CPU."""
 CHUNK: Final = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
 CHUNKS: Final = 32
 """2 MiB, against a limit of 64 KiB."""
@@ -52,7 +52,7 @@ class Attackers:
 
     def __init__(self, attack: AttackConfig) -> None:
         self.attack = attack
-        self.became: Counter[str] = Counter()
+        self.outcomes: Counter[str] = Counter()
         self._ends_at = time.monotonic() + attack.seconds
         self._path = f"/v1/namespaces/{attack.namespace}"
         self._host = f"{'localhost' if attack.ca else '127.0.0.1'}:{attack.port}"
@@ -74,7 +74,9 @@ class Attackers:
         source: str,
         attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
     ) -> None:
-        async def again_and_again(number: int) -> None:
+        """Run `count` attackers of one kind from the address `source`, and count the outcomes."""
+
+        async def repeat_until_deadline(number: int) -> None:
             await asyncio.sleep(RAMP_S * number / count)
             while time.monotonic() < self._ends_at:
                 name = attack.__name__.strip("_")
@@ -85,10 +87,10 @@ class Attackers:
                         outcome = await self._once(source, attack)
                 except TimeoutError:
                     outcome = "until_the_end"
-                self.became[f"{name}_{outcome}"] += 1
+                self.outcomes[f"{name}_{outcome}"] += 1
                 await asyncio.sleep(min(PAUSE_S, self._left_s()))
 
-        await asyncio.gather(*[again_and_again(number) for number in range(count)])
+        await asyncio.gather(*[repeat_until_deadline(number) for number in range(count)])
 
     def _left_s(self) -> float:
         return max(0.0, self._ends_at - time.monotonic())
@@ -98,6 +100,7 @@ class Attackers:
         source: str,
         attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
     ) -> str:
+        """Attack over one new connection. Return the HTTP status, or "cut_off"."""
         writer = None
         try:
             reader, writer = await asyncio.open_connection(
@@ -184,7 +187,7 @@ def main(path: str) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     attackers = Attackers(msgspec.json.decode(Path(path).read_bytes(), type=AttackConfig))
     uvloop.run(attackers.run())
-    print(json.dumps(attackers.became))
+    print(json.dumps(attackers.outcomes))
     return 0
 
 
