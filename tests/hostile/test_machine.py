@@ -42,7 +42,7 @@ def model() -> Model:
         (table(a=("e3", 6)), "gone"),
         (table(x=("e1", 6)), "never declared"),
         (table(a=("e1", 6), b=("e2", 6)), "given twice"),
-        (Table("c:1", parked=frozenset({"b"})), "nobody parked"),
+        (Table("c:1", parked=frozenset({"b"})), "without a park request"),
     ],
 )
 def test_model_detects_violations(routing_table: Table, expected: str):
