@@ -83,18 +83,22 @@ class SimExecutor:
     back_within_s: float = 0.0
     version: str = ""
     capacity: float = 1.0
+    """The default of 1.0 is sent as an undeclared capacity."""
     zone: str = ""
     max_shards: int | None = None
     predecessor_dead: str = ""
     joining: bool = True
     sequence: int = 0
     running: dict[str, int] = field(default_factory=dict)
+    """The epoch of each shard that it runs, by key."""
     last_held: dict[str, int] = field(default_factory=dict)
     """Shards stopped after a lost lease, kept until the next assignments arrive."""
     stopped: set[tuple[str, int]] = field(default_factory=set)
+    """The keys and epochs that it released or failed to start. It never starts these again."""
     sent_at: float = float("-inf")
     """When its last acknowledged heartbeat was sent."""
     promised_s: float = 0.0
+    """The length of the lease that this heartbeat earned."""
     ends_at: dict[str, float] = field(default_factory=dict)
     """The end of the last lease of each shard that is no longer renewed."""
     next_heartbeat_at: float = 0.0
@@ -124,6 +128,7 @@ class SimExecutor:
         return self.is_alive and now < min(self.lease_end, self.ends_at.get(key, self.lease_end))
 
     def has_lease(self, now: float) -> bool:
+        """Whether its lease is valid. No shard has the key "", so no shard's deadline applies."""
         return self.may_act("", now)
 
     def announce_leaving(self, back_within_s: float = 0.0) -> None:
@@ -144,6 +149,7 @@ class SimExecutor:
         self._renew()
 
     def _renew(self) -> None:
+        """Begin the next incarnation, without shards or a lease."""
         self.number += 1
         self.joining, self.is_alive = True, True
         self.running, self.ends_at, self.stopped = {}, {}, set()
@@ -162,6 +168,7 @@ class SimExecutor:
         self.running.clear()
 
     def handle_closed(self, cause: str) -> None:
+        """React to a refused heartbeat: join again if the lease expired, or else exit."""
         self.close_cause = cause
         self.lose()
         if cause == CloseCause.EXPIRED:
@@ -172,7 +179,11 @@ class SimExecutor:
 
 
 class World:
-    """One leader and its executors."""
+    """One leader and its executors, named e1, e2 and so on.
+
+    `load` gives the load that a shard reports, by key; None reports no load. With `is_recovering`,
+    the namespace starts with an open claim window. `controller` is None while there is no leader.
+    """
 
     def __init__(
         self,
@@ -194,6 +205,7 @@ class World:
         self.now = 100.0
         self.load = load
         self.memory: dict[str, int] = {}
+        """The memory that shards report, by key."""
         self.members: dict[str, SimExecutor] = {}
         self.controller: Controller | None = Controller(self.state, self.now)
         self.wake_at = self.now
@@ -211,6 +223,7 @@ class World:
         """How often the cluster has lost its state."""
         self._owners: dict[str, str | None] = {}
         self._applied = -1
+        """The state's next revision after the last step. A change wakes the controller."""
         for number in range(1, executors + 1):
             self.add(f"e{number}")
 
@@ -231,6 +244,7 @@ class World:
 
     @property
     def counts(self) -> dict[str, int]:
+        """The number of shards that each executor owns."""
         return {name: len(self.namespace.owned(name)) for name in sorted(self.namespace.executors)}
 
     def status(self, name: str) -> str:
@@ -255,10 +269,11 @@ class World:
         ]
 
     def moved(self, since: float) -> list[str]:
+        """The shard's key for each change of owner since the given time."""
         return [key for at, key, _ in self.log if at > since]
 
     def is_settled(self) -> bool:
-        """Whether every shard runs on its owner and no handoff is open."""
+        """Whether no handoff is open and every shard runs, except parked and retiring ones."""
         return not self.namespace.in_flight and all(
             shard.fate is not None or (shard.executor is not None and self.runs(key))
             for key, shard in self.namespace.shards.items()
@@ -267,6 +282,7 @@ class World:
     # Actions.
 
     def add(self, name: str, host: str = "") -> SimExecutor:
+        """Start an executor. It joins with its first heartbeat, in the next tick."""
         # Clocks as far apart as the bound allows: the first is slow, the second fast, and so on.
         rate = (0.99, 1.01, 1.0)[len(self.members) % 3]
         member = SimExecutor(name, host=host, rate=rate)
@@ -314,7 +330,7 @@ class World:
         self.controller = None
 
     def elect(self) -> None:
-        """A new leader with an empty soft state."""
+        """Start a new leader with an empty soft state."""
         self.controller = Controller(self.state, self.now)
         self.wake_at = self.now
 
@@ -333,6 +349,7 @@ class World:
         return self.now - started_at
 
     def tick(self) -> None:
+        """Advance by `TICK_S`: run the executors, then the leader, then the ownership check."""
         self.now += TICK_S
         for member in list(self.members.values()):
             if member.is_alive and not member.is_cut_off:
@@ -371,7 +388,7 @@ class World:
         self._applied = self.state.next_revision
 
     def _propose(self, controller: Controller, command: c.Command) -> None:
-        """Apply a command. With `trouble`, the command or its outcome may be lost."""
+        """Apply a command. With `loss_rng`, 10 % of commands are lost, and 10 % more outcomes."""
         roll = 1.0 if self.loss_rng is None else self.loss_rng.random()
         outcome = None
         if roll > 0.1:
@@ -403,6 +420,8 @@ class World:
             received_at=self.now,
             at_ms=WALL_MS + round(self.now * 1000),
         )
+        # The leader may have to commit a join, claims or an inheritance first, and then validates
+        # the heartbeat again.
         for _ in range(5):
             verdict = soft.validate_heartbeat(self.namespace, heartbeat)
             if isinstance(verdict, c.Refused):
@@ -431,6 +450,7 @@ class World:
                 return
 
     def _adopt(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
+        """Commit the claims that a heartbeat makes during a claim window."""
         for chunk in chunk_claims(soft.claims.uncommitted(self.namespace, heartbeat)):
             command = c.AdoptClaims(
                 namespace=NS,
@@ -449,6 +469,7 @@ class World:
         heartbeat: Heartbeat,
         need: RequiredAction,
     ) -> c.Refused | None:
+        """Commit the executor's join or changed profile. Return the refusal, if there is one."""
         soft = controller.soft_state(self.namespace, self.now)
         if need is RequiredAction.UPDATE:
             self.apply_command(
@@ -473,6 +494,7 @@ class World:
         return None
 
     def _renewed(self, member: SimExecutor, rejected: Iterable[str]) -> None:
+        """Extend the executor's lease, except on its overdue shards and rejected claims."""
         # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
         for key in (*self.namespace.overdue_of(member.name), *rejected):
             if key in member.running:
@@ -550,6 +572,7 @@ class World:
     # The checker.
 
     def _check(self) -> None:
+        """Log the changes of owner, and assert that at most one executor may run each shard."""
         owners = self.owners
         for key, owner in owners.items():
             if owner != self._owners.get(key):

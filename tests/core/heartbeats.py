@@ -1,4 +1,7 @@
-"""Builders for heartbeats and for the soft state of a new leader."""
+"""Builders for heartbeats and for the soft state of a new leader.
+
+`NOW` is the leader's monotonic time in seconds, and `AT_MS` its wall time in milliseconds.
+"""
 
 from dataclasses import replace
 
@@ -18,10 +21,15 @@ AT_MS = 5_000
 
 
 def new_soft_state(state: ClusterState) -> SoftState:
+    """The soft state of a leader that was elected at `NOW`."""
     return SoftState(namespace_of(state), NOW)
 
 
 def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) -> Heartbeat:
+    """A heartbeat of the executor's first incarnation, by default without a shard report.
+
+    `changes` are fields of `Heartbeat`.
+    """
     first = Heartbeat(
         executor=executor,
         incarnation=f"{executor}-1",
@@ -43,5 +51,5 @@ def force_recovery(state: ClusterState) -> ClusterState:
 
 
 def report(**loads: float | None) -> dict[str, ReportedShard]:
-    """Shard reports by key: `s0=2.0` gives shard "0" a load of 2."""
+    """Shard reports by key: `s0=2.0` reports shard "0" with epoch 1 and a load of 2."""
     return {key.removeprefix("s"): ReportedShard(1, load) for key, load in loads.items()}

@@ -1,4 +1,8 @@
-"""Consistency checks that the replicated state must pass after every command."""
+"""Consistency checks that the replicated state must pass after every command.
+
+Each function returns a message for each violation, so an empty list means consistent. In the
+`rules` tuples, a condition that must hold is paired with the message for when it does not.
+"""
 
 from coordinator.core.model.events import revision_of
 from coordinator.core.model.shard import HANDOFF_STATES, Fate, Shard, ShardState
@@ -33,6 +37,7 @@ def check_invariants(state: ClusterState) -> list[str]:
 
 def check_namespace(namespace: NamespaceState) -> list[str]:
     """Return the invariants that a namespace violates."""
+    # An image holds only the tables, so loading it builds every index from scratch.
     rebuilt = NamespaceState.from_image(namespace.image())
     errors = [
         f"index {name} disagrees with the tables"
@@ -72,6 +77,8 @@ def check_executor(namespace: NamespaceState, record: Executor) -> list[str]:
         (record.predecessor != record.incarnation, "waits for itself"),
         (record.evicted or close_cause is None, f"registered although {close_cause}"),
         (
+            # An executor keeps its record, marked as evicted, while its shards are reserved in
+            # batches.
             reservation is None or (reservation.is_batched and record.evicted),
             "is registered but still has a reservation",
         ),
@@ -118,10 +125,13 @@ def check_shard(namespace: NamespaceState, shard: Shard) -> list[str]:
             f"{shard.state} and reserved for {shard.reserved}",
         ),
         (
+            # A shard adopted in a claim window gets an epoch above the one that was claimed.
             shard.claimed_epoch < shard.epoch or shard.claimed_epoch == 0,
             f"epoch {shard.epoch} although {shard.claimed_epoch} was claimed",
         ),
         (
+            # `fate` says that a shard is parked or retired, or will be once its owner stops it. A
+            # retired shard is deleted at that point.
             shard.fate is not Fate.RETIRED or shard.state is ShardState.RELEASING,
             f"{shard.state} while being retired",
         ),

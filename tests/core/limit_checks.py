@@ -1,4 +1,8 @@
-"""Checks pools and ceilings from the raw records, without the product's eligibility code."""
+"""Checks pools and ceilings from the raw records, without the product's eligibility code.
+
+These helpers are an independent oracle for tests of placement. `broken_limit` and `needless_wait`
+inspect one state, and `checked_assignments` inspects every commit while it is active.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,6 +13,7 @@ from coordinator.core.state.namespace import NamespaceState
 
 
 def key_pool(namespace, key):
+    """The pool that lists the key, else the one with its longest prefix, else the default pool."""
     matches = [(0, "default")]
     for pool in namespace.info.policy.pools:
         matches += [(len(prefix), pool.name) for prefix in pool.prefixes if key.startswith(prefix)]
@@ -17,6 +22,7 @@ def key_pool(namespace, key):
 
 
 def executor_pool(namespace, name):
+    """The matching pool that requires the most labels; ties go to one with zones, then by name."""
     profile = namespace.executors[name].profile
     matches = [
         (-len(pool.labels), not pool.zones, pool.name)
@@ -28,17 +34,21 @@ def executor_pool(namespace, name):
 
 
 def available(namespace):
+    """The names of the executors that can receive shards."""
     return [name for name, record in namespace.executors.items() if namespace.is_eligible(record)]
 
 
 def roaming_pools(namespace):
-    """The pools whose shards may run anywhere now."""
+    """The pools whose shards may run anywhere now, because none of their executors is available."""
     pools = {pool.name for pool in namespace.info.policy.pools if pool.when_empty == "anywhere"}
     return pools - {executor_pool(namespace, name) for name in available(namespace)}
 
 
 def broken_limit(namespace, key, name, roaming):
-    """The limit that is broken if the executor has the shard, or None."""
+    """The limit that is broken if executor `name` has the shard, or None.
+
+    `roaming` is the result of `roaming_pools`. Shards that are moving to the executor count too.
+    """
     policy, profile = namespace.info.policy, namespace.executors[name].profile
     if key_pool(namespace, key) not in {executor_pool(namespace, name), *roaming}:
         return "its pool"
@@ -58,6 +68,7 @@ def needless_wait(namespace, backed_off=()):
     """
     roaming = roaming_pools(namespace)
     for key, shard in sorted(namespace.shards.items()):
+        # Skip parked and retiring shards, and those that run within the limits.
         if shard.fate or (
             shard.executor and not broken_limit(namespace, key, shard.executor, roaming)
         ):
@@ -72,7 +83,7 @@ def needless_wait(namespace, backed_off=()):
 
 @contextmanager
 def checked_assignments(fail: Callable[[str], None]) -> Iterator[None]:
-    """Report every commit that gives a shard a new owner or handoff target against a limit."""
+    """Call `fail` if a commit gives a shard a new owner or handoff target against a limit."""
     commit = NamespaceState.commit
 
     def checked(namespace, changes, revision):

@@ -1,4 +1,7 @@
-"""A model of correct executors, used to check that the rules never allow two owners."""
+"""A model of correct executors, used to check that the rules never allow two owners.
+
+A test calls `before`, applies a command, calls `after`, and then expects `contested()` to be empty.
+"""
 
 from dataclasses import dataclass, field
 
@@ -19,8 +22,11 @@ class OwnershipModel:
     """
 
     acting: dict[str, dict[Holder, set[int]]] = field(default_factory=dict)
+    """By shard key, the incarnations that may be running it, and under which epochs."""
     stopped: set[tuple[Holder, str, int]] = field(default_factory=set)
+    """The (incarnation, key, epoch) runs that have ended and are never started again."""
     known: dict[Holder, None] = field(default_factory=dict)
+    """Every incarnation that has tried to join, as an ordered set."""
 
     def before(self, command: c.Command, state: ClusterState) -> None:
         """Apply the stops and lease expiries that the command reports."""

@@ -1,4 +1,10 @@
-"""Properties of the state machine over random command histories."""
+"""Properties of the replicated state machine over random command histories.
+
+A walk is a seeded history of commands for one namespace; other test modules use `walk` too.
+Commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
+against the state so that many of them apply. `state.check` is a dry run of `state.apply`, and
+`image()` is a comparable copy of the state.
+"""
 
 import json
 import random
@@ -33,8 +39,8 @@ from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = pytest.mark.long
 
-# Derandomized, so that a run is a run. Hypothesis is here for short logs that it can shrink; what
-# needs a long history is found by the seeded walks.
+# Derandomized, so that every run tests the same examples. Hypothesis generates short logs, which
+# it can shrink. Bugs that need a long history are found by the seeded walks.
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 ANY_ENTRIES = st.lists(entries(), max_size=25)
 
@@ -72,7 +78,7 @@ def walk(seed: int, state: ClusterState, steps: int = WALK_STEPS) -> Iterator[c.
             yield entry
 
 
-# Totality and invariants.
+# Applying never raises and keeps the invariants.
 
 
 @HYPOTHESIS_SETTINGS
@@ -153,15 +159,15 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
 
 
 def find_overlap(seed: int) -> str:
-    """Describe the first double ownership, if any."""
+    """Run one walk against worst-case executors, and describe any double ownership."""
     state = initial_state()
-    rights = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
+    model = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
     for at, command in enumerate(walk(seed, state)):
-        rights.before(command, state)
+        model.before(command, state)
         state.apply(command)
-        rights.after(state)
-        if rights.contested():
-            return f"seed {seed}, step {at}: {rights.contested()} after {command}"
+        model.after(state)
+        if model.contested():
+            return f"seed {seed}, step {at}: {model.contested()} after {command}"
     return ""
 
 
@@ -204,6 +210,7 @@ class Router:
     executors: dict[str, object] = field(default_factory=dict)
 
     def take(self, routing: Routing) -> None:
+        """Apply a whole table or a delta."""
         if routing.is_snapshot:
             self.owners, self.moving, self.parked, self.executors = {}, {}, set(), {}
         for key in (*routing.owners, *routing.parked, *routing.removed):
@@ -217,6 +224,7 @@ class Router:
         self.revision = routing.revision
 
     def view(self) -> object:
+        """What the router knows, without executors that no shard refers to."""
         referenced = {executor for executor, _ in self.owners.values()} | set(self.moving.values())
         known = {executor: self.executors[executor] for executor in sorted(referenced)}
         return (self.owners, self.moving, self.parked, known)
@@ -229,6 +237,7 @@ def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
         reader.take(changes_after(namespace_of(state), None))
         for at, command in enumerate(walk(seed, state)):
             state.apply(command)
+            # Depending on the seed, the router polls after every one to seven commands.
             if at % (seed % 7 + 1):
                 continue
             routing = changes_after(namespace_of(state), reader.revision)
@@ -300,7 +309,8 @@ print(b"".join(encode_snapshot(state.image())).hex(), json.dumps(outcomes))
 """
 
 
-def _replayed(lines: list[str], hash_seed: str) -> str:
+def _replay_in_subprocess(lines: list[str], hash_seed: str) -> str:
+    """Apply hex-encoded entries in a new process, and return its snapshot and outcomes as text."""
     result = subprocess.run(
         [sys.executable, "-c", REPLAY],
         input=json.dumps(lines),
@@ -322,7 +332,7 @@ def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() ->
         entry = resolve_placeholders(any_entry(pick), state)
         lines.append(encode_entry(entry).hex())
         state.apply(entry)
-    first, second = _replayed(lines, "1"), _replayed(lines, "2")
+    first, second = _replay_in_subprocess(lines, "1"), _replay_in_subprocess(lines, "2")
     assert first == second
     assert "Applied" in first
     for line in lines:

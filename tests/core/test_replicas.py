@@ -1,4 +1,10 @@
-"""A replica that is reloaded from snapshots stays equal to one that replays the whole log."""
+"""A replica that is reloaded from snapshots stays equal to one that replays the whole log.
+
+Each seed applies one random history to both replicas. Only the replaying one also does a leader's
+read-only work, so a rule that depends on a cache or on the order of an index makes them differ.
+`PRESENT` and `NOW` are placeholders for a shard's current epoch and an executor's current
+incarnation.
+"""
 
 import random
 from dataclasses import replace
@@ -32,11 +38,13 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 SEEDS_MIN, SEEDS_MAX = 50, 500
 STEPS = 200
 KINDS = CLUSTER_KINDS + NAMESPACE_KINDS
+# Drawn more often in every history, to keep shards assigned and moving.
 FLEET_KINDS = (
     *(c.DeclareShards, c.MoveShard, c.MarkOverdue),
     *(c.AssignShards, c.StartHandoffs, c.Acknowledge),
 )
 
+# The product's limits, lowered so that short histories reach them.
 LIMITS = {
     "core.model.balance_series.PAST_MAX": 1,
     "core.model.events.EVENTS_MAX": 6,
@@ -70,7 +78,10 @@ def _tiny_limits(monkeypatch):
 
 
 def varied(command, rng):
-    """Add the full batches, limits, zones and expiring imports that `any_command` lacks."""
+    """Change half of the commands to cover what `any_command` never generates.
+
+    That is batches of several keys, pools, ceilings, zones, and imported pins that expire.
+    """
     if rng.random() < 0.5:
         return command
     for name in ("claims", "released", "prepared"):
@@ -141,7 +152,7 @@ def history(seed, state):
         yield entry
 
 
-def stored(state):
+def snapshot_bytes(state):
     return [*encode_snapshot(state.image())]
 
 
@@ -153,44 +164,54 @@ def use_caches(state, rng):
 
 
 def compare_replicas(seed, rewrite=lambda entry: entry):
-    """Assert equal outcomes and states after each entry. Return the kinds that had an effect."""
+    """Assert equal outcomes and states after each entry. Return the command types with an effect.
+
+    `rewrite` changes each entry before it is applied, to inject a bug.
+    """
     rng = random.Random(-seed - 1)
     replayed, reloaded = ClusterState(), ClusterState()
-    effective, expected = set(), stored(replayed)
-    view, skipped = None, []
+    effective, expected = set(), snapshot_bytes(replayed)
+    view, since_view = None, []
     for step, written in enumerate(history(seed, replayed)):
         entry = decode_entry(encode_entry(rewrite(written)))
         use_caches(replayed, rng)
         before = (expected, replayed.prepared.count)
         outcome = replayed.apply(entry)
-        expected = stored(replayed)
+        expected = snapshot_bytes(replayed)
         if not isinstance(entry, c.Once) and before != (expected, replayed.prepared.count):
             effective.add(type(entry))
         context = f"replicas differ: seed {seed}, step {step}, {entry}"
         assert reloaded.apply(entry) == outcome, context
-        skipped.append(entry)
+        since_view.append(entry)
         # As on a node, a snapshot is read while later entries are applied, which are then replayed.
         if view is None and rng.random() < 0.3:
-            view, skipped = reloaded.view(), []
+            view, since_view = reloaded.view(), []
         if view is not None and rng.random() < 0.5:
             view, reloaded = None, decode_snapshot(encode_snapshot(view))
-            for later in skipped:
+            for later in since_view:
                 reloaded.apply(later)
-        assert stored(reloaded) == expected, context
+        assert snapshot_bytes(reloaded) == expected, context
     assert check_invariants(replayed) == check_invariants(reloaded) == [], seed
     return effective
 
 
 def test_replicas_stay_equal_and_every_command_takes_effect():
-    idle = set(KINDS)
+    never_effective = set(KINDS)
     for seed in range(SEEDS_MAX):
-        idle -= compare_replicas(seed)
-        if seed >= SEEDS_MIN and not idle:
+        never_effective -= compare_replicas(seed)
+        if seed >= SEEDS_MIN and not never_effective:
             break
-    assert not idle, "give these commands values that make them apply, in any_commands.py"
+    assert not never_effective, (
+        "give these commands values that make them apply, in any_commands.py"
+    )
 
 
 def test_replica_divergence_from_an_unnamed_pin_expiry_is_detected():
+    """Show that the comparison can fail, with a bug of earlier releases.
+
+    Their `ExpireActions` named no pins, so each node chose them in the order of its own index.
+    """
+
     def as_released(entry):
         return replace(entry, pins=None) if isinstance(entry, c.ExpireActions) else entry
 

@@ -1,4 +1,9 @@
-"""Cluster-wide state: namespaces, epochs, revisions and idempotency keys."""
+"""`ClusterState` outside any one namespace: identity, epochs, members and idempotency keys.
+
+`applied` and `refused` apply a command and assert that outcome. `state.check` is a dry run, and
+`image()` a comparable copy of the state. The builders bootstrap a cluster with the id "cluster".
+`ForceNewCluster` and `RecoverCluster` continue it under a new id after log entries were lost.
+"""
 
 import pytest
 
@@ -32,6 +37,7 @@ FIXED, OPEN = NamespaceKind.FIXED, NamespaceKind.OPEN
 
 
 def once(command: c.Command, key: str = "k", digest: str = "d") -> c.Once:
+    """Give the command an idempotency key. `digest` identifies the request that used the key."""
     return c.Once(key=key, digest=digest, command=command)
 
 
@@ -61,7 +67,7 @@ def test_bootstrap_never_lowers_epoch_counter() -> None:
     applied(state, join("e1"))
     assign(state, ("0", "e1"), ("1", "e1"))
     applied(state, c.Bootstrap(cluster_id="c1", epoch_base=1))
-    assert state.next_epoch == 3
+    assert state.next_epoch == 3  # the two shards took epochs 1 and 2
 
 
 def force(
@@ -90,6 +96,7 @@ def test_forced_cluster_never_lowers_epoch_counter() -> None:
 def test_force_is_idempotent() -> None:
     state = fleet(1, 2)
     applied(state, force())
+    # The cluster "cluster" has already been replaced. Only naming the new one forces again.
     repeated = applied(state, force(cluster_id="c3"))
     assert (repeated.resource, repeated.created) == ("c2", False)
     assert applied(state, force("c3", "c2")).created
@@ -204,37 +211,44 @@ def test_namespaces_with_common_prefix_are_independent() -> None:
     assert namespace_of(state, NS + "2").image() == before
 
 
-# Members that move.
+# Raft members that change their address.
 
 
-def moved(node: str = "n1", raft: str = "10.0.0.1:1", api: str = "http://a") -> c.MoveMember:
+def move_member(node: str = "n1", raft: str = "10.0.0.1:1", api: str = "http://a") -> c.MoveMember:
     return c.MoveMember(node=node, raft=raft, api=api)
 
 
 def test_latest_member_move_wins() -> None:
     state = bootstrapped()
-    assert applied(state, moved()) == c.Applied(resource="n1", created=True)
+    assert applied(state, move_member()) == c.Applied(resource="n1", created=True)
     first = state.moved["n1"].revision
-    assert applied(state, moved(raft="10.0.0.2:1")).created
+    assert applied(state, move_member(raft="10.0.0.2:1")).created
     assert state.moved["n1"].raft == "10.0.0.2:1"
     assert state.moved["n1"].revision > first
     assert ClusterState.from_image(state.image()).image() == state.image()
     assert check_invariants(state) == []
+    # The invariant check also covers the revisions of moved members.
     state.next_revision = 1
     assert "n1: revision 2 was never handed out" in check_invariants(state)
 
 
 def test_member_move_is_idempotent() -> None:
     state = bootstrapped()
-    applied(state, moved())
+    applied(state, move_member())
     image = state.image()
-    assert applied(state, moved()) == c.Applied(resource="n1")
+    assert applied(state, move_member()) == c.Applied(resource="n1")
     assert state.image() == image
 
 
 @pytest.mark.parametrize(
     "command",
-    [moved(node=""), moved(raft=""), moved(api=""), moved(raft="h" * 262), moved(api="h" * 513)],
+    [
+        move_member(node=""),
+        move_member(raft=""),
+        move_member(api=""),
+        move_member(raft="h" * 262),
+        move_member(api="h" * 513),
+    ],
 )
 def test_a_move_needs_a_name_an_address_and_a_url_of_bounded_length(command: c.MoveMember) -> None:
     assert refused(bootstrapped(), command).reason is Reason.INVALID
@@ -242,16 +256,16 @@ def test_a_move_needs_a_name_an_address_and_a_url_of_bounded_length(command: c.M
 
 def test_two_members_cannot_move_to_one_address() -> None:
     state = bootstrapped()
-    applied(state, moved())
-    assert refused(state, moved("n2")).reason is Reason.CONFLICT
+    applied(state, move_member())
+    assert refused(state, move_member("n2")).reason is Reason.CONFLICT
 
 
 def test_member_limit_allows_moving_known_members() -> None:
     state = bootstrapped()
     for number in range(MEMBERS_MAX):
-        applied(state, moved(f"n{number}", f"h:{number}"))
-    assert refused(state, moved("more", "h:99")).reason is Reason.QUOTA_EXCEEDED
-    assert applied(state, moved("n1", "h:99")).created
+        applied(state, move_member(f"n{number}", f"h:{number}"))
+    assert refused(state, move_member("more", "h:99")).reason is Reason.QUOTA_EXCEEDED
+    assert applied(state, move_member("n1", "h:99")).created
 
 
 # Dry runs and remembered requests.
@@ -264,7 +278,7 @@ def test_a_dry_run_of_any_kind_changes_nothing() -> None:
         c.Bootstrap(cluster_id="x", epoch_base=1),
         create(name="more"),
         c.DeleteNamespace(namespace=NS, force=True),
-        moved(),
+        move_member(),
         close("e1"),
         once(close("e1")),
     ):
@@ -279,6 +293,7 @@ def test_repeated_key_returns_stored_outcome() -> None:
     assert first == second == c.Applied(count=1, created=True)
     assert state.check(once(declare("a"))) == first
     assert isinstance(first, c.Applied)
+    # Without the key, the command runs again and finds nothing to create.
     assert state.apply(declare("a")) == c.Applied()
 
 
@@ -304,6 +319,7 @@ def test_idempotency_keys_are_bounded() -> None:
         state.apply(once(declare("a"), key=str(number)))
     assert len(state.image().once) == ONCE_MAX
     assert (state.remembers("0"), state.remembers("1")) == (False, True)
+    # The oldest key was dropped, so another request can use it.
     assert state.apply(once(declare("b"), key="0", digest="other")) == c.Applied(
         count=1, created=True
     )
@@ -334,9 +350,10 @@ def test_invariants_detect_stale_counters() -> None:
 
 def test_a_membership_change_forgets_the_members_move() -> None:
     state = ClusterState()
-    state.apply(moved("n1"))
+    state.apply(move_member("n1"))
     assert state.apply(c.ChangeMembers(node="n1")) == c.Applied(resource="n1")
-    assert state.apply(moved("n2")) == c.Applied(resource="n2", created=True)
+    # n1's address is free again.
+    assert state.apply(move_member("n2")) == c.Applied(resource="n2", created=True)
 
 
 def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back() -> None:
@@ -346,6 +363,8 @@ def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back(
     )
     state.apply(c.Bootstrap(cluster_id="first", epoch_base=1 << 30))
     state.apply(c.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1))
+    # The clock's `epoch_base` is behind the counter, so a margin of 2^26 epochs is skipped.
+    # Revisions skip ahead too.
     assert (state.cluster_id, state.next_epoch) == ("first.a", (1 << 30) + (1 << 26))
     assert state.next_revision > 1 << 20
     state.apply(c.RecoverCluster(cluster_id="b", epoch_base=1 << 40, at_ms=1))

@@ -1,4 +1,10 @@
-"""The rules and the placement of imported shards and restored namespaces."""
+"""Importing shards from a file, and restoring a namespace from a backup.
+
+An imported row can name a shard's preferred owner, and the shard then waits until a deadline for
+that executor to join. A restore is `BEGIN`, any number of `RestoreRecords`, and `END`. Both can
+also seed the leader's smoothed loads, with entries of (key, load, weight of the evidence). `World`
+runs a real controller in virtual seconds. Commands here are issued at 100 ms.
+"""
 
 from dataclasses import replace
 
@@ -29,11 +35,11 @@ END = c.EndRestore(**ORIGIN)
 FOREVER = 2**50
 
 
-def imported(*rows, until_ms=FOREVER):
+def import_command(*rows, until_ms=FOREVER):
     return c.ImportShards(**ORIGIN, shards=rows, wait_until_ms=until_ms)
 
 
-def records(*rows, drains=(), cordons=()):
+def restore_command(*rows, drains=(), cordons=()):
     return c.RestoreRecords(**ORIGIN, shards=rows, drains=drains, cordons=cordons)
 
 
@@ -45,8 +51,9 @@ def why_waiting(world, key):
     return reasons, explain(*view, world.namespace.shards[key], world.now, 0).stays
 
 
-@pytest.mark.parametrize("command", [BEGIN, END, imported(), records()])
+@pytest.mark.parametrize("command", [BEGIN, END, import_command(), restore_command()])
 def test_commands_wait_for_every_node_to_be_upgraded(command):
+    """They cannot be written in storage format 1, which is all that older nodes read."""
     with pytest.raises(NotReadableYetError):
         FORMATS.encode(command, 1)
 
@@ -56,7 +63,9 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world = World(2, 0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement))
     world.apply_command(c.PauseBalancer(**ORIGIN, reason="test"))
     expected = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
-    world.apply_command(imported(*(Row(key=key, executor=name) for key, name in expected.items())))
+    world.apply_command(
+        import_command(*(Row(key=key, executor=name) for key, name in expected.items()))
+    )
     assert world.run(10).owners == expected | {"late": None, "never": None}
     assert shard(world.state, "a").cause is Cause.IMPORTED
     assert why_waiting(world, "late") == (
@@ -66,14 +75,17 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world.elect()
     world.add("e3")
     assert world.run(5).owners == expected | {"never": None}
-    world.apply_command(imported(until_ms=1))
+    # A later import moves the deadline into the past.
+    world.apply_command(import_command(until_ms=1))
     assert world.run(3).owners == expected | {"never": "e1"}
 
 
 def test_a_drain_or_a_pin_overrides_the_imported_owner():
     world = World(2, 0, kind=NamespaceKind.OPEN).run(1)
     world.apply_command(b.drain("e1"))
-    world.apply_command(imported(Row(key="a", executor="e1"), Row(key="b", executor="absent")))
+    world.apply_command(
+        import_command(Row(key="a", executor="e1"), Row(key="b", executor="absent"))
+    )
     world.apply_command(b.pin("b", "e2"))
     assert world.run(10).owners == {"a": "e2", "b": "e2"}
 
@@ -84,7 +96,7 @@ def test_import_leaves_owned_reserved_and_retiring_shards_alone():
     applied(state, b.retire("2"))
     before = dict(namespace_of(state).shards)
     rows = (Row(key="0", executor="x"), Row(key="1", executor="x"), Row(key="2", park_note=""))
-    applied(state, imported(*rows))
+    applied(state, import_command(*rows))
     assert dict(namespace_of(state).shards) == before
 
 
@@ -92,16 +104,16 @@ def test_pins_are_set_removed_or_skipped_when_expired():
     state = fleet(1, 3)
     applied(state, b.pin("0", "e1"))
     rows = (Row(key="0", pin=""), Row(key="1", pin="x"), Row(key="2", pin="x", pin_until_ms=100))
-    applied(state, imported(*rows))
+    applied(state, import_command(*rows))
     assert [shard(state, key).pin for key in "012"] == [None, "x", None]
-    assert refused(state, imported(Row(key="3"))).reason is c.Reason.SHARD_NOT_FOUND
+    assert refused(state, import_command(Row(key="3"))).reason is c.Reason.SHARD_NOT_FOUND
 
 
 def test_max_shards_limits_an_import_but_not_a_restore():
     policy, rows = Policy(max_shards=1), (Row(key="a"), Row(key="b"))
     state = b.empty(policy=policy)
-    assert refused(state, imported(*rows)).reason is c.Reason.QUOTA_EXCEEDED
-    assert applied(state, records(*rows)).count == 2
+    assert refused(state, import_command(*rows)).reason is c.Reason.QUOTA_EXCEEDED
+    assert applied(state, restore_command(*rows)).count == 2
     applied(state, replace(BEGIN, namespace="fixed", policy=policy))
     assert namespace_of(state, "fixed").info.policy == policy
 
@@ -118,7 +130,7 @@ def test_restore_holds_the_claim_window_open():
         namespace=NS, created_revision=world.namespace.info.created_revision, at_ms=0
     )
     assert "being restored" in refused(world.state, close).detail
-    world.apply_command(records(Row(key="1", executor="e1", park_note="crashes")))
+    world.apply_command(restore_command(Row(key="1", executor="e1", park_note="crashes")))
     world.apply_command(END)
     assert world.run(3).owners == {"0": "e1", "1": None, "2": "e1"}
 
@@ -129,24 +141,26 @@ def test_window_outlasts_the_saved_lease():
     assert namespace_of(state).info.window.lease_s == 60.0
 
 
-def test_namespace_in_service_is_not_held():
+def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at_once():
     state, pause = fleet(1, 3), Pause(reason="why", by="ops", since_ms=1)
+    # A backup with another shard count is refused, in a dry run too.
     other = replace(BEGIN, shard_count=4)
     assert state.check(other) == refused(state, other)
     applied(state, replace(BEGIN, pause=pause))
     assert (namespace_of(state).info.window, namespace_of(state).info.pause) == (None, pause)
-    applied(state, records(Row(key="0", park_note="")))
+    applied(state, restore_command(Row(key="0", park_note="")))
     assert shard(state).state is ShardState.RELEASING
 
 
 def test_drains_of_absent_executors_are_restored_unless_expired(monkeypatch):
     fields = {"kind": TargetKind.EXECUTOR, "target": "e9", "reason": "", "by": "", "since_ms": 1}
     state, drain = b.empty(), Drain(id="d1", **fields)
-    applied(state, records(drains=(drain,), cordons=(Cordon(**fields, until_ms=99),)))
-    applied(state, records(drains=(replace(drain, id="d2"),)))
+    applied(state, restore_command(drains=(drain,), cordons=(Cordon(**fields, until_ms=99),)))
+    # A second drain of the same executor does not replace the first.
+    applied(state, restore_command(drains=(replace(drain, id="d2"),)))
     assert ([*namespace_of(state).drains.values()], namespace_of(state).cordons) == ([drain], {})
     monkeypatch.setattr(admin, "TARGETS_MAX", 1)
-    more = records(drains=(replace(drain, target="e8"),))
+    more = restore_command(drains=(replace(drain, target="e8"),))
     assert refused(state, more).reason is c.Reason.QUOTA_EXCEEDED
 
 
@@ -160,7 +174,9 @@ def test_first_report_replaces_an_imported_load():
 
 
 @pytest.mark.parametrize(("age_s", "expected"), [(0.0, 1.0), (86_400.0, 0.1)])
-def test_saved_loads_fade_with_age_and_count_once(age_s, expected):
+def test_a_fresh_saved_load_outweighs_one_report_but_an_old_one_does_not_even_if_seeded_twice(
+    age_s, expected
+):
     loads, namespace = LoadTracker(3600.0, 2.0), namespace_of(fleet(1, 1))
     loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
     seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
@@ -170,10 +186,10 @@ def test_saved_loads_fade_with_age_and_count_once(age_s, expected):
     assert loads.smoothed("0") == pytest.approx(expected, abs=0.01)
 
 
-def test_requested_checkpoint_starts_early_but_keeps_the_pace_of_a_running_one():
+def test_a_requested_load_checkpoint_starts_soon_unless_one_is_being_written():
     checkpoint = World().soft.checkpoint
     checkpoint.request(100.0)
-    assert checkpoint.next_at == 102.0
+    assert checkpoint.next_at == 102.0  # `REQUEST_DELAY_S` later
     checkpoint.writing = iter(())
     checkpoint.request(0.0)
     assert checkpoint.next_at == 102.0

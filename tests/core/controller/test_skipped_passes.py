@@ -1,4 +1,9 @@
-"""When the balancer makes no voluntary move, and which shards it leaves in place."""
+"""When the leader skips a balancing pass, and which shards a pass leaves in place.
+
+A voluntary move is one made only for balance, unlike the moves of a drain or failover. Fine tuning
+is the routine kind of balancing; it starts at `tuning_from`, once enough loads have been reported.
+The leader's term begins at `NOW`.
+"""
 
 import pytest
 
@@ -29,6 +34,7 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, r
 
 
 def skip_reason(state: ClusterState, soft: SoftState, now: float = NOW, at_ms: int = AT_MS) -> str:
+    """Why a pass would be skipped at this time, or "" if it would run."""
     return balance_status(namespace_of(state), soft, now, at_ms).skipped
 
 
@@ -52,9 +58,11 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
     assert skip_reason(state, soft) == "stale_data"
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
     assert skip_reason(state, soft) == ""
+    # Heartbeats are due every 2 s. The second one renews the lease but reports no load.
     old = NOW + STALE_AFTER_INTERVALS * 2.0 + 0.1
     soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=2, received_at=old))
     assert skip_reason(state, soft, old) == "stale_data"
+    # After half of its 10 s lease without a heartbeat, the executor is silent.
     assert skip_reason(state, soft, old + 5.1) == "suspect_executor"
 
 
@@ -71,13 +79,15 @@ def test_the_last_pass_is_recorded_with_its_reason() -> None:
     assert soft.balancer.last_pass.plan.stop is StopReason.LEVEL
 
 
-@pytest.mark.parametrize(("horizon_s", "listens_s"), [(24.0, 12.0), (86_400.0, SAMPLE_MAX_S)])
+@pytest.mark.parametrize(("horizon_s", "wait_s"), [(24.0, 12.0), (86_400.0, SAMPLE_MAX_S)])
 def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
-    horizon_s: float, listens_s: float
+    horizon_s: float, wait_s: float
 ) -> None:
+    """Loads are averaged over the horizon. The wait is capped, and follows a wait of one lease."""
     policy = balancer(smoothing_horizon_s=horizon_s)
     taken_over = new_soft_state(fleet(2, 8, policy=policy))
-    assert taken_over.balancer.tuning_from == NOW + policy.lease_ttl_s + listens_s
+    assert taken_over.balancer.tuning_from == NOW + policy.lease_ttl_s + wait_s
+    # Without assigned shards there are no loads to wait for.
     nothing_owned = new_soft_state(fleet(2, 8, policy=policy, are_placed=False))
     assert (
         nothing_owned.balancer.tuning_from

@@ -1,4 +1,9 @@
-"""The deadline and order of stops, and the events of those that fail."""
+"""How the leader times out and orders the stops of shards, and records the stops that fail.
+
+In a handoff the owner must release (stop) the shard within 30 s. Otherwise the leader marks the
+release as overdue and no longer renews that shard's lease. A heartbeat's `stopping` lists the
+shards whose stops are queued or still within their time, in the owner's order.
+"""
 
 import json
 
@@ -15,7 +20,7 @@ from tests.core.builders import NS, applied, epoch, fleet, leaving, namespace_of
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
-def failures(state):
+def failed_stop_events(state):
     return [event for event in namespace_of(state).events if event.kind is EventKind.STOP_FAILED]
 
 
@@ -38,12 +43,14 @@ def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
     namespace = namespace_of(state)
     start(state, "0", "e2")
     soft = SoftState(namespace, NOW)
+    # The release began 100 s ago, but this leader has not heard from the owner. It waits for one
+    # lease, which is 10 s.
     soft.handoffs.open["0", epoch(state)] = (ShardState.RELEASING, NOW - 100)
     assert plan_deadlines(namespace, soft, NOW + 9, AT_MS) == []
     assert plan_deadlines(namespace, soft, NOW + 10, AT_MS)
 
 
-def test_a_leaving_executor_hands_off_its_stopped_shards_and_then_follows_its_order():
+def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_stop_order():
     state = fleet(2, 8, policy=Policy(drain_in_flight=3))
     namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
@@ -51,10 +58,12 @@ def test_a_leaving_executor_hands_off_its_stopped_shards_and_then_follows_its_or
     soft.record_heartbeat(namespace, build_heartbeat(stopping=(third, second, first)))
     applied(state, leaving("e1"))
     (command,) = plan_required_moves(namespace, soft, NOW, AT_MS)
+    # Only three handoffs may be in flight, so `first` waits.
     assert [move.key for move in command.moves] == [stopped, third, second]
 
 
-def test_an_overdue_stop_that_never_ends_is_counted_and_in_format_3_an_event():
+def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_requested():
+    # Log entries written before storage format 3 lack this flag and must emit no event.
     for records_failures in (False, True):
         state = fleet(2, 2)
         controller, claim = Controller(state, NOW), Claim("0", epoch(state))
@@ -66,18 +75,21 @@ def test_an_overdue_stop_that_never_ends_is_counted_and_in_format_3_an_event():
         controller.record_outcome(command, applied(state, command), state, NOW)
         events = [
             (failure.shard, failure.epoch, failure.executor, failure.cause)
-            for failure in failures(state)
+            for failure in failed_stop_events(state)
         ]
         assert events == [("0", claim.epoch, "e1", "late")] * records_failures
         assert controller.soft_state(namespace_of(state), NOW).stats.failed_stops_total["late"] == 1
 
 
 def test_many_unfinished_stops_share_events_that_name_them_all():
+    # Long keys that need JSON escaping, so that their list does not fit in one event.
     state, keys = fleet(1, 1), [f'é"\\{number}'.ljust(100, '"') for number in range(63)]
     stops = [c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in keys]
+    # A stop with an error text gets an event of its own.
     stops.append(c.FailedStop("gone", 8, StopFailure.ERROR, "disk full"))
     applied(state, c.RecordFailedStops(namespace=NS, executor="e9", stops=tuple(stops), at_ms=1))
-    *shared, single = failures(state)
+    *shared, single = failed_stop_events(state)
     assert [key for event in shared for key in json.loads(event.detail)] == keys
+    # On average, a shared event names more than four shards.
     assert sum(event.count for event in shared) == len(keys) > 4 * len(shared)
     assert (single.shard, single.epoch, single.detail) == ("gone", 8, "disk full")

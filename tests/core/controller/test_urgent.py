@@ -1,4 +1,10 @@
-"""When the controller moves shards outside the fine-tuning budget."""
+"""When the controller makes urgent moves, which by default are exempt from the move budget.
+
+Routine balancing (fine tuning) moves only a few shards per minute. An urgent rebalance starts after
+the fleet changes, at an operator's request, or when an executor has been saturated (at its
+capacity) for `SATURATED_S` or far above the others for `HOT_S`. `urgency.trigger` is set while one
+is in progress. `World` simulates the executors; `run` takes virtual seconds.
+"""
 
 import pytest
 
@@ -10,18 +16,21 @@ from tests.core.controller_world import World, settled
 
 
 def scaled_out_world(load=lambda _: 1.0, **policy):
+    """e1 owns all 24 shards, and the empty executor "new" has just been started."""
     world = settled(World(1, 24, policy=balancer(**policy), load=load)).run(30)
     world.add("new")
     return world
 
 
 def one_heavy(key):
+    """Shard 0 has as much load as the other 23 together."""
     return 23.0 if key == "0" else 1.0
 
 
 @pytest.mark.parametrize(
     ("by", "load", "counts"),
     [
+        # A load of None is not reported. `counts` is the sorted number of shards per executor.
         (BalanceBy.AUTO, lambda _: None, [12, 12]),
         (BalanceBy.AUTO, lambda _: 0.0, [12, 12]),
         (BalanceBy.AUTO, one_heavy, [1, 23]),
@@ -38,7 +47,7 @@ def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, count
     assert world.run(30).moved(elected_at) == []
 
 
-def test_shards_without_counted_work_weigh_zero():
+def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
     world = scaled_out_world(lambda key: 1.0 if int(key) < 16 else None).run(20)
     assert world.soft.loads.smoothed("23") == 0.0
     assert sum(int(key) < 16 for key in world.namespace.owned("new")) == 8
@@ -46,6 +55,7 @@ def test_shards_without_counted_work_weigh_zero():
 
 @pytest.mark.parametrize("policy", [{"move_budget_ratio": 0.02}, {"budget_scope": BudgetScope.ALL}])
 def test_a_users_budget_caps_urgent_moves(policy):
+    # With 24 shards, both budgets come to the minimum of two moves per minute.
     assert scaled_out_world(**policy).run(25).counts["new"] == 2
 
 
@@ -57,7 +67,10 @@ def test_a_new_leader_finishes_a_scale_out():
 
 
 def world_after_load_shift(capacity, **policy):
-    """After a steady period, the load of each shard on e1 triples."""
+    """After a steady period, the load of each of e1's six shards triples: e1 has 18 and e2 has 6.
+
+    Returns the world and the changed loads by key, which a test can change again.
+    """
     loads = {}
     world = World(2, 12, policy=balancer(**policy), load=lambda key: loads.get(key, 1.0))
     for member in world.members.values():
@@ -68,14 +81,15 @@ def world_after_load_shift(capacity, **policy):
     return world, loads
 
 
+# A load of 18 saturates a capacity of 15. With a capacity of 25, e1 is only hot.
 @pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
 def test_lasting_overload_is_relieved_by_recent_load(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
     assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
-    assert world.run(40).counts == {"e1": 4, "e2": 8}
+    assert world.run(40).counts == {"e1": 4, "e2": 8}  # a load of 12 each
 
 
-def test_spikes_do_not_add_up():
+def test_short_repeated_overloads_move_nothing():
     world, loads = world_after_load_shift(15.0)
     started_at = world.now
     for load in [3.0, 1.0, 1.0] * 4:
@@ -90,7 +104,9 @@ def test_a_shift_that_reverses_is_not_followed_again():
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
         counts.append(world.run(300).counts["e1"])
-    assert counts == [4, 5, 5]  # the restored means include the time at high load
+    # The first rise moves two shards off e1. When the load falls, only one returns, because the
+    # smoothed loads include the time at high load. The second rise moves nothing.
+    assert counts == [4, 5, 5]
 
 
 def test_nothing_moves_when_every_executor_is_cordoned():
@@ -111,11 +127,13 @@ def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
 def test_an_operator_can_start_a_rebalance():
     world, _ = world_after_load_shift(25.0)
     world.run(60).soft.balancer.request_rebalance(world.now)
+    # After 60 s the smoothed loads reflect only part of the rise, so one move evens them out.
     assert world.run(10).counts == {"e1": 5, "e2": 7}
     assert world.soft.balancer.urgency.trigger is None
 
 
-def test_a_rebalance_does_not_wait_for_a_swap_that_the_limit_forbids():
+def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbids_it():
+    # e1 has 6 + 6 and e2 has 4 + 4. A swap needs two handoffs at once.
     loads = {"0": 6.0, "1": 4.0, "2": 6.0, "3": 4.0}
     world = settled(World(2, 4, policy=balancer(max_in_flight=1), load=loads.get)).run(30)
     world.soft.balancer.request_rebalance(world.now)
@@ -125,9 +143,11 @@ def test_a_rebalance_does_not_wait_for_a_swap_that_the_limit_forbids():
 @pytest.mark.parametrize("age_s", [0.0, SHIFT_MEMORY_S])
 @pytest.mark.parametrize("is_saturated", [False, True])
 def test_recent_shifts_delay_relief_unless_saturated(age_s, is_saturated):
+    """A shift is a lasting change of loads. Repeated ones lengthen the wait, until forgotten."""
     urgency = UrgencyTracker()
     for _ in range(4):
         urgency.record_shift([], -age_s)
     for now in range(int(HOT_S) + 5):
+        # Executor "a" is overloaded throughout. At most 10 s count between two observations.
         urgency.observe_overload({"a": is_saturated}, now, 10.0)
     assert (urgency.trigger is not None) == (is_saturated or age_s > 0)

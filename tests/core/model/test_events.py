@@ -1,4 +1,10 @@
-"""The events that each command emits, and the limits of the event log."""
+"""The events that each command emits, and the limits of the event log.
+
+Events tell operators what happened in a namespace; a repeated command that changes nothing emits
+none. An event's id combines the revision of its commit with an index, and `position_at(revision)`
+is the position after all events of that revision. In `fleet(executors, shards)`, shards are dealt
+to e1, e2, ... in turn, so e1 owns shard 0.
+"""
 
 from dataclasses import replace
 
@@ -72,7 +78,7 @@ def all_events(state: ClusterState) -> list[Event]:
     return list(namespace_of(state).events)
 
 
-def emitted_by(state: ClusterState, *entries: c.Entry) -> list[Event]:
+def apply_and_get_events(state: ClusterState, *entries: c.Entry) -> list[Event]:
     """Apply the commands and return their events."""
     position = position_at(namespace_of(state).revision)
     for entry in entries:
@@ -81,6 +87,7 @@ def emitted_by(state: ClusterState, *entries: c.Entry) -> list[Event]:
 
 
 def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
+    """Each event as (kind, shard, executor, target, cause, number of shards affected)."""
     return [(e.kind, e.shard, e.executor, e.target, e.cause, e.count) for e in events]
 
 
@@ -89,7 +96,7 @@ def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
 
 def test_join_event_has_host_and_incarnation() -> None:
     state = empty(3)
-    (event,) = emitted_by(state, join("e1"))
+    (event,) = apply_and_get_events(state, join("e1"))
     assert event == Event(
         id=event.id,
         at_ms=AT_MS,
@@ -98,39 +105,41 @@ def test_join_event_has_host_and_incarnation() -> None:
         host="h1",
         detail="e1-1",
     )
-    assert emitted_by(state, join("e1")) == []
+    assert apply_and_get_events(state, join("e1")) == []
 
 
 def test_restart_and_inheritance_emit_events() -> None:
     state = fleet(1, 3)
-    restarted = emitted_by(state, join("e1", "e1-2"))
+    restarted = apply_and_get_events(state, join("e1", "e1-2"))
     assert summary_of(restarted) == [(K.EXECUTOR_RESTARTED, None, "e1", None, "", 3)]
     assert restarted[0].detail == "e1-2 after e1-1"
-    assert summary_of(emitted_by(state, inherit("e1"))) == [
+    assert summary_of(apply_and_get_events(state, inherit("e1"))) == [
         (K.SHARDS_INHERITED, None, "e1", None, "", 3)
     ]
-    proven = emitted_by(state, join("e1", "e1-3", dead="e1-2"))
+    # The predecessor is known to be dead, so its shards are inherited in the same command.
+    proven = apply_and_get_events(state, join("e1", "e1-3", dead="e1-2"))
     assert [e.kind for e in proven] == [K.EXECUTOR_RESTARTED, K.SHARDS_INHERITED]
 
 
 def test_loss_and_leave_emit_one_event_each() -> None:
     state = fleet(3, 9)
-    assert summary_of(emitted_by(state, close("e1", ("0", "e2")))) == [
+    assert summary_of(apply_and_get_events(state, close("e1", ("0", "e2")))) == [
         (K.EXECUTOR_LOST, None, "e1", None, "expired", 3)
     ]
-    assert summary_of(emitted_by(state, close("e2", cause=CloseCause.LEFT))) == [
+    # e2 has its own three shards and shard 0.
+    assert summary_of(apply_and_get_events(state, close("e2", cause=CloseCause.LEFT))) == [
         (K.EXECUTOR_LEFT, None, "e2", None, "left", 4)
     ]
 
 
-def test_leaving_is_emitted_once() -> None:
+def test_leaving_and_becoming_active_again_are_each_emitted_once() -> None:
     state = fleet(2, 4)
-    assert summary_of(emitted_by(state, leaving("e1"))) == [
+    assert summary_of(apply_and_get_events(state, leaving("e1"))) == [
         (K.EXECUTOR_LEAVING, None, "e1", None, "", 2)
     ]
-    assert emitted_by(state, leaving("e1")) == []
+    assert apply_and_get_events(state, leaving("e1")) == []
     command = update("e1")
-    assert summary_of(emitted_by(state, command, command)) == [
+    assert summary_of(apply_and_get_events(state, command, command)) == [
         (K.EXECUTOR_STAYING, None, "e1", None, "", 2)
     ]
 
@@ -138,15 +147,15 @@ def test_leaving_is_emitted_once() -> None:
 def test_eviction_emits_request_and_completion() -> None:
     state = fleet(2, 4)
     action = replace(evict("e1"), by="ops", reason="sick", at_ms=7)
-    (event,) = emitted_by(state, action)
+    (event,) = apply_and_get_events(state, action)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
         K.EXECUTOR_EVICTED,
         "ops",
         "sick",
         7,
     )
-    assert emitted_by(state, action) == []
-    assert summary_of(emitted_by(state, close("e1", cause=CloseCause.EVICTED))) == [
+    assert apply_and_get_events(state, action) == []
+    assert summary_of(apply_and_get_events(state, close("e1", cause=CloseCause.EVICTED))) == [
         (K.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)
     ]
 
@@ -155,13 +164,13 @@ def test_evicted_successor_closes_when_predecessor_expires() -> None:
     state = fleet(2, 4)
     applied(state, join("e1", "e1-2"))
     applied(state, evict("e1"))
-    assert [e.kind for e in emitted_by(state, inherit("e1"))] == [K.EXECUTOR_CLOSED]
+    assert [e.kind for e in apply_and_get_events(state, inherit("e1"))] == [K.EXECUTOR_CLOSED]
 
 
 def test_lost_target_emits_handoff_abort() -> None:
     state = fleet(3, 3)
     start(state, "0", "e2")
-    lost = emitted_by(state, close("e2"))
+    lost = apply_and_get_events(state, close("e2"))
     assert (K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
 
 
@@ -179,18 +188,18 @@ def test_placements_share_one_event() -> None:
             at_ms=AT_MS,
         )
 
-    assert summary_of(emitted_by(state, assign(*range(90)))) == [
+    assert summary_of(apply_and_get_events(state, assign(*range(90)))) == [
         (K.SHARDS_PLACED, None, None, None, "placed", 90)
     ]
-    single = emitted_by(state, assign(91))
+    single = apply_and_get_events(state, assign(91))
     assert summary_of(single) == [(K.SHARDS_PLACED, "91", None, "e2", "placed", 1)]
     assert single[0].epoch == epoch(state, "91")
-    assert emitted_by(state, assign(91)) == []
+    assert apply_and_get_events(state, assign(91)) == []
 
 
 def test_handoff_emits_start_and_finish() -> None:
     state = fleet(2, 2)
-    started = emitted_by(
+    started = apply_and_get_events(
         state,
         c.StartHandoffs(
             namespace=NS,
@@ -199,7 +208,7 @@ def test_handoff_emits_start_and_finish() -> None:
         ),
     )
     assert summary_of(started) == [(K.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
-    finished = emitted_by(state, ack("e1", released=[("0", epoch(state))]))
+    finished = apply_and_get_events(state, ack("e1", released=[("0", epoch(state))]))
     assert summary_of(finished) == [(K.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
     assert finished[0].epoch == epoch(state)
 
@@ -214,24 +223,24 @@ def test_abort_event_has_reason() -> None:
     assert event.detail
 
 
-def test_closed_target_and_failed_warmup_emit_events() -> None:
+def test_failed_warmup_and_cordoned_target_each_emit_a_handoff_abort() -> None:
     state = fleet(2, 2, policy=WARM)
     start(state, "0", "e2")
-    failed = emitted_by(state, ack("e2", failed=[("0", epoch(state))]))
+    failed = apply_and_get_events(state, ack("e2", failed=[("0", epoch(state))]))
     assert [e.kind for e in failed] == [K.START_FAILED, K.HANDOFF_ABORTED]
     start(state, "0", "e2")
     applied(state, cordon("e2"))
-    events = emitted_by(state, ack("e2", prepared=[("0", epoch(state))]))
+    events = apply_and_get_events(state, ack("e2", prepared=[("0", epoch(state))]))
     assert summary_of(events) == [(K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
 
 
 def test_failed_start_event_names_executor() -> None:
     state = fleet(2, 2)
-    failed = emitted_by(state, ack("e1", failed=[("0", epoch(state))]))
+    failed = apply_and_get_events(state, ack("e1", failed=[("0", epoch(state))]))
     assert summary_of(failed) == [(K.START_FAILED, "0", "e1", None, "", 1)]
 
 
-def test_overdue_release_emits_events() -> None:
+def test_overdue_release_is_emitted_once_and_then_its_finish() -> None:
     state = fleet(2, 2)
     start(state, "0", "e2")
     position = position_at(namespace_of(state).revision)
@@ -247,45 +256,48 @@ def test_overdue_release_emits_events() -> None:
 def test_move_event_has_operator_and_reason() -> None:
     state = fleet(2, 2)
     action = replace(move("0", "e2"), by="ops", reason="hot")
-    events = emitted_by(state, action)
+    events = apply_and_get_events(state, action)
     assert summary_of(events) == [
         (K.MOVE_ORDERED, "0", "e1", "e2", "", 1),
         (K.HANDOFF_STARTED, "0", "e1", "e2", "operator", 1),
     ]
     assert (events[0].by, events[0].reason) == ("ops", "hot")
-    assert emitted_by(state, action) == []
+    assert apply_and_get_events(state, action) == []
 
 
 def test_moving_unassigned_shard_emits_placement() -> None:
     state = fleet(2, 2, are_placed=False)
-    assert [e.kind for e in emitted_by(state, move("0", "e2"))] == [K.MOVE_ORDERED, K.SHARDS_PLACED]
+    assert [e.kind for e in apply_and_get_events(state, move("0", "e2"))] == [
+        K.MOVE_ORDERED,
+        K.SHARDS_PLACED,
+    ]
 
 
 def test_park_emits_request_and_completion() -> None:
     state = fleet(2, 2)
     parked = replace(park("0", "poison"), by="ops", at_ms=5)
-    (event,) = emitted_by(state, parked)
+    (event,) = apply_and_get_events(state, parked)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
         K.SHARD_PARKED,
         "ops",
         "poison",
         5,
     )
-    assert emitted_by(state, parked) == []
+    assert apply_and_get_events(state, parked) == []
     position = position_at(namespace_of(state).revision)
     release(state)
     (stopped,) = namespace_of(state).events.after(position)
     assert (stopped.kind, stopped.target, stopped.detail) == (K.HANDOFF_FINISHED, None, "parked")
-    (event,) = emitted_by(state, replace(unpark("0"), by="ops", reason="fixed"))
+    (event,) = apply_and_get_events(state, replace(unpark("0"), by="ops", reason="fixed"))
     assert (event.kind, event.by, event.reason) == (K.SHARD_UNPARKED, "ops", "fixed")
-    assert emitted_by(state, unpark("0")) == []
+    assert apply_and_get_events(state, unpark("0")) == []
 
 
 def test_retirement_is_emitted_once() -> None:
     state = fleet(2, 2, kind=NamespaceKind.OPEN)
-    (event,) = emitted_by(state, replace(retire("0"), by="ops"))
+    (event,) = apply_and_get_events(state, replace(retire("0"), by="ops"))
     assert (event.kind, event.shard, event.by) == (K.SHARD_RETIRED, "0", "ops")
-    assert emitted_by(state, retire("0")) == []
+    assert apply_and_get_events(state, retire("0")) == []
     position = position_at(namespace_of(state).revision)
     release(state)
     (entry,) = namespace_of(state).events.after(position)
@@ -294,7 +306,7 @@ def test_retirement_is_emitted_once() -> None:
 
 def test_pin_events_have_operator_and_reason() -> None:
     state = fleet(2, 2)
-    (event,) = emitted_by(state, replace(pin("0", "e2"), by="ops"))
+    (event,) = apply_and_get_events(state, replace(pin("0", "e2"), by="ops"))
     assert (event.kind, event.shard, event.executor, event.target, event.by, event.reason) == (
         K.SHARD_PINNED,
         "0",
@@ -303,9 +315,9 @@ def test_pin_events_have_operator_and_reason() -> None:
         "ops",
         "cache",
     )
-    assert emitted_by(state, pin("0", "e2")) == []
-    assert [e.kind for e in emitted_by(state, unpin("0"))] == [K.SHARD_UNPINNED]
-    assert emitted_by(state, unpin("0")) == []
+    assert apply_and_get_events(state, pin("0", "e2")) == []
+    assert [e.kind for e in apply_and_get_events(state, unpin("0"))] == [K.SHARD_UNPINNED]
+    assert apply_and_get_events(state, unpin("0")) == []
 
 
 # Operator actions.
@@ -320,7 +332,7 @@ def test_pin_events_have_operator_and_reason() -> None:
 )
 def test_drain_and_cordon_events_name_target(begin, end, kinds) -> None:
     state = fleet(2, 4)
-    (event,) = emitted_by(state, begin("e1"), begin("e1"))
+    (event,) = apply_and_get_events(state, begin("e1"), begin("e1"))
     assert (event.kind, event.executor, event.host, event.by, event.count) == (
         kinds[0],
         "e1",
@@ -329,26 +341,28 @@ def test_drain_and_cordon_events_name_target(begin, end, kinds) -> None:
         2,
     )
     command = replace(end("e1"), by="ops", reason="done", at_ms=9)
-    (event,) = emitted_by(state, command, command)
+    (event,) = apply_and_get_events(state, command, command)
     assert (event.kind, event.by, event.reason, event.at_ms) == (kinds[1], "ops", "done", 9)
-    (event,) = emitted_by(state, begin("h2", TargetKind.HOST))
+    (event,) = apply_and_get_events(state, begin("h2", TargetKind.HOST))
     assert (event.executor, event.host, event.count) == (None, "h2", 2)
 
 
 def test_policy_event_lists_changed_fields() -> None:
     state = empty(1)
     policy = Policy(lease_ttl_s=5.0, balancer=BalancerPolicy(interval_s=9.0))
-    (event,) = emitted_by(state, replace(set_policy(policy), by="ops"))
+    (event,) = apply_and_get_events(state, replace(set_policy(policy), by="ops"))
     assert (event.kind, event.by) == (K.POLICY_CHANGED, "ops")
     assert event.detail == "lease_ttl_s 10.0 -> 5.0, balancer.interval_s 5.0 -> 9.0"
-    assert emitted_by(state, set_policy(policy)) == []
+    assert apply_and_get_events(state, set_policy(policy)) == []
 
 
 def test_pause_emits_events() -> None:
     state = empty(1)
     pause = c.PauseBalancer(namespace=NS, reason="fair", by="ops", at_ms=1)
     resume = c.ResumeBalancer(namespace=NS, reason="over", by="ops", at_ms=2)
-    assert [(e.kind, e.by, e.reason) for e in emitted_by(state, pause, pause, resume, resume)] == [
+    assert [
+        (e.kind, e.by, e.reason) for e in apply_and_get_events(state, pause, pause, resume, resume)
+    ] == [
         (K.BALANCER_PAUSED, "ops", "fair"),
         (K.BALANCER_RESUMED, "ops", "over"),
     ]
@@ -369,15 +383,16 @@ def test_refusals_and_dry_runs_leave_no_event() -> None:
 
 def test_idempotent_retry_emits_no_second_event() -> None:
     state = fleet(2, 2)
+    # `Once` gives a command an idempotency key. A move emits its order and its handoff's start.
     once = c.Once(key="k", digest="d", command=move("0", "e2"))
-    assert len(emitted_by(state, once)) == 2
-    assert emitted_by(state, once) == []
+    assert len(apply_and_get_events(state, once)) == 2
+    assert apply_and_get_events(state, once) == []
 
 
-# Numbers and bounds.
+# Event ids and limits.
 
 
-def test_ids_are_unique_and_increasing() -> None:
+def test_ids_are_unique_and_increase_even_across_a_recreated_namespace() -> None:
     state = fleet(3, 6)
     start(state, "0", "e2")
     release(state)
@@ -391,6 +406,7 @@ def test_ids_are_unique_and_increasing() -> None:
 
 
 def test_ids_fit_the_largest_commit() -> None:
+    # The right side is the number of ids that one revision has.
     assert len(EventKind) * EVENTS_PER_KIND_MAX <= position_at(0) + 1
 
 
@@ -398,7 +414,7 @@ def build_event(kind: EventKind, number: int, **changes: object) -> Event:
     return Event(at_ms=AT_MS, kind=kind, shard=str(number), executor="e1", **changes)  # type: ignore[arg-type]
 
 
-def test_oversized_group_is_merged() -> None:
+def test_too_many_events_of_one_kind_in_a_commit_are_merged_into_one() -> None:
     events = [build_event(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
     assert summarize(events) == events
     one_more = build_event(K.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
@@ -411,32 +427,38 @@ def test_oversized_group_is_merged() -> None:
 
 def test_bulk_move_emits_one_event() -> None:
     state = fleet(2, 500)
-    moves = tuple(HandoffStart(k, epoch(state, k), "e2", Cause.DRAIN) for k in held_by(state, "e1"))
+    moves = tuple(
+        HandoffStart(k, epoch(state, k), "e2", Cause.DRAIN) for k in keys_owned_by(state, "e1")
+    )
     command = c.StartHandoffs(namespace=NS, moves=moves, at_ms=AT_MS)
-    assert summary_of(emitted_by(state, command)) == [
+    assert summary_of(apply_and_get_events(state, command)) == [
         (K.HANDOFF_STARTED, None, "e1", "e2", "drain", 250)
     ]
-    claims = tuple(Claim(k, epoch(state, k)) for k in held_by(state, "e1"))
+    claims = tuple(Claim(k, epoch(state, k)) for k in keys_owned_by(state, "e1"))
     acknowledged = replace(ack("e1"), released=claims)
-    assert summary_of(emitted_by(state, acknowledged)) == [
+    assert summary_of(apply_and_get_events(state, acknowledged)) == [
         (K.HANDOFF_FINISHED, None, "e1", "e2", "drain", 250)
     ]
 
 
-def held_by(state: ClusterState, executor: str) -> list[str]:
+def keys_owned_by(state: ClusterState, executor: str) -> list[str]:
     return sorted(namespace_of(state).owned(executor))
 
 
 def test_routine_events_do_not_displace_others() -> None:
+    """Routine events, such as handoffs, and all other events have separate limits."""
     ring = EventRing()
     ring.add(1, [build_event(K.DRAIN_STARTED, 0)])
     for revision in range(2, EVENTS_MAX + 3):
         ring.add(revision, [build_event(K.HANDOFF_STARTED, revision)])
     assert len(ring) == EVENTS_MAX + 1
     kinds = [event.kind for event in ring]
+    # One handoff too many was added, so the oldest, of revision 2, is dropped. `forgotten` is the
+    # id of the newest dropped event.
     assert kinds[0] is K.DRAIN_STARTED
     assert revision_of(ring.forgotten) == 2
     assert ring.last_revision == EVENTS_MAX + 2
+    # Filling the other half drops only the drain of revision 1, which is older than that.
     for revision in range(EVENTS_MAX + 3, 2 * EVENTS_MAX + 3):
         ring.add(revision, [build_event(K.DRAIN_STARTED, revision)])
     assert len(ring) == 2 * EVENTS_MAX
@@ -469,4 +491,4 @@ def test_snapshot_keeps_events_and_drop_marker() -> None:
     restored = NamespaceState.from_image(namespace_of(state).image())
     assert list(restored.events) == all_events(state)
     assert (restored.events.forgotten, restored.events.last_revision) == (3, ring.last_revision)
-    assert len(restored.events) == len(ring) == 3
+    assert len(restored.events) == len(ring) == 3  # two joins and one placement

@@ -1,4 +1,8 @@
-"""In random histories, every change that matters to operators emits an event."""
+"""In random histories, every change that matters to operators emits an event.
+
+`walk(seed, state)` yields a random history of commands. The tests apply each command and compare
+the events that it emitted with what it changed.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind, position_at
@@ -7,13 +11,19 @@ from coordinator.core.state_machine import ClusterState
 from tests.core.builders import namespace_of
 from tests.core.test_properties import WALKS, initial_state, walk
 
-SILENT = (c.DeclareShards, c.SettleReserved, c.RestoreRecords, c.ImportShards, c.ReissueEpochs)
+MAY_EMIT_NOTHING = (
+    c.DeclareShards,
+    c.SettleReserved,
+    c.RestoreRecords,
+    c.ImportShards,
+    c.ReissueEpochs,
+)
 """These need not emit an event, because there can be a million shards."""
-REPORTS = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
+MAY_CHANGE_NOTHING = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
 """These emit an event without changing a table."""
 
 
-def facts(namespace: NamespaceState) -> dict[object, object]:
+def reportable_state(namespace: NamespaceState) -> dict[object, object]:
     """The parts of the state whose changes must emit an event."""
     info = namespace.info
     snapshot: dict[object, object] = {
@@ -39,24 +49,30 @@ def facts(namespace: NamespaceState) -> dict[object, object]:
     return snapshot
 
 
-def test_events_match_state_changes() -> None:
+def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None:
     counts: dict[EventKind, int] = {}
     for seed in range(WALKS):
         state: ClusterState = initial_state()
         for command in walk(seed, state):
-            before, at = facts(namespace_of(state)), namespace_of(state).revision
+            before, old_revision = (
+                reportable_state(namespace_of(state)),
+                namespace_of(state).revision,
+            )
             outcome = state.apply(command)
-            events = list(namespace_of(state).events.after(position_at(at)))
-            after = facts(namespace_of(state))
+            events = list(namespace_of(state).events.after(position_at(old_revision)))
+            after = reportable_state(namespace_of(state))
             changed = {
                 fact for fact in before.keys() | after if before.get(fact) != after.get(fact)
             }
-            if not isinstance(command, (*SILENT, *REPORTS)) and not is_warm_up(command):
+            if not isinstance(command, (*MAY_EMIT_NOTHING, *MAY_CHANGE_NOTHING)) and not is_warm_up(
+                command
+            ):
                 assert bool(events) == bool(changed), f"walk {seed}: {command}: {changed}, {events}"
             if isinstance(outcome, c.Refused):
                 assert events == [], f"walk {seed}: {command}"
             for event in events:
                 counts[event.kind] = counts.get(event.kind, 0) + 1
+    # The histories must be varied enough to produce many kinds of event.
     assert len(counts) >= 25, sorted(counts)
 
 
@@ -70,17 +86,18 @@ def test_every_new_owner_appears_in_an_event() -> None:
         state = initial_state()
         for command in walk(seed, state):
             owners = {key: shard.executor for key, shard in namespace_of(state).shards.items()}
-            at = namespace_of(state).revision
+            old_revision = namespace_of(state).revision
             state.apply(command)
             moved = {
                 key
                 for key, shard in namespace_of(state).shards.items()
                 if shard.executor != owners.get(key)
             }
-            events = list(namespace_of(state).events.after(position_at(at)))
+            events = list(namespace_of(state).events.after(position_at(old_revision)))
             event_keys = {event.shard for event in events}
+            # An event about many shards names none of them and gives only their number.
             counted = sum(event.count for event in events if event.shard is None)
             unreported = moved - event_keys
             assert len(unreported) <= counted, (
-                f"walk {seed}: {command} moved {unreported} untold: {events}"
+                f"walk {seed}: {command} moved {unreported} without an event: {events}"
             )

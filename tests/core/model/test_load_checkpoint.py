@@ -1,4 +1,10 @@
-"""Encoding of load chunks, and their assembly into checkpoints."""
+"""Encoding of load chunks, and their assembly into checkpoints.
+
+The leader replicates smoothed shard loads for its successor as a checkpoint of numbered, compressed
+chunks. An entry is (shard key, mean load, weight of the observations). The chunks of one checkpoint
+share its start time, `sweep_ms`. `SavedLoads` holds the last complete checkpoint and then the
+partial one that is being written.
+"""
 
 import zlib
 
@@ -31,17 +37,20 @@ def test_chunk_round_trip(
 ) -> None:
     unpacked = unpack_chunk(pack_chunk(entries))
     assert [key for key, _, _ in unpacked] == [key for key, _, _ in entries]
-    for (_, mean, weight), (_, read, known) in zip(entries, unpacked, strict=True):
-        assert read == pytest.approx(mean, rel=1e-6, abs=1e-37)
-        assert known == pytest.approx(weight, abs=1e-5)
-        assert known > 0.0
+    for (_, mean, weight), (_, decoded_mean, decoded_weight) in zip(entries, unpacked, strict=True):
+        # A mean is stored as a 32-bit float, and a weight as a 16-bit fraction that is never zero.
+        assert decoded_mean == pytest.approx(mean, rel=1e-6, abs=1e-37)
+        assert decoded_weight == pytest.approx(weight, abs=1e-5)
+        assert decoded_weight > 0.0
     raw = zlib.decompress(pack_chunk(entries))
+    # `entry_bytes` is an upper bound. The 4 bytes hold the number of entries.
     assert len(raw) <= 4 + sum(entry_bytes(key) for key, _, _ in entries)
 
 
 @given(st.binary(max_size=200))
 def test_invalid_chunk_yields_no_entries(noise: bytes) -> None:
     assert unpack_chunk(noise) == []
+    # Noise that does decompress may decode to anything, but must not raise.
     assert isinstance(unpack_chunk(zlib.compress(noise)), list)
 
 
@@ -51,7 +60,7 @@ def test_truncated_or_oversized_chunk_yields_no_entries() -> None:
     assert unpack_chunk(zlib.compress(bytes(8 * CHUNK_BYTES_MAX))) == []
 
 
-def record(
+def record_chunk(
     state: ClusterState,
     number: int,
     chunk: bytes = b"x",
@@ -64,25 +73,26 @@ def record(
     )
 
 
-def test_checkpoint_is_replaced_by_last_chunk() -> None:
+def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives() -> None:
     state = fleet()
-    record(state, 0, b"a", is_last=True)
+    record_chunk(state, 0, b"a", is_last=True)
     assert namespace_of(state).saved_loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
-    record(state, 0, b"b", sweep_ms=8)
-    record(state, 1, b"c", sweep_ms=8)
+    record_chunk(state, 0, b"b", sweep_ms=8)
+    record_chunk(state, 1, b"c", sweep_ms=8)
     assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"a",)), LoadCheckpoint(8, (b"b", b"c"))
     )
-    record(state, 2, b"d", sweep_ms=8, is_last=True)
+    record_chunk(state, 2, b"d", sweep_ms=8, is_last=True)
     assert namespace_of(state).saved_loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
 
 
+# After chunk 0 of checkpoint 7: a gap, a chunk of another checkpoint, and a negative number.
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
     state = fleet()
-    record(state, 0)
+    record_chunk(state, 0)
     before = namespace_of(state).saved_loads
-    outcome = record(state, number, sweep_ms=sweep_ms)
+    outcome = record_chunk(state, number, sweep_ms=sweep_ms)
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.CONFLICT
     assert namespace_of(state).saved_loads is before
@@ -90,12 +100,12 @@ def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
 
 def test_chunks_are_bounded_in_size_and_number() -> None:
     state = fleet()
-    outcome = record(state, 0, bytes(CHUNK_BYTES_MAX + 1))
+    outcome = record_chunk(state, 0, bytes(CHUNK_BYTES_MAX + 1))
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.INVALID
     for number in range(CHUNKS_MAX):
-        assert isinstance(record(state, number, bytes(1)), c.Applied)
-    outcome = record(state, CHUNKS_MAX)
+        assert isinstance(record_chunk(state, number, bytes(1)), c.Applied)
+    outcome = record_chunk(state, CHUNKS_MAX)
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.QUOTA_EXCEEDED
 

@@ -1,4 +1,8 @@
-"""Queries of past shard owners, including times that are no longer stored."""
+"""Queries of past shard owners, including times that are no longer stored.
+
+`namespace.tenures` is a bounded history with one record per change of a shard's owner or epoch. Its
+`forgotten_ms` is the time of the newest dropped record. Namespaces here are created at `AT_MS`.
+"""
 
 import pytest
 
@@ -34,7 +38,8 @@ def owner_at(state: ClusterState, moment_ms: int, key: str = "0") -> OwnerAtTime
     return namespace.tenures.owner_at(shard(state, key), namespace.info, moment_ms)
 
 
-def give(state: ClusterState, key: str, executor: str, at_ms: int) -> int:
+def assign_at(state: ClusterState, key: str, executor: str, at_ms: int) -> int:
+    """Assign the shard at the given time, and return its new epoch."""
     applied(
         state,
         c.AssignShards(
@@ -47,7 +52,7 @@ def give(state: ClusterState, key: str, executor: str, at_ms: int) -> int:
     return epoch(state, key)
 
 
-def lose(state: ClusterState, executor: str, at_ms: int) -> None:
+def expire_executor_at(state: ClusterState, executor: str, at_ms: int) -> None:
     applied(
         state,
         c.CloseIncarnation(
@@ -63,9 +68,10 @@ def lose(state: ClusterState, executor: str, at_ms: int) -> None:
 
 def test_owner_at_returns_epoch_and_period() -> None:
     state = fleet(2, 1, are_placed=False)
-    first = give(state, "0", "e1", AT_MS + 10)
-    lose(state, "e1", AT_MS + 20)
-    second = give(state, "0", "e2", AT_MS + 30)
+    first = assign_at(state, "0", "e1", AT_MS + 10)
+    expire_executor_at(state, "e1", AT_MS + 20)
+    second = assign_at(state, "0", "e2", AT_MS + 30)
+    # The queried time, then the expected owner, epoch and period. Times are ms after `AT_MS`.
     for moment, owner, number, since, until in (
         (0, None, 0, 0, 10),
         (9, None, 0, 0, 10),
@@ -108,12 +114,12 @@ def test_retired_shard_has_no_owner_until_reassigned() -> None:
     state = empty()
     applied(state, join("e1"))
     applied(state, declare("a"))
-    first = give(state, "a", "e1", AT_MS)
+    first = assign_at(state, "a", "e1", AT_MS)
     applied(state, retire("a"))
     release(state, "a")
     applied(state, declare("a"))
-    second = give(state, "a", "e1", AT_MS + 1)
-    assert [record[1:3] for record in namespace_of(state).tenures.kept()] == [
+    second = assign_at(state, "a", "e1", AT_MS + 1)
+    assert [(owner, number) for _, owner, number, _ in namespace_of(state).tenures.kept()] == [
         ("e1", first),
         (None, 0),
         ("e1", second),
@@ -124,10 +130,10 @@ def test_dropped_history_is_reported_unknown(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 2)
     state = fleet(2, 3, are_placed=False)
     for number, moment in enumerate((10, 20, 30)):
-        give(state, str(number), "e1", AT_MS + moment)
+        assign_at(state, str(number), "e1", AT_MS + moment)
     assert len(namespace_of(state).tenures) == 2
     assert namespace_of(state).tenures.forgotten_ms == AT_MS + 10
-    # The shard's record has the current owner's start time.
+    # Shard 0's history was dropped, but the shard itself stores when its current owner began.
     still = owner_at(state, AT_MS + 10)
     assert (still.executor, still.since_ms) == ("e1", AT_MS + 10)
     assert owner_at(state, AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
@@ -141,7 +147,7 @@ def test_unowned_shard_is_known_from_history_start(
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 1)
     state = fleet(2, 3, are_placed=False)
     for number in (0, 1):
-        give(state, str(number), "e1", AT_MS + 10 + number)
+        assign_at(state, str(number), "e1", AT_MS + 10 + number)
     result = owner_at(state, AT_MS + 10, "2")
     assert (result.is_known, result.executor, result.since_ms) == (True, None, AT_MS + 10)
     assert owner_at(state, AT_MS + 9, "2") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
@@ -151,6 +157,7 @@ def test_history_is_bounded() -> None:
     ring = OwnershipHistory()
     ring.load(OwnershipRecord(f"k{n}", "e", n, n) for n in range(ownership_history.HISTORY_MAX + 5))
     assert len(ring) == ownership_history.HISTORY_MAX
+    # The five oldest records, with times 0 to 4, were dropped.
     assert ring.forgotten_ms == 4
 
 

@@ -1,4 +1,9 @@
-"""Pool rules: which one wins, and which are refused."""
+"""Which pool a shard or an executor belongs to, and which pool definitions are refused.
+
+A pool selects shards by whole key or by prefix, and executors by zone or by labels. A whole key
+beats a prefix, a longer prefix beats a shorter one, and labels beat zones. Whatever no pool selects
+is in the pool "default".
+"""
 
 import pytest
 
@@ -40,7 +45,8 @@ def test_the_most_specific_rule_wins_in_any_order(pools):
         ({"keys": tuple(map(str, range(9000)))}, "by prefix instead"),
     ],
 )
-def test_a_bad_rule_is_named(fields, error):
+def test_an_invalid_or_conflicting_pool_gets_one_error_that_names_the_problem(fields, error):
+    # Without `fields`, this pool is valid beside the other two.
     pool = Pool(**{"name": "x", "keys": ("k",), "zones": ("us",)} | fields)
     (message,) = pool_errors((EU, BIG, pool))
     assert error in message

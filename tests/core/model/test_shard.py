@@ -1,4 +1,9 @@
-"""The optimized code that copies shard records preserves every field."""
+"""The optimized code that copies shard records preserves every field; keys must be UTF-8.
+
+A `Shard` keeps its rarely set fields in a nested `Marks` record, but they are read and replaced
+like its own. `values_of` flattens both into a snapshot row. `Transaction.grant` gives a shard to an
+executor, and `Transaction.free` leaves it without an owner.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -27,7 +32,7 @@ MARKS = Marks(
     strikes=(Strike(kind=StrikeKind.CRASH, executor="e1", at_ms=1),),
 )
 """The fields that survive a handoff."""
-FULL = Shard(
+SAMPLE = Shard(
     key="0",
     state=ShardState.RELEASING,
     executor="e1",
@@ -41,23 +46,25 @@ FULL = Shard(
 
 
 def test_sample_has_no_default_values() -> None:
+    """Otherwise the tests below could not notice that a copy resets a field to its default."""
     plain = Shard(key="")
-    assert [n for n in Shard.__struct_fields__ if getattr(FULL, n) == getattr(plain, n)] == []
+    assert [n for n in Shard.__struct_fields__ if getattr(SAMPLE, n) == getattr(plain, n)] == []
 
 
 def test_values_and_replace_keep_every_field() -> None:
-    assert dict(zip(SHARD_FIELDS, values_of(FULL), strict=True)) == {
-        name: getattr(FULL, name) for name in SHARD_FIELDS
+    assert dict(zip(SHARD_FIELDS, values_of(SAMPLE), strict=True)) == {
+        name: getattr(SAMPLE, name) for name in SHARD_FIELDS
     }
-    assert FULL.replace() == FULL
+    assert SAMPLE.replace() == SAMPLE
 
 
 def test_replace_applies_mark_fields_to_the_given_marks() -> None:
-    changed = FULL.replace(marks=MARKS, note="other", epoch=8)
+    changed = SAMPLE.replace(marks=MARKS, note="other", epoch=8)
     assert (changed.epoch, changed.marks) == (8, replace(MARKS, note="other"))
 
 
 def written_shard(txn: Transaction) -> Shard:
+    """The only shard record that the transaction wrote."""
     (record,) = txn.shards.values()
     assert record is not None
     return record
@@ -83,10 +90,10 @@ def written_shard(txn: Transaction) -> Shard:
 def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str, Any]) -> None:
     txn = Transaction(namespace_of(fleet(3, 1)), next_epoch=1 << 50)
     if is_granted:
-        txn.grant(FULL, "e2", Cause.DRAIN, at_ms=9)
+        txn.grant(SAMPLE, "e2", Cause.DRAIN, at_ms=9)
     else:
-        txn.free(FULL, Cause.DRAIN)
-    assert written_shard(txn) == FULL.replace(cause=Cause.DRAIN, marks=MARKS, **changed)
+        txn.free(SAMPLE, Cause.DRAIN)
+    assert written_shard(txn) == SAMPLE.replace(cause=Cause.DRAIN, marks=MARKS, **changed)
 
 
 def test_key_must_be_encodable_as_utf8() -> None:

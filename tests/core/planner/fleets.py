@@ -1,4 +1,8 @@
-"""Fleet builders and Hypothesis strategies for the planner tests."""
+"""Fleet builders and Hypothesis strategies for the planner tests.
+
+The planner is a pure function from executors and their shards to a `Plan` of moves. Fine tuning is
+its routine mode, as opposed to urgent plans. `options` are fields of `PlanOptions`.
+"""
 
 import csv
 import gzip
@@ -53,14 +57,14 @@ def tune(
 def level_idle(
     executors: Sequence[PlanExecutor], shards: Mapping[str, Sequence[PlanShard]], **options: Any
 ) -> tuple[Move, ...]:
-    """Plan moves of idle shards."""
+    """Plan moves of idle shards, which have almost no load, to even out shard counts."""
     return run_to_completion(
         plan_idle_moves(executors, Holdings.of(shards), PlanOptions(start_gap=0.0, **options))
     )
 
 
 def waterfill(loads: Mapping[str, float], executors: int) -> ImbalanceBound:
-    """The bound for executors of capacity 1."""
+    """The best possible balance of these shard loads on this many executors of capacity 1."""
     return best_possible(loads, [1.0] * executors)
 
 
@@ -69,7 +73,10 @@ def load_of(shards: Mapping[str, Sequence[PlanShard]], executor: str) -> float:
 
 
 def fleet(**loads: Sequence[float]) -> Fleet:
-    """`fleet(a=[3, 2], b=[])`: shard keys are `a0`, `a1`; all open, capacity 1."""
+    """Build open executors of capacity 1 from the loads of their shards.
+
+    `fleet(a=[3, 2], b=[])` gives executor a the shards `a0` and `a1`, and b none.
+    """
     return Fleet(
         tuple(PlanExecutor(executor) for executor in loads),
         {
@@ -82,7 +89,7 @@ def fleet(**loads: Sequence[float]) -> Fleet:
 
 
 def apply_moves(shards: Shards, moves: Sequence[Move], *, with_cooldown: bool = False) -> Shards:
-    """Apply the moves. With `with_cooldown`, moved shards get a cooldown."""
+    """Return the shards after the moves. With `with_cooldown`, moved ones may not move again."""
     after = {executor: list(listed) for executor, listed in shards.items()}
     for move in moves:
         shard = next(shard for shard in after[move.source] if shard.key == move.key)
@@ -93,7 +100,10 @@ def apply_moves(shards: Shards, moves: Sequence[Move], *, with_cooldown: bool = 
 
 
 def potential(shards: Shards, executors: Sequence[PlanExecutor]) -> float:
-    """The sum over executors of squared distance from the fair load, by capacity."""
+    """The measure of imbalance that fine tuning lowers.
+
+    It is the sum over executors of (load - fair load)^2 / capacity.
+    """
     level = fsum(load_of(shards, executor.name) for executor in executors) / fsum(
         s.capacity for s in executors
     )
@@ -108,7 +118,7 @@ def utilisations(shards: Shards, executors: Sequence[PlanExecutor]) -> list[floa
 
 
 def steps_of(moves: Sequence[Move]) -> list[list[Move]]:
-    """Moves in steps: a swap is one step of two."""
+    """Group moves into steps: a single move, or the two moves of a swap."""
     steps: list[list[Move]] = []
     for move in moves:
         last = steps[-1] if steps else []
@@ -120,14 +130,14 @@ def steps_of(moves: Sequence[Move]) -> list[list[Move]]:
 
 
 def snapshot(name: str) -> dict[str, float]:
-    """Loads by key of a file in bench/data."""
+    """Read the shard loads, by key, from a file in bench/data."""
     path = SNAPSHOTS / name
     with gzip.open(path, "rt") if name.endswith(".gz") else path.open() as lines:
         return {row["key"]: float(row["load"]) for row in csv.DictReader(lines)}
 
 
 def hashed(loads: Mapping[str, float], executors: int) -> Fleet:
-    """A fleet under static hashing."""
+    """A fleet in which each shard is placed by the hash of its key modulo the executor count."""
     names = [f"e{at:02d}" for at in range(executors)]
     shards: Shards = {name: [] for name in names}
     for key, executor in hash_place(loads, names).items():
@@ -143,12 +153,14 @@ _LOADS = st.one_of(
 
 
 _NAMES = st.lists(st.sampled_from("abcdefg"), min_size=1, max_size=6, unique=True)
+# The capacity, is_open, is_source and in_flight of a `PlanExecutor`. Repeats make a value likelier.
 _EXECUTOR = st.tuples(
     st.sampled_from([1.0, 1.0, 1.0, 0.5, 2.0, 3.7]),
     st.sampled_from([True] * 5 + [False]),
     st.sampled_from([True] * 7 + [False]),
     st.sampled_from([0, 0, 0, 1, 3]),
 )
+# The load, hold and banned executors of a `PlanShard`.
 _SHARD = st.tuples(
     _LOADS,
     st.sampled_from([None] * 6 + list(ShardHold)),

@@ -1,4 +1,8 @@
-"""Plans and simulations under pools and ceilings."""
+"""Balancing plans and what-if simulations respect pools and ceilings.
+
+A `Scenario` is a hypothetical fleet. `whatif` resizes it or carries out moves, and `unplaced`
+counts the shards for which no executor has room. `plan.bound` is the best possible balance.
+"""
 
 import random
 from dataclasses import replace
@@ -28,7 +32,11 @@ POOLS = PoolMap([Pool(name="eu", prefixes=("eu",), zones=("eu",))])
 
 
 def scenario(loads, memory=None, **ceilings):
-    """Executors named `eu...` and their shards form a pool. Keys are `EXECUTOR/INDEX`."""
+    """Build a fleet from each executor's shard loads. All executors have the same `ceilings`.
+
+    Executors named `eu...` and their shards form one pool, and those named `us...` the default
+    pool. Shard keys are `EXECUTOR/INDEX`, and `memory` is by key.
+    """
     executors = tuple(PlanExecutor(name, zone=name[:2], pool=POOLS.of_key(name)) for name in loads)
     held = {
         name: [PlanShard(f"{name}/{n}", load) for n, load in enumerate(loads[name])]
@@ -47,7 +55,7 @@ def plan_of(fleet, **options):
 
 @pytest.mark.parametrize("is_urgent", [False, True])
 @pytest.mark.parametrize("seed", [*range(40), 1048])
-def test_passes_respect_the_limits_and_end(seed, is_urgent):
+def test_passes_respect_the_budget_pools_and_ceilings_and_converge(seed, is_urgent):
     rng = random.Random(seed)
     names = [f"{rng.choice(['eu', 'us', 'us'])}{n}" for n in range(rng.randint(2, 14))]
     loads = {
@@ -62,7 +70,7 @@ def test_passes_respect_the_limits_and_end(seed, is_urgent):
         held = {name: [*owned.keys] for name, owned in fleet.holdings.by_executor.items()}
         for move in plan.moves:
             held[move.target].append(move.key)
-            assert move.key[:2] == move.target[:2]
+            assert move.key[:2] == move.target[:2]  # the shard stays in its pool
             assert len(held[move.target]) <= 7
             assert sum(memory[key] for key in held[move.target]) <= 120
         if not plan.moves:
@@ -71,8 +79,9 @@ def test_passes_respect_the_limits_and_end(seed, is_urgent):
     pytest.fail(f"still moving: {plan.moves}")
 
 
-def test_the_bound_knows_that_pools_cannot_share_load():
+def test_the_best_possible_balance_shares_load_only_within_a_pool():
     plan = plan_of(scenario({"eu1": [3.0] * 4, "eu2": [], "us1": [1.0], "us2": [1.0]}))
+    # The eu pool has a load of 12 on two executors.
     assert plan.after.hottest_utilisation == plan.bound.max == 6.0
     assert plan.after.spread == pytest.approx(plan.bound.spread)
 
@@ -80,9 +89,11 @@ def test_the_bound_knows_that_pools_cannot_share_load():
 def test_a_cold_executor_full_of_light_shards_makes_room(monkeypatch):
     fleet = scenario({"us1": [5.0, 5.0], "us2": [0.1] * 3}, max_shards=3)
     assert [(m.source, m.reason) for m in plan_of(fleet).moves] == [("us2", MoveReason.MAKE_ROOM)]
+    # A later pass uses that room: us2 ends with one heavy shard and two light ones.
     assert whatif.simulate_scenario(fleet, OPTIONS).plan.after.hottest_utilisation == pytest.approx(
         5.2
     )
+    # Without further passes, the simulation ends after making room.
     monkeypatch.setattr(whatif, "PASSES_MAX", 0)
     assert len(whatif.simulate_scenario(fleet, OPTIONS).plan.moves) == 1
 
@@ -101,13 +112,17 @@ def test_simulations_add_and_remove_executors_by_need():
     )
     assert whatif.largest_zone(fleet) == "us"
     short = whatif.without_executors(fleet, {"eu1"})
+    # The eu pool has four shards, and an executor takes at most three.
     assert short.unplaced == 1
     assert whatif.without_executors(short, {"eu2"}).unplaced == 4
+    # An added executor goes to the pool that lacks room.
     assert whatif.resized(short, 5).unplaced == 0
+    # Shrinking spares that pool while it can: all shards fit on two eu executors and one us.
     assert [whatif.resized(fleet, size).unplaced for size in (3, 2)] == [0, 1]
 
 
 @pytest.mark.parametrize(("shards", "executors"), [(53, 4), (1350, 8), (1350, 20)])
 def test_skewed_loads_under_a_memory_ceiling_end_near_the_lower_bound(shards, executors):
     case = skewed_case(shards, executors)
+    # `balance` returns the final placement first. Its hottest executor is within 5 % of the bound.
     assert case.hottest(balance(case)[0]) <= 1.05 * lower_bound(case)

@@ -1,4 +1,9 @@
-"""Examples of placement, idle levelling, statistics, bounds and the move budget."""
+"""Examples of placement, idle levelling, fleet statistics, balance bounds and the move budget.
+
+`place(shards, executors, loads, counts, ramps)` chooses owners for unassigned shards, given each
+executor's present load and shard count. A ramp limits what a newly joined executor may receive.
+`fleet(a=[3, 2], b=[])` builds executors from the loads of their shards.
+"""
 
 import pytest
 
@@ -20,14 +25,19 @@ from tests.core.planner.fleets import Fleet, apply_moves, fleet, level_idle, wat
 
 
 def unassigned(*loads: float, banned: frozenset[str] = frozenset()) -> list[PlanShard]:
+    """Shards s0, s1, ... with these loads."""
     return [PlanShard(f"s{at}", load, banned=banned) for at, load in enumerate(loads)]
 
 
 def placed(result: object) -> dict[str, str]:
+    """The chosen executor by shard key."""
     return {placement.key: placement.target for placement in result.placed}  # type: ignore[attr-defined]
 
 
 ABC = [PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")]
+
+
+# Placement.
 
 
 def test_unassigned_shards_go_heaviest_first_to_the_least_loaded() -> None:
@@ -98,6 +108,7 @@ def test_a_ramp_limits_what_a_newly_joined_executor_is_sent() -> None:
     assert list(placed(by_count).values()).count("c") == 2
     by_load = place(unassigned(3, 2, 1), ABC, loads, {}, {"c": RampAllowance(load=4.0)})
     assert [key for key, target in placed(by_load).items() if target == "c"] == ["s0", "s2"]
+    # `at_least` admits one shard even if it exceeds the allowed load.
     result = place(unassigned(5, 0), ABC, loads, {}, {"c": RampAllowance(load=3.0, at_least=1)})
     assert [key for key, target in placed(result).items() if target == "c"] == ["s0"]
     outcome = place(unassigned(1, 1), ABC[2:], {}, {}, {"c": RampAllowance(count=1)})
@@ -119,6 +130,7 @@ def test_full_executors_are_not_checked_again(monkeypatch: pytest.MonkeyPatch) -
     full = {spec.name: RampAllowance(count=0) for spec in executors[:99]}
     result = place(unassigned(*[1.0] * 100), executors, {"e099": 1e9}, {}, full)
     assert set(placed(result).values()) == {"e099"}
+    # About one check per executor and one per shard, instead of 100 * 100.
     assert calls <= 200
 
 
@@ -134,7 +146,11 @@ def test_hashing_counts_an_executor_named_twice_once() -> None:
     assert hash_place(["k"], ["a", "a", "b"]) == hash_place(["k"], ["b", "a"])
 
 
-def counts(layout: Fleet, **options: object) -> list[int]:
+# Idle levelling evens out shard counts by moving shards with almost no load. An executor gives up
+# idle shards while it is above the band: 1.25 times the mean count, plus one.
+
+
+def counts_after_levelling(layout: Fleet, **options: object) -> list[int]:
     """Level the idle shards and return each executor's shard count."""
     merged = {"stop_gap": 0.1, "budget": 1000, **options}
     moves = level_idle(layout.executors, layout.shards, **merged)  # type: ignore[arg-type]
@@ -145,54 +161,57 @@ def counts(layout: Fleet, **options: object) -> list[int]:
 
 def test_excess_idle_shards_are_reduced_to_the_band() -> None:
     unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    assert max(counts(unbalanced)) == 26
-    assert counts(unbalanced, budget=3) == [57, 3, 3] or counts(unbalanced, budget=3)[0] == 57
+    assert max(counts_after_levelling(unbalanced)) == 26  # 1.25 * 62 / 3 + 1 = 26.8
+    assert counts_after_levelling(unbalanced, budget=3)[0] == 57
 
 
 @pytest.mark.parametrize("pile", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
 def test_counts_within_the_band_are_left_alone(pile: tuple[int, int, int]) -> None:
     layout = fleet(**{name: [0.0] * count for name, count in zip("abc", pile, strict=True)})
-    assert counts(layout) == list(pile)
+    assert counts_after_levelling(layout) == list(pile)
 
 
 def test_loaded_shards_are_not_levelled_by_count() -> None:
-    assert counts(fleet(a=[1.0] * 50, b=[50.0])) == [50, 1]
+    assert counts_after_levelling(fleet(a=[1.0] * 50, b=[50.0])) == [50, 1]
 
 
 def test_held_and_banned_idle_shards_stay() -> None:
     executors = fleet(a=[], b=[]).executors
     held = [PlanShard(f"h{at}", 0.0, ShardHold.PINNED) for at in range(20)]
-    assert counts(Fleet(executors, {"a": held, "b": []})) == [20, 0]
+    assert counts_after_levelling(Fleet(executors, {"a": held, "b": []})) == [20, 0]
     banned = [PlanShard(f"h{at}", 0.0, banned=frozenset("b")) for at in range(20)]
-    assert counts(Fleet(executors, {"a": banned, "b": []})) == [20, 0]
+    assert counts_after_levelling(Fleet(executors, {"a": banned, "b": []})) == [20, 0]
 
 
-def test_an_executor_that_is_no_source_keeps_its_idle_shards() -> None:
+def test_an_executor_that_may_not_give_up_shards_keeps_its_idle_ones() -> None:
     layout = fleet(a=[0.0] * 20, b=[])
     fixed = Fleet((PlanExecutor("a", is_source=False), PlanExecutor("b")), layout.shards)
-    assert counts(fixed) == [20, 0]
+    assert counts_after_levelling(fixed) == [20, 0]
 
 
 def test_idle_levelling_obeys_the_handoff_limit() -> None:
     unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    assert counts(unbalanced, per_executor=3)[0] == 57
+    assert counts_after_levelling(unbalanced, per_executor=3)[0] == 57
     busy = Fleet(
         (PlanExecutor("a"), PlanExecutor("b", in_flight=1), PlanExecutor("c", in_flight=1)),
         unbalanced.shards,
     )
-    assert counts(busy, per_executor=1) == [60, 1, 1]
+    assert counts_after_levelling(busy, per_executor=1) == [60, 1, 1]
 
 
 def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
     unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
-    slow = counts(unbalanced, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)})
+    slow = counts_after_levelling(
+        unbalanced, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)}
+    )
     assert slow == [55, 4, 3]
 
 
 def test_idle_levelling_never_lifts_an_executor_above_the_hottest() -> None:
+    # b and c are the hottest executors, so even this load would raise the maximum.
     light = 1e-5
     layout = fleet(a=[light] * 60, b=[1.0], c=[1.0])
-    assert counts(layout) == [60, 1, 1]
+    assert counts_after_levelling(layout) == [60, 1, 1]
 
 
 def test_without_open_executors_nothing_is_levelled() -> None:
@@ -202,7 +221,12 @@ def test_without_open_executors_nothing_is_levelled() -> None:
 
 def test_a_larger_executor_may_hold_more_idle_shards() -> None:
     layout = fleet(a=[0.0] * 20, b=[0.0] * 5)
-    assert counts(Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), layout.shards)) == [20, 5]
+    assert counts_after_levelling(
+        Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), layout.shards)
+    ) == [20, 5]
+
+
+# Statistics: `fleet_stats(loads, capacities)`, where a missing capacity is 1.
 
 
 def test_figures_name_the_hottest_and_coldest_by_utilisation() -> None:
@@ -224,6 +248,10 @@ def test_an_empty_fleet_has_empty_figures() -> None:
     assert (figures.hottest, figures.coldest, figures.total) == ("", "", 0.0)
     assert figures.max_over_mean == 1.0
 
+
+# Bounds on the best possible balance. A dominant shard is so heavy that it gets an executor of its
+# own. `max` is the hottest executor's utilisation, and `level` that of the executors without a
+# dominant shard. `waterfill(loads, n)` is the bound for n executors of capacity 1.
 
 ZERO_BOUND = ImbalanceBound(spread=0.0, max=0.0, level=0.0, dominant=())
 
@@ -256,7 +284,7 @@ def test_as_many_equal_shards_as_executors_are_not_dominant(load: float) -> None
 
 
 @pytest.mark.parametrize("executors", [-1, 0])
-def test_no_executors_have_no_bound(executors: int) -> None:
+def test_the_bound_is_zero_without_executors_or_without_shards(executors: int) -> None:
     assert waterfill({"x": 1.0}, executors) == ZERO_BOUND
     assert waterfill({}, 3) == ZERO_BOUND
 
@@ -293,6 +321,10 @@ def test_under_mixed_capacities_a_single_shard_leaves_the_rest_empty() -> None:
     bound = best_possible({"x": 6.0}, [1.0, 3.0])
     assert (bound.max, bound.level) == (2.0, 0.0)
     assert [item.key for item in bound.dominant] == ["x"]
+
+
+# The move budget is a token bucket. The calls are `take(moves, shards, now)` and
+# `available(shards, now)`. By default, 1,000 shards allow 10 moves per 60 s, or one every 6 s.
 
 
 def budget(ratio: float = 0.01, window_s: float = 60.0, **options: float) -> MoveBudget:
@@ -345,7 +377,7 @@ def test_unused_moves_can_be_refunded() -> None:
     assert move_budget.available(1000, 0.0) == 10
 
 
-def test_a_new_leader_restores_the_spent_budget() -> None:
+def test_a_budget_can_start_partly_spent() -> None:
     assert budget(spent=7.0).available(1000, 0.0) == 3
 
 
@@ -358,6 +390,7 @@ def test_a_backward_clock_refills_nothing() -> None:
 
 def test_any_number_of_passes_in_a_window_spends_at_most_two_allowances() -> None:
     move_budget = budget()
+    # Four passes per second for 60 s spend the full bucket and one window's refill.
     total = sum(move_budget.take(10, 1000, at / 4) for at in range(241))
     assert total == 20
 

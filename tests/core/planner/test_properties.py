@@ -1,4 +1,10 @@
-"""Properties of plans and placements on arbitrary fleets."""
+"""Properties of the planner's moves and placements on arbitrary fleets.
+
+`tune` plans routine balancing. It starts if a step (a move, or a swap of two shards) closes a load
+gap of `start_gap`, and continues down to `stop_gap`; both are fractions of the mean load. The
+potential is the measure of imbalance that it lowers, and a move's gain is that decrease. A source
+is an executor that may give up shards, and the bound is the best possible balance.
+"""
 
 import pytest
 from hypothesis import assume, example, given, settings
@@ -28,9 +34,9 @@ from tests.core.planner.fleets import (
 
 pytestmark = pytest.mark.long
 
-GAPS = st.sampled_from([(0.2, 0.1), (0.1, 0.05), (0.01, 0.01), (0.0, 0.0)])
-BUDGETS = st.sampled_from([0, 1, 2, 3, 100])
-LIMITS = st.sampled_from([None, None, 1, 2, 4])
+GAPS = st.sampled_from([(0.2, 0.1), (0.1, 0.05), (0.01, 0.01), (0.0, 0.0)])  # start and stop
+BUDGETS = st.sampled_from([0, 1, 2, 3, 100])  # moves per plan
+LIMITS = st.sampled_from([None, None, 1, 2, 4])  # concurrent handoffs per executor
 ROUNDING = 1e-9
 
 # Enough examples to detect each deliberately injected bug.
@@ -58,17 +64,20 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
         if executor.is_open or (executor.is_source and shards[executor.name])
     ]
     for step in steps_of(plan.moves):
-        before, heat = potential(shards, taking_part), utilisations(shards, taking_part)
+        before, utilisations_before = (
+            potential(shards, taking_part),
+            utilisations(shards, taking_part),
+        )
         shards = apply_moves(shards, step)
         after = utilisations(shards, taking_part)
-        scale = 1.0 + max(heat)
+        scale = 1.0 + max(utilisations_before)
         # A gap of zero allows steps that gain less than rounding can show.
         if stop_gap > 0.0:
             assert potential(shards, taking_part) < before
         else:
             assert potential(shards, taking_part) <= before + ROUNDING * scale**2
-        assert max(after) <= max(heat) + ROUNDING * scale
-        assert min(after) >= min(heat) - ROUNDING * scale
+        assert max(after) <= max(utilisations_before) + ROUNDING * scale
+        assert min(after) >= min(utilisations_before) - ROUNDING * scale
 
 
 @HYPOTHESIS_SETTINGS
@@ -204,10 +213,11 @@ def test_figures_and_gains_agree_with_the_moves(
     assert abs(plan.after.spread - expected.spread) <= ROUNDING * scale
     assert abs(plan.after.hottest_utilisation - expected.hottest_utilisation) <= ROUNDING * scale
     assert plan.after.spread <= plan.before.spread + ROUNDING
-    open_seats = [executor for executor in executors if executor.is_open]
+    open_executors = [executor for executor in executors if executor.is_open]
     if plan.moves:
-        mean = expected.total / len(open_seats)
-        unit = mean**2 * len(open_seats) / sum(executor.capacity for executor in open_seats)
+        mean = expected.total / len(open_executors)
+        # Gains are reported in multiples of this unit.
+        unit = mean**2 * len(open_executors) / sum(executor.capacity for executor in open_executors)
         fall = potential(shards, taking_part) - potential(after, taking_part)
         assert abs(sum(move.gain for move in plan.moves) * unit - fall) <= ROUNDING * scale**2
 
@@ -231,18 +241,18 @@ def test_no_placement_beats_the_bound(any_fleet: Fleet, gaps: tuple[float, float
 )
 @example([1.0, 2e-311, 2e-311], [0.25, 1.0], [0] * 30)
 def test_no_random_placement_beats_the_bound_under_any_capacities(
-    shards: list[float], rooms: list[float], targets: list[int]
+    shards: list[float], capacities: list[float], targets: list[int]
 ) -> None:
     loads = {f"s{at}": load for at, load in enumerate(shards)}
-    names = [f"e{at}" for at in range(len(rooms))]
-    on = dict.fromkeys(names, 0.0)
+    names = [f"e{at}" for at in range(len(capacities))]
+    load_by_executor = dict.fromkeys(names, 0.0)
     for load, target in zip(shards, targets, strict=False):
-        on[names[target % len(names)]] += load
-    figures = fleet_stats(on, dict(zip(names, rooms, strict=True)))
-    bound = best_possible(loads, rooms)
+        load_by_executor[names[target % len(names)]] += load
+    figures = fleet_stats(load_by_executor, dict(zip(names, capacities, strict=True)))
+    bound = best_possible(loads, capacities)
     assert bound.spread <= figures.spread + ROUNDING
     assert bound.max <= figures.hottest_utilisation * (1.0 + ROUNDING)
-    assert len(bound.dominant) < len(rooms)
+    assert len(bound.dominant) < len(capacities)
 
 
 @HYPOTHESIS_SETTINGS
@@ -267,6 +277,7 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
     assert len(ramped) <= 2
     assert sum(ramped) <= 3.0
     for key in result.unplaced:
+        # A shard stays unplaced only if every executor is closed, banned or limited by the ramp.
         unrestricted = is_open - banned[key] - {names[0]}
         assert not unrestricted
     repeated = place(unassigned[::-1], any_fleet.executors[::-1], any_fleet.loads, counts, ramps)
@@ -275,21 +286,21 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
 
 @HYPOTHESIS_SETTINGS
 @given(st.lists(st.floats(0.1, 10.0), min_size=1, max_size=40), st.integers(1, 6))
-def test_placing_from_nothing_keeps_every_executor_within_one_shard_of_the_best(
+def test_placing_on_empty_executors_keeps_the_hottest_within_four_thirds_of_the_best(
     loads: list[float], count: int
 ) -> None:
     executors = [PlanExecutor(f"e{at}") for at in range(count)]
     unassigned = [PlanShard(f"s{at}", load) for at, load in enumerate(loads)]
-    on = dict.fromkeys((spec.name for spec in executors), 0.0)
+    load_by_executor = dict.fromkeys((spec.name for spec in executors), 0.0)
     for placement in place(unassigned, executors, {}, {}).placed:
-        on[placement.target] += placement.load
-    # Graham's bound for heaviest first: 4/3 of the best, which is at least the water-fill maximum
-    # or, with one shard more than executors, the two lightest of them together.
+        load_by_executor[placement.target] += placement.load
+    # Placing the heaviest first is within 4/3 of the optimum (Graham's bound). The optimum is at
+    # least `best_possible`. Also, two of the `count + 1` heaviest shards must share an executor.
     heaviest = sorted(loads, reverse=True)
     floor = best_possible({shard.key: shard.load for shard in unassigned}, [1.0] * count).max
     if len(loads) > count:
         floor = max(floor, heaviest[count - 1] + heaviest[count])
-    assert max(on.values()) <= floor * 4 / 3 + ROUNDING
+    assert max(load_by_executor.values()) <= floor * 4 / 3 + ROUNDING
 
 
 @HYPOTHESIS_SETTINGS
@@ -301,11 +312,11 @@ def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
     executors, shards = any_fleet.executors, any_fleet.shards
     moves = level_idle(executors, shards, stop_gap=0.1, budget=budget, per_executor=limit)
     assert len(moves) <= budget
-    open_seats = [spec for spec in executors if spec.is_open]
+    open_executors = [spec for spec in executors if spec.is_open]
     held = {shard.key for owned in shards.values() for shard in owned if shard.hold is not None}
     assert not held & {move.key for move in moves}
     total = sum(load_of(shards, spec.name) for spec in executors)
-    assert all(move.load <= total * 1e-4 for move in moves)
+    assert all(move.load <= total * 1e-4 for move in moves)  # only idle shards
     if moves:
         after = apply_moves(shards, moves)
-        assert max(utilisations(after, open_seats)) <= max(utilisations(shards, open_seats))
+        assert max(utilisations(after, open_executors)) <= max(utilisations(shards, open_executors))

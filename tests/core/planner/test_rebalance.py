@@ -1,4 +1,15 @@
-"""Fine tuning, on examples and on real loads."""
+"""Fine tuning, the planner's routine balancing, on small examples and on recorded loads.
+
+`fleet(a=[4, 3], b=[])` gives executor a the shards a0 and a1 with these loads. A step is one move
+or a swap of two shards. Its gain is the decrease of the potential, a sum of squared distances from
+the fair load, and its cost grows with the load moved. Tuning starts if a step closes a gap of
+`start_gap` and continues down to `stop_gap`, both fractions of the mean load.
+
+`plan.stop` says why the plan ends, and `plan.blocked` why the hottest executor is not relieved;
+FLOOR means that its shards would overload any other executor. `plan.bound` is the best possible
+balance, and `plan.held_back` lists moves deferred by a limit. A source is an executor that may give
+up shards. One at or below the `quiet_mark` utilisation keeps them.
+"""
 
 from dataclasses import replace
 
@@ -26,6 +37,7 @@ def plan_tuning(layout: Fleet, **options: object) -> Plan:
 
 
 def moves_of(plan: Plan) -> list[tuple[str, str, str]]:
+    """Each move as (shard key, source, target)."""
     return [(move.key, move.source, move.target) for move in plan.moves]
 
 
@@ -49,7 +61,7 @@ def test_the_shard_that_balances_two_executors_is_moved() -> None:
     assert move.swap_with is None
     assert (move.source_before, move.source_after) == (10.0, 7.0)
     assert (move.target_before, move.target_after) == (4.0, 7.0)
-    # From 3^2 + 3^2 to nothing, in units of the mean load squared.
+    # The potential falls from 3^2 + 3^2 to 0. The unit is the squared mean load, 7^2.
     assert move.gain == pytest.approx(18.0 / 49.0)
     assert plan.moved_load == 3.0
     assert plan.after.spread == 0.0
@@ -68,17 +80,19 @@ def test_51_to_49_is_not_worth_a_move() -> None:
 
 
 def test_a_gap_just_wider_than_the_stop_gap_is_closed_by_the_ideal_shard() -> None:
-    # The load the ideal shard carries adds to its price: 10 % apart is not quite enough.
+    # The moved load adds to the cost, so a gap of 10 % is not quite enough, but one of 13 % is.
     assert plan_tuning(fleet(a=[0.952, 0.048], b=[0.904])).moves == ()
     assert moves_of(plan_tuning(fleet(a=[0.94, 0.06], b=[0.88]))) == [("a1", "a", "b")]
 
 
 def test_tuning_begins_above_the_start_gap_and_ends_at_the_stop_gap() -> None:
     mild = fleet(a=[1.0, 0.075], b=[0.925])
+    # A gap of 15 % starts nothing.
     plan = plan_tuning(mild, start_gap=0.2, stop_gap=0.05)
     assert plan.moves == ()
     assert plan.stop is StopReason.BELOW_START_GAP
     assert plan.blocked is None
+    # The gap of 60 % between a and b starts tuning, which then also closes that of c and d.
     steep = fleet(a=[1.0, 0.3], b=[0.7], c=[1.0, 0.075], d=[0.925])
     both = plan_tuning(steep, start_gap=0.2, stop_gap=0.05)
     assert moves_of(both) == [("a1", "a", "b"), ("c1", "c", "d")]
@@ -90,12 +104,12 @@ def test_a_start_gap_below_the_stop_gap_counts_as_the_stop_gap() -> None:
     assert plan_tuning(mild, start_gap=0.0, stop_gap=0.2).stop is StopReason.LEVEL
 
 
-def test_a_newly_joined_empty_executor_is_filled_without_a_high_mark() -> None:
+def test_a_newly_joined_empty_executor_is_filled_to_the_level() -> None:
     names = "abcdefghijk"
     full = fleet(**{name: [1.0] * 12 for name in names}, z=[])
     plan = plan_tuning(full, start_gap=0.2, stop_gap=0.1)
     assert {move.target for move in plan.moves} == {"z"}
-    assert len(plan.moves) == 11
+    assert len(plan.moves) == 11  # 132 shards on 12 executors
     assert plan.after.spread == 0.0
 
 
@@ -108,7 +122,7 @@ def test_an_empty_executor_is_filled_however_light_the_shards_are(shards: int) -
     assert plan.after.max_over_mean < 1.02
 
 
-def test_a_few_heavy_shards_do_not_hide_that_the_rest_is_light() -> None:
+def test_light_shards_still_move_in_a_fleet_with_a_few_heavy_and_many_idle_ones() -> None:
     rest = {name: [9.0, *[0.01] * 1000, *[0.0] * 2000] for name in "abc"}
     plan = plan_tuning(fleet(**rest, d=[40.0], z=[]), start_gap=0.2, stop_gap=0.1, budget=3000)
     light = [move for move in plan.moves if move.load == 0.01]
@@ -116,7 +130,7 @@ def test_a_few_heavy_shards_do_not_hide_that_the_rest_is_light() -> None:
     assert {move.load for move in plan.moves} <= {0.01, 9.0}
 
 
-def test_heavier_shards_are_preferred_to_many_light_ones() -> None:
+def test_a_small_gap_is_not_closed_with_many_very_light_shards() -> None:
     layout = fleet(a=[3, 2, *[0.001] * 400], b=[4, 1])
     assert plan_tuning(layout).moves == ()
     assert plan_tuning(layout).stop is StopReason.LEVEL
@@ -154,8 +168,8 @@ def test_the_last_move_of_a_budget_goes_to_a_single_move_where_a_swap_would_be_b
 @pytest.mark.parametrize(
     ("changes", "executor"),
     [
-        ({"is_open": False}, "a"),  # the source may not receive the counterweight
-        ({"is_source": False}, "b"),  # the swap partner is banned from the source
+        ({"is_open": False}, "a"),  # a may not receive the lighter shard
+        ({"is_source": False}, "b"),  # b may not give up the lighter shard
     ],
 )
 def test_a_swap_needs_both_executors_open_and_sources(
@@ -292,6 +306,7 @@ def test_the_search_skips_a_bounded_number_of_banned_candidates() -> None:
     free, layout = PlanShard("free", 1.0), fleet(a=[], b=[])
     banned = [PlanShard(f"a{at:02d}", 2.0 + at, banned=frozenset("b")) for at in range(40)]
     small = Fleet(layout.executors, {"a": [free, *banned[:12]], "b": []})
+    # The search looks at 16 shards on each side of the ideal load: past 12 bans, but not past 40.
     assert moves_of(plan_tuning(small)) == [("free", "a", "b")]
     assert plan_tuning(Fleet(layout.executors, {"a": [free, *banned], "b": []})).moves == ()
 
@@ -374,11 +389,13 @@ def test_a_dominant_shard_stays_and_is_named_and_the_rest_is_levelled_without_it
 
 
 def test_a_dominant_shard_is_moved_away_from_many_where_that_takes_fewer_moves() -> None:
-    # By itself 3.4 gains most for its price; in the end all but the dominant one would have to go.
+    # A dominant shard needs an executor of its own. Moving 3.4 has the best gain for its cost,
+    # but then all the other light shards would have to follow it.
     many = fleet(a=[18.0, 3.4, 1.5, *[0.5] * 10], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
     plan = plan_tuning(many)
     assert moves_of(plan)[0] == ("a0", "a", "d")
     assert len(plan.moves) <= 4
+    # With only two light shards, those move instead.
     small = fleet(a=[18.0, 3.4, 1.5], b=[8.0], c=[8.0], d=[1.0], e=[8.0])
     assert moves_of(plan_tuning(small)) == [("a1", "a", "d"), ("a2", "a", "d")]
 
@@ -394,7 +411,7 @@ def test_load_follows_capacity() -> None:
         {"small": [PlanShard(f"s{at}", 1.0) for at in range(10)], "large": []},
     )
     plan = plan_tuning(uneven, stop_gap=0.01, start_gap=0.01)
-    assert len(plan.moves) == 8
+    assert len(plan.moves) == 8  # four fifths of the ten shards
     assert plan.after.spread == pytest.approx(0.0)
     assert plan.after.hottest_utilisation == 2.0
 
@@ -425,7 +442,7 @@ def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
 
 
 def test_without_a_load_cost_the_larger_gain_wins() -> None:
-    # 0.9 gains a little more than 0.6 and carries half as much again.
+    # Moving 0.9 gains a little more than moving 0.59, but moves half as much load again.
     layout = fleet(a=[0.9, 0.59, 0.51], b=[0.4])
     assert plan_tuning(layout, load_cost=0.0).moves[0].load == 0.9
     assert plan_tuning(layout, load_cost=5.0).moves[0].load == 0.59
@@ -478,8 +495,10 @@ def test_a_twelfth_executor_is_filled_no_faster_than_its_ramp() -> None:
     joined = fleet(**{name: [1.0] * 12 for name in "abcdefghijk"}, z=[])
     by_count = plan_tuning(joined, ramps={"z": RampAllowance(count=3)})
     assert len(by_count.moves) == 3
+    # Without the ramp, z would get 11 shards.
     assert len(by_count.held_back) == 8
     by_load = plan_tuning(joined, ramps={"z": RampAllowance(load=11.0 * 0.25)})
+    # Two whole shards fit in the allowed load of 2.75.
     assert sum(move.load for move in by_load.moves) == 2.0
     assert by_load.moves == by_count.moves[:2]
     assert (
@@ -492,12 +511,14 @@ def test_planning_ends_when_all_steps_are_deferred() -> None:
     wide = with_executor(fleet(a=[1.0] * 400, b=[]), "b", in_flight=1)
     plan = plan_tuning(wide, per_executor=1, budget=5)
     assert plan.moves == ()
+    # The search gives up at four times the budget.
     assert len(plan.held_back) == 20
     assert plan.stop is StopReason.BUDGET
 
 
 def test_a_stuck_executor_is_retried_after_the_cold_ones_change() -> None:
-    # `a` may not use any of the first `cold` targets; once they are warm, others are coldest.
+    # With `cold=1` only the coldest executor is tried as a target. That is c, from which a's
+    # shards are banned. Once b has moved load to c, d is the coldest.
     layout = fleet(a=[5, 2, 2, 2], b=[4, 2, 2, 2], c=[1], d=[2])
     owned = [replace(shard, banned=frozenset("c")) for shard in layout.shards["a"]]
     plan = plan_tuning(Fleet(layout.executors, {**layout.shards, "a": owned}), cold=1)
@@ -507,18 +528,23 @@ def test_a_stuck_executor_is_retried_after_the_cold_ones_change() -> None:
 
 @pytest.mark.parametrize("gap", [1e-9, 0.1])
 @pytest.mark.parametrize("load", [1e-300, 5e-324, 1e15])
-def test_extreme_loads_are_handled(load: float, gap: float) -> None:
+def test_extreme_loads_move_at_most_half_of_the_shards(load: float, gap: float) -> None:
     plan = plan_tuning(fleet(a=[load, load, load, load], b=[]), start_gap=gap, stop_gap=gap)
     assert len(plan.moves) <= 2
 
 
+# Shard loads in bench/data, whose README describes them. The third file is synthetic: tenants with
+# loads in percent of a core, modelled on figures that Mergify published.
 FLIGHTS, NPM, MERGIFY = "flights_routes_week.csv.gz", "npm_packages_2000.csv.gz", "mergify_like.csv"
 
 
 def run_passes(
     layout: Fleet, start_gap: float, stop_gap: float, **options: object
 ) -> tuple[Plan, int]:
-    """Passes at 1 % of the shards until one makes no move: the last plan, and moves in all."""
+    """Run passes that each move at most 1 % of the shards, until one makes no move.
+
+    Returns that last plan, whose `before` is thus the final balance, and the total number of moves.
+    """
     count = sum(map(len, layout.shards.values()))
     shards, total = layout.shards, 0
     for _ in range(200):
@@ -539,10 +565,10 @@ def run_passes(
 @pytest.mark.parametrize(
     ("name", "executors"), [(FLIGHTS, 10), (FLIGHTS, 20), (NPM, 30), (MERGIFY, 8), (MERGIFY, 16)]
 )
-def test_from_hashing_real_loads_end_within_one_percent_and_half_a_point_of_the_bound(
+def test_tight_gaps_bring_a_hashed_placement_close_to_the_best_possible_spread(
     name: str, executors: int
 ) -> None:
-    gap = (2 * 2e-5) ** 0.5
+    gap = (2 * 2e-5) ** 0.5  # 0.6 %, far tighter than the default
     plan, _ = run_passes(hashed(snapshot(name), executors), gap, gap)
     assert plan.before.spread <= plan.bound.spread * 1.01 + 0.005
 
@@ -551,7 +577,7 @@ def test_from_hashing_real_loads_end_within_one_percent_and_half_a_point_of_the_
     ("name", "executors", "most_excess", "most_moves"),
     [(FLIGHTS, 10, 0.05, 8), (NPM, 30, 0.01, 20), (MERGIFY, 10, 0.06, 14)],
 )
-def test_the_default_gaps_come_close_in_few_moves(
+def test_the_default_gaps_come_close_to_the_best_possible_spread_in_few_moves(
     name: str, executors: int, most_excess: float, most_moves: int
 ) -> None:
     plan, moves = run_passes(hashed(snapshot(name), executors), 0.2, 0.1)
@@ -559,15 +585,15 @@ def test_the_default_gaps_come_close_in_few_moves(
     assert moves <= most_moves
 
 
-# Worst process in percent of a core: static hashing, best possible.
+# By number of executors, the hottest one's load in percent of a core: (hashed, best possible).
 MERGIFY_BY_PROCESSES = {8: (185, 71), 9: (124, 63), 10: (109, 57), 12: (111, 49), 16: (139, 49)}
 
 
 @pytest.mark.parametrize("processes", MERGIFY_BY_PROCESSES)
-def test_the_rebuilt_tenants_reach_the_quiet_mark_or_the_bound(processes: int) -> None:
+def test_the_synthetic_tenants_are_balanced_to_the_quiet_mark_or_the_bound(processes: int) -> None:
     layout = hashed(snapshot(MERGIFY), processes)
     hashed_worst, best = MERGIFY_BY_PROCESSES[processes]
-    gap = (2 * 1e-3) ** 0.5
+    gap = (2 * 1e-3) ** 0.5  # 4.5 %
     plan, _ = run_passes(layout, gap, gap)
     quiet, moves = run_passes(layout, gap, gap, quiet_mark=65.0)
     assert round(plan.bound.max) == best
@@ -585,7 +611,7 @@ def test_a_tighter_budget_reaches_the_same_balance() -> None:
     assert abs(slow.before.spread - fast.after.spread) < 0.01
 
 
-def test_static_hashing_reads_the_digest_as_a_big_endian_integer() -> None:
+def test_static_hashing_ignores_input_order_and_reproduces_the_documented_loads() -> None:
     assert hash_place(["orders", "mail"], ["b", "a", "c"]) == hash_place(
         ["mail", "orders"], ["c", "b", "a"]
     )
@@ -593,4 +619,5 @@ def test_static_hashing_reads_the_digest_as_a_big_endian_integer() -> None:
     worst = [
         plan_tuning(hashed(loads, n), budget=0).before.hottest_utilisation for n in range(8, 17)
     ]
+    # The hottest executor's load for 8 to 16 executors, as given in bench/data/README.md.
     assert [round(value) for value in worst] == [185, 124, 109, 129, 111, 84, 83, 100, 139]

@@ -1,4 +1,9 @@
-"""Smoothing and balancing together, over eight weeks of real hourly load."""
+"""Load smoothing and the planner together leave periodic load alone once it is balanced.
+
+Each simulated step reports loads to a `LoadTracker`, which averages them over a horizon, and plans
+moves from those averages. A moved shard then stays in place for a cooldown. The first test replays
+eight weeks of real hourly flight departures, and the second generates square waves.
+"""
 
 import gzip
 from itertools import pairwise
@@ -34,10 +39,14 @@ def flights() -> dict[str, list[float]]:
     return series
 
 
-def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
-    """Mean excess of the hottest executor over the best possible, and moves in all."""
+def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
+    """Replay all hours from a hashed placement, with or without balancing.
+
+    Returns the mean fraction by which the hottest executor exceeds the best possible, and the total
+    number of moves.
+    """
     series = flights()
-    where = hash_place(series, EXECUTORS)
+    owner_of = hash_place(series, EXECUTORS)
     tracker = LoadTracker(horizon_h, 1.0)
     executors = [PlanExecutor(executor) for executor in EXECUTORS]
     moved_at: dict[str, int] = {}
@@ -46,35 +55,37 @@ def replayed(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
     for hour in range(HOURS):
         owned: dict[str, dict[str, float | None]] = {executor: {} for executor in EXECUTORS}
         for key, loads in series.items():
-            owned[where[key]][key] = loads[hour]
+            owned[owner_of[key]][key] = loads[hour]
             window[key] += loads[hour] - (loads[hour - WINDOW] if hour >= WINDOW else 0.0)
         for executor, loads_now in owned.items():
             tracker.record_loads(executor, loads_now, loads_now.keys(), float(hour))
         if hour >= WINDOW:
-            on = dict.fromkeys(EXECUTORS, 0.0)
+            load_by_executor = dict.fromkeys(EXECUTORS, 0.0)
             for key, load in window.items():
-                on[where[key]] += load
-            excess.append(max(on.values()) / waterfill(window, len(EXECUTORS)).max - 1.0)
+                load_by_executor[owner_of[key]] += load
+            excess.append(
+                max(load_by_executor.values()) / waterfill(window, len(EXECUTORS)).max - 1.0
+            )
         if not is_balanced:
             continue
         shards: dict[str, list[PlanShard]] = {executor: [] for executor in EXECUTORS}
         for key, load in tracker.means().items():
-            is_resting = hour - moved_at.get(key, -COOLDOWN_H) < COOLDOWN_H
-            hold = ShardHold.COOLDOWN if is_resting else None
+            is_in_cooldown = hour - moved_at.get(key, -COOLDOWN_H) < COOLDOWN_H
+            hold = ShardHold.COOLDOWN if is_in_cooldown else None
             if not tracker.is_settled(key, WINDOW):
                 hold = ShardHold.UNMEASURED
-            shards[where[key]].append(PlanShard(key, load, hold))
+            shards[owner_of[key]].append(PlanShard(key, load, hold))
         plan = tune(executors, shards, start_gap=0.2, stop_gap=0.1, budget=3)
         for move in plan.moves:
-            where[move.key] = move.target
+            owner_of[move.key] = move.target
             moved_at[move.key] = hour
         moves += len(plan.moves)
     return sum(excess) / len(excess), moves
 
 
-def test_a_dozen_moves_in_eight_weeks_keep_a_periodic_load_near_the_optimum() -> None:
-    hash_excess, _ = replayed(72.0, is_balanced=False)
-    excess, moves = replayed(72.0, is_balanced=True)
+def test_fewer_than_twenty_moves_in_eight_weeks_keep_a_periodic_load_near_the_optimum() -> None:
+    hash_excess, _ = replay_flights(72.0, is_balanced=False)
+    excess, moves = replay_flights(72.0, is_balanced=True)
     assert hash_excess > 0.5
     assert excess < 0.075
     assert moves < 20
@@ -82,7 +93,7 @@ def test_a_dozen_moves_in_eight_weeks_keep_a_periodic_load_near_the_optimum() ->
 
 @st.composite
 def oscillations(draw: st.DrawFn) -> tuple[list[float], list[int], float, int]:
-    """Loads of shards, the step at which each begins its swing, how far, and its period."""
+    """Draw the shards' base loads and phases, and the amplitude and period that they share."""
     loads = draw(st.lists(st.floats(0.1, 10.0), min_size=3, max_size=24))
     period = draw(st.integers(2, 12))
     begins = draw(st.lists(st.integers(0, period - 1), min_size=len(loads), max_size=len(loads)))
@@ -97,7 +108,7 @@ def test_oscillating_loads_are_balanced_once_and_then_left_alone(
     loads, begins, amplitude, period = swing
     names = EXECUTORS[:executors]
     keys = [f"s{at}" for at in range(len(loads))]
-    where = {key: names[at % executors] for at, key in enumerate(keys)}
+    owner_of = {key: names[at % executors] for at, key in enumerate(keys)}
     horizon, cooldown = 4.0 * period, float(period)  # a quarter of the horizon, as by default
     tracker = LoadTracker(horizon, 1.0)
     moved_at: dict[str, list[int]] = {key: [] for key in keys}
@@ -106,22 +117,25 @@ def test_oscillating_loads_are_balanced_once_and_then_left_alone(
         report: dict[str, dict[str, float | None]] = {name: {} for name in names}
         for key, load, begin in zip(keys, loads, begins, strict=True):
             up = (step + begin) % period < (period + 1) // 2
-            report[where[key]][key] = load * (1.0 + (amplitude if up else -amplitude))
+            report[owner_of[key]][key] = load * (1.0 + (amplitude if up else -amplitude))
         for name, held in report.items():
             tracker.record_loads(name, held, held.keys(), float(step))
         shards: dict[str, list[PlanShard]] = {name: [] for name in names}
         for key in keys:
-            rests = any(step - at < cooldown for at in moved_at[key][-1:])
+            has_cooldown = any(step - at < cooldown for at in moved_at[key][-1:])
             load = tracker.smoothed(key) or 0.0
-            shards[where[key]].append(PlanShard(key, load, ShardHold.COOLDOWN if rests else None))
-        if step >= 2 * period:  # as a new leader, it listens first
+            shards[owner_of[key]].append(
+                PlanShard(key, load, ShardHold.COOLDOWN if has_cooldown else None)
+            )
+        if step >= 2 * period:  # like a new leader, collect loads before moving anything
             plan = tune(
                 [PlanExecutor(n) for n in names], shards, start_gap=0.2, stop_gap=0.1, budget=4
             )
             for move in plan.moves:
-                where[move.key] = move.target
+                owner_of[move.key] = move.target
                 moved_at[move.key].append(step)
-    for ats in moved_at.values():
-        assert all(b - a >= cooldown for a, b in pairwise(ats))
+    for move_steps in moved_at.values():
+        assert all(b - a >= cooldown for a, b in pairwise(move_steps))
+    # At most two moves per shard on average, and none in the second half of the run.
     assert sum(map(len, moved_at.values())) <= 2 * len(keys)
-    assert not any(at > steps // 2 for ats in moved_at.values() for at in ats)
+    assert not any(at > steps // 2 for move_steps in moved_at.values() for at in move_steps)

@@ -1,4 +1,10 @@
-"""Urgent plans: properties on any fleet, and examples of each kind of step."""
+"""Urgent plans: properties on any fleet, and examples of each kind of step.
+
+The planner's urgent mode quickly fills an empty executor or relieves an overloaded one. A step is a
+move, a swap of two shards, or moves that make room for a heavy shard. `fleet(a=[1, 1], b=[])`
+builds executors from the loads of their shards. Gaps are imbalances as fractions of the mean load,
+a source is an executor that may give up shards, and one at or below the `quiet_mark` keeps them.
+"""
 
 from collections import Counter
 from dataclasses import replace
@@ -19,16 +25,17 @@ from tests.core.planner.fleets import Fleet, apply_moves, fleet, fleets, steps_o
 
 HYPOTHESIS_SETTINGS = settings(max_examples=100, deadline=None)
 GAPS = st.sampled_from([0.0, 0.1])
-LIMITS = st.sampled_from([None, 1, 2, 4])
+LIMITS = st.sampled_from([None, 1, 2, 4])  # concurrent handoffs per executor
 
 
 def plan(start, **changes):
+    """Plan one urgent pass over the fleet `start`. `changes` are fields of `PlanOptions`."""
     options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=1000, is_urgent=True)
     return plan_pass(start.executors, Holdings.of(start.shards), replace(options, **changes))
 
 
-def converged(start, **changes):
-    """Carry out plans until one has no moves."""
+def fleet_after_all_plans(start, **changes):
+    """Carry out plans until one has no moves, and return the resulting fleet."""
     for _ in range(200):
         moves = plan(start, start_gap=0.0, **changes).moves
         if not moves:
@@ -38,6 +45,7 @@ def converged(start, **changes):
 
 
 def with_executors(start, names, **changes):
+    """Change fields of the named executors. Names are single letters, so "ab" means a and b."""
     executors = (
         replace(executor, **changes) if executor.name in names else executor
         for executor in start.executors
@@ -46,6 +54,7 @@ def with_executors(start, names, **changes):
 
 
 def with_shards(start, name, **changes):
+    """Change fields of all shards of one executor."""
     changed = [replace(shard, **changes) for shard in start.shards[name]]
     return Fleet(start.executors, start.shards | {name: changed})
 
@@ -79,7 +88,7 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
 @given(fleets(), GAPS, st.sampled_from([2, 100]), LIMITS)
 def test_repeated_plans_converge(start, gap, budget, limit):
     start = with_executors(start, start.shards, in_flight=0)  # handoffs complete between plans
-    end = converged(start, stop_gap=gap, budget=budget, per_executor=limit)
+    end = fleet_after_all_plans(start, stop_gap=gap, budget=budget, per_executor=limit)
     before, after = (max(utilisations(layout.shards, layout.executors)) for layout in (start, end))
     assert after <= before * (1 + 1e-9)
 
@@ -88,7 +97,7 @@ def test_repeated_plans_converge(start, gap, budget, limit):
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=6), LIMITS)
 def test_equal_shards_end_within_one_of_each_other(counts, limit):
     start = fleet(**{f"e{at}-": [1] * count for at, count in enumerate(counts)})
-    loads = converged(start, stop_gap=0.0, per_executor=limit).loads.values()
+    loads = fleet_after_all_plans(start, stop_gap=0.0, per_executor=limit).loads.values()
     assert max(loads) - min(loads) <= 1
 
 
@@ -116,41 +125,47 @@ def test_extreme_loads_move_at_most_half_of_the_shards(load):
 
 
 def test_many_light_shards_move_together():
+    # One plan moves about half of the 200 shards.
     assert 95 <= len(plan(fleet(a=[1] * 200, b=[])).moves) <= 100
 
 
 def test_load_follows_capacity():
     start = with_executors(fleet(a=[1] * 12, b=[]), "b", capacity=3.0)
-    assert converged(start).loads == {"a": 3, "b": 9}
+    assert fleet_after_all_plans(start).loads == {"a": 3, "b": 9}
 
 
 def test_a_closed_executor_is_relieved_but_its_room_is_not_counted():
     start = with_executors(fleet(a=[1] * 6, b=[], c=[]), "ac", is_open=False)
-    assert converged(start).loads == {"a": 3, "b": 3, "c": 0}
+    assert fleet_after_all_plans(start).loads == {"a": 3, "b": 3, "c": 0}
 
 
 def test_relief_ends_at_the_quiet_mark():
-    assert converged(fleet(a=[1] * 10, b=[]), quiet_mark=8.0).loads == {"a": 8, "b": 2}
+    assert fleet_after_all_plans(fleet(a=[1] * 10, b=[]), quiet_mark=8.0).loads == {"a": 8, "b": 2}
 
 
 def test_a_busy_target_does_not_delay_the_others():
     start = with_executors(fleet(a=[1] * 11, b=[], c=[1]), "b", in_flight=4)
     result = plan(start, per_executor=4)
+    # b is at its handoff limit. c is filled to the mean load of 4, and the rest waits for b.
     assert ([move.target for move in result.moves], result.stop) == (["c"] * 3, StopReason.BUDGET)
 
 
 def test_shards_are_swapped_if_two_handoffs_are_allowed():
     start = fleet(a=[6, 6], b=[4, 4])
-    assert converged(start).loads == {"a": 10, "b": 10}
+    assert fleet_after_all_plans(start).loads == {"a": 10, "b": 10}
     assert plan(start, start_gap=0.0, per_executor=1).stop is StopReason.LEVEL
 
 
+# A shard of 10 helps nowhere until light shards have left its target. The total load is 53, so the
+# hottest of the four executors has at least 14.
 CROWDED = fleet(a=[10, 10], b=[1] * 11, c=[1] * 11, d=[1] * 11)
 
 
 @pytest.mark.parametrize(("budget", "limit"), [(1, 1), (2, 4), (100, 4), (100, None)])
 def test_light_shards_make_room_for_a_heavy_one(budget, limit):
-    assert max(converged(CROWDED, budget=budget, per_executor=limit).loads.values()) == 14
+    assert (
+        max(fleet_after_all_plans(CROWDED, budget=budget, per_executor=limit).loads.values()) == 14
+    )
 
 
 @pytest.mark.parametrize(("name", "banned"), [("a", "bcd"), ("b", "acd")])
@@ -160,5 +175,6 @@ def test_making_room_respects_bans(name, banned):
 
 
 def test_no_room_is_made_for_a_move_that_unequal_capacities_forbid():
+    # b has a utilisation of 31 / 4. The heavy shard stays on a.
     start = with_executors(fleet(a=[12], b=[7] + [1] * 24, c=[5]), "b", capacity=4.0)
-    assert converged(start, per_executor=1).loads["a"] == 12
+    assert fleet_after_all_plans(start, per_executor=1).loads["a"] == 12

@@ -1,4 +1,10 @@
-"""What-if scenarios, rejected moves and the hash baseline."""
+"""The planner's explanatory tools: what-if scenarios, rejected moves and the hash baseline.
+
+A `Scenario` is a hypothetical fleet that can be resized and balanced. A rejection names the rule
+that kept a move out of a plan; its `worth` is above 1 if the move's gain justifies its cost. The
+hash baseline is the balance that static hashing would give, by modulo or on a consistent-hash ring.
+`fleet(a=[3, 1], b=[2])` builds executors from the loads of their shards.
+"""
 
 from bisect import bisect_right
 from hashlib import blake2s
@@ -74,7 +80,7 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
     assert (result.unplaced, result.shards) == (4, 0)
 
 
-def test_shrinking_removes_leaving_and_least_loaded_executors() -> None:
+def test_shrinking_removes_closed_and_then_least_loaded_executors() -> None:
     layout = fleet(a=[5], b=[1], c=[4], d=[9])
     closed = tuple(
         PlanExecutor("d", is_open=False) if s.name == "d" else s for s in layout.executors
@@ -117,13 +123,13 @@ def test_the_capacity_table_covers_each_fleet_size() -> None:
     }
     for executors, row in table.items():
         after = row.plan.after
-        assert after.mean == pytest.approx(
-            layout.executors and scenario_of(layout).load / executors
-        )
+        assert after.mean == pytest.approx(scenario_of(layout).load / executors)
         assert row.plan.bound.max <= after.hottest_utilisation + 1e-9
         assert after.hottest_utilisation < row.hash_baseline.modulo.hottest_utilisation
+    # Displaced shards are those of the removed executors.
     assert table[12].displaced == 0
     assert table[8].displaced > 0
+    # The total load is 566, so eight executors can each stay below 75.
     needed = executors_needed(scenario_of(layout), 75.0)
     assert needed is not None
     assert needed <= 8
@@ -131,17 +137,17 @@ def test_the_capacity_table_covers_each_fleet_size() -> None:
 
 
 @given(st.lists(st.floats(0.01, 10.0), min_size=1, max_size=30), st.floats(0.5, 30.0))
-def test_the_needed_executor_count_is_minimal(loads: list[float], mark: float) -> None:
+def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: float) -> None:
     loads_by_key = {f"s{at}": load for at, load in enumerate(loads)}
     scenario = Scenario(
         (PlanExecutor("a"),), Holdings({"a": ShardLoads.of(list(loads_by_key), loads)})
     )
-    needed = executors_needed(scenario, mark)
+    needed = executors_needed(scenario, high_mark)
     if needed is None:
-        assert max(loads) > mark
+        assert max(loads) > high_mark
     else:
-        assert waterfill(loads_by_key, needed).max <= mark * (1 + 1e-6)
-        assert needed == 1 or sum(loads) / (needed - 1) > mark * (1 - 1e-6)
+        assert waterfill(loads_by_key, needed).max <= high_mark * (1 + 1e-6)
+        assert needed == 1 or sum(loads) / (needed - 1) > high_mark * (1 - 1e-6)
 
 
 def test_a_scenario_result_is_the_planners_own_plan() -> None:
@@ -156,9 +162,10 @@ def test_a_scenario_result_is_the_planners_own_plan() -> None:
 # Rejections.
 
 
-def rule(
+def rejection_rule(
     shard: PlanShard, executors: tuple[PlanExecutor, ...], loads: dict[str, float], **options: float
 ) -> str:
+    """The rule that rejects moving the shard from a to b, given each executor's total load."""
     evaluator = MoveEvaluator.of_totals(
         executors, loads, PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9, **options), 0.5
     )
@@ -229,13 +236,13 @@ def test_the_first_rule_against_a_move_is_reported(
     loads: dict[str, float],
     expected: RejectionRule,
 ) -> None:
-    assert rule(shard, executors, loads) == expected
+    assert rejection_rule(shard, executors, loads) == expected
 
 
 def test_a_quiet_executor_is_reported_as_quiet() -> None:
     executors = (PlanExecutor("a"), PlanExecutor("b"))
     assert (
-        rule(PlanShard("s", 1.5), executors, {"a": 4.0, "b": 1.0}, quiet_mark=4.0)
+        rejection_rule(PlanShard("s", 1.5), executors, {"a": 4.0, "b": 1.0}, quiet_mark=4.0)
         == RejectionRule.QUIET
     )
 
@@ -252,7 +259,7 @@ def test_excluded_executors_are_not_evaluated() -> None:
     assert evaluator.evaluate(PlanShard("s", 1.0), "gone", "a") is None
 
 
-def test_without_load_or_room_there_is_nothing_to_reject() -> None:
+def test_no_open_executor_gives_no_rejection_and_no_load_gives_a_worthless_one() -> None:
     closed = (PlanExecutor("a", is_open=False),)
     holdings = Holdings({"a": ShardLoads.of(["s"], [1.0])})
     assert list_rejections(closed, holdings, OPTIONS, plan_pass(closed, holdings, OPTIONS)) == []
@@ -263,7 +270,7 @@ def test_without_load_or_room_there_is_nothing_to_reject() -> None:
     assert rejections[0].worth == 0.0
 
 
-def test_a_single_hot_executor_has_no_target() -> None:
+def test_a_fleet_of_one_executor_has_no_rejections() -> None:
     layout = fleet(a=[3, 1])
     holdings = Holdings.of(layout.shards)
     assert (
@@ -303,7 +310,7 @@ def test_deferred_moves_are_reported_as_limited() -> None:
 # Hash baseline.
 
 
-def test_the_hash_baseline_matches_the_routers_hash() -> None:
+def test_the_modulo_baseline_matches_hash_placement() -> None:
     loads = snapshot("mergify_like.csv")
     names = [f"e{at}" for at in range(10)]
     result = compute_hash_baseline(
@@ -317,8 +324,7 @@ def test_the_hash_baseline_matches_the_routers_hash() -> None:
     assert result.ring != result.modulo
 
 
-def test_a_ring_keeps_most_shards_when_an_executor_joins() -> None:
-    """A ring is stable under resizing, but uneven even with equal loads."""
+def test_a_ring_is_somewhat_uneven_even_with_equal_loads() -> None:
     keys = [str(number) for number in range(3_000)]
     owned = ShardLoads.of(keys, [1.0] * len(keys))
     ring = compute_hash_baseline([owned], dict.fromkeys("abcde", 1.0)).ring
@@ -334,19 +340,20 @@ def test_the_hash_baseline_runs_in_small_slices() -> None:
             [ShardLoads.of(keys, [1.0] * len(keys))], dict.fromkeys(names, 1.0)
         )
     ]
+    # Each slice yields its units of work; 2,000 units hash 100 keys.
     assert max(slices) <= 2_000
-    assert len(slices) > 2 * 256  # freeing is sliced too
+    assert len(slices) > 2 * 256  # each of the 256 buckets is built, and later freed, separately
 
 
-def test_the_ring_wraps_around() -> None:
-    """The ring wraps around, and most buckets of a small ring are empty."""
+def test_the_bucketed_ring_matches_a_plain_sorted_ring() -> None:
+    """With only 200 points, many buckets are empty, and a key can wrap past the last point."""
     points = sorted(
         (blake2s(f"{name}#{n}".encode()).digest(), name) for name in "ab" for n in range(100)
     )
     keys = [str(number) for number in range(500)]
     shares = dict.fromkeys("ab", 0)
     for key in keys:
-        at = bisect_right([mark for mark, _ in points], blake2s(key.encode()).digest())
+        at = bisect_right([digest for digest, _ in points], blake2s(key.encode()).digest())
         shares[points[at % len(points)][1]] += 1
     result = compute_hash_baseline(
         [ShardLoads.of(keys, [1.0] * len(keys))], dict.fromkeys("ab", 1.0)

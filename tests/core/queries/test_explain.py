@@ -1,4 +1,10 @@
-"""Explanations of a shard's placement."""
+"""`explain` tells an operator in words why a shard is where it is.
+
+In an `Explanation`, `here` says how the shard got to its owner, `stays` why it is not moving (or
+what happens next), and `elsewhere` why each other executor does not get it. `events` is the shard's
+history, newest first, and `decision` the leader's record of the pass that moved it. `World` runs a
+real controller in virtual seconds; `skewed_world` has uneven load.
+"""
 
 from dataclasses import replace
 
@@ -38,6 +44,7 @@ def test_every_rule_reason_stop_and_cause_has_a_message() -> None:
 
 
 def test_swaps_and_idle_shards_are_explained() -> None:
+    # After the load and reason come the gain, the source before and after, and then the target.
     plain = Move("s", "a", "b", 1.0, MoveReason.RELIEVE, 1.0, 3.0, 2.0, 0.5, 1.5)
     effect = "it takes a from 3 to 2 in weight and b from 0.5 to 1.5"
     assert messages.describe_move(plain) == effect
@@ -71,6 +78,7 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
     world.elect()
     world.run(1.0)
     explanation = explanation_of(world, key)
+    # Decisions are soft state and were lost. The replicated event still has the figures.
     assert explanation.decision is None
     assert "(decision " in explanation.here
     assert " in weight and " in explanation.here
@@ -115,7 +123,7 @@ def test_an_operators_move_is_explained_by_the_operator() -> None:
     assert explanation.events[0].id > explanation.events[-1].id
 
 
-def test_pins_parks_drains_and_losses_are_explained() -> None:
+def test_pins_parks_and_drains_are_explained() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
     world.apply_command(pin("0", owner))
@@ -144,6 +152,7 @@ def test_a_drain_explanation_includes_the_operators_long_reason() -> None:
     world.run(20)
     here = explanation_of(world, "0").here
     assert f"because {owner} was drained: kernel kernel" in here
+    # The reason is cut to its length limit.
     assert here.count("kernel ") == messages.REASON_CHARS_MAX // len("kernel ")
 
 
@@ -196,7 +205,7 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     }
 
 
-def test_an_executor_that_ended_without_a_shard_is_not_in_its_history() -> None:
+def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_history() -> None:
     world = settled_world()
     source = owner_of(world, "0")
     target = next(name for name in world.counts if name != source)
@@ -261,11 +270,11 @@ def test_an_unmeasured_shard_is_explained() -> None:
     }
 
 
-# Random faults.
+# Several causes together.
 
 
-def test_every_shard_has_an_explanation_after_random_faults() -> None:
-    """Placed by name, balanced, drained, a host lost, one restarted: as in the demo."""
+def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
+    """Shards are placed by hash and balanced. Then e1 is drained, e2 dies and e3 restarts."""
     by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
     world = settled(World(5, 60, policy=by_name, load=lambda key: 1.0 + int(key) % 7))
     world.run(40)
@@ -286,8 +295,10 @@ def test_every_shard_has_an_explanation_after_random_faults() -> None:
     for key, shard in world.namespace.shards.items():
         explanation = explanation_of(world, key)
         seen.add(shard.cause)
-        is_left = shard.cause is Cause.PLACED and shard.previous is not None
-        assert ("without an owner by" if is_left else expected[shard.cause]) in explanation.here
+        was_reassigned = shard.cause is Cause.PLACED and shard.previous is not None
+        assert (
+            "without an owner by" if was_reassigned else expected[shard.cause]
+        ) in explanation.here
         assert explanation.stays
         assert explanation.elsewhere
         if shard.cause is Cause.BALANCE:
@@ -295,6 +306,8 @@ def test_every_shard_has_an_explanation_after_random_faults() -> None:
     assert {Cause.DRAIN, Cause.LOST, Cause.RESTART} <= seen
 
 
+# The first assignment waits 5 s for more executors to join, or for a claim window of one 10 s
+# lease. Of that time, 1.5 s have passed.
 @pytest.mark.parametrize(("is_recovering", "wait_s"), [(False, 4), (True, 9)])
 def test_assignment_starts_at_the_announced_time(is_recovering, wait_s):
     world = World(2, 4, is_recovering=is_recovering).run(1.5)

@@ -1,4 +1,9 @@
-"""Whether the remaining executors can take the load of a drain."""
+"""`headroom_without` predicts whether the remaining executors can take the load of a drain.
+
+The result has their mean utilisation before and after, the highest acceptable mean (`mark`), and an
+`overload` message that is empty if the drain is safe. `fleet(executors, shards)` deals shards to
+e1, e2, ... in turn, and each executor has a capacity of 1.
+"""
 
 import pytest
 
@@ -37,6 +42,10 @@ def soft_state_of(state: ClusterState, **loads: float) -> SoftState:
 
 
 def headroom_of(state: ClusterState, *removed: str, **loads: float) -> Headroom:
+    """The headroom after draining `removed`, with declared capacities.
+
+    `e1=0.2` means that each shard of e1 has a load of 0.2.
+    """
     soft = soft_state_of(state, **loads)
     soft.reports.declared_capacity.update(namespace_of(state).executors)
     return headroom_without(namespace_of(state), soft, set(removed), NOW)
@@ -72,13 +81,14 @@ def test_overload_means_exceeding_the_high_mark_or_capacity() -> None:
 
 
 def test_loads_in_another_unit_have_no_limit_without_a_mark() -> None:
+    # Loads far above the capacity of 1 are taken to be in another unit, such as requests.
     result = headroom_of(fleet(2, 4), "e1", e1=300.0, e2=20.0)
     assert (result.mark, result.overload) == (None, "")
     marked = fleet(2, 4, policy=balancer(high_mark=500.0))
     assert "above 50000%" in headroom_of(marked, "e1", e1=300.0, e2=20.0).overload
 
 
-def test_the_last_executor_can_be_drained_only_if_empty() -> None:
+def test_draining_the_last_executor_is_an_overload_only_if_it_has_shards() -> None:
     result = headroom_of(fleet(1, 2), "e1")
     assert (result.executors, result.mean_after) == (0, 0.0)
     assert result.overload == "no other executor can take its 2 shards"
@@ -102,6 +112,7 @@ def test_consecutive_drains_do_not_share_spare_capacity() -> None:
     for name in ("e1", "e2", "e3"):
         result.append(headroom_of(state, name, **loads))
         applied(state, drain(name))  # nothing has moved yet when the next one is ordered
+    # The total load of 1.2 falls on three, two and then one executor.
     assert [item.mean_after for item in result] == pytest.approx([0.4, 0.6, 1.2])
     assert [bool(item.overload) for item in result] == [False, False, True]
 
@@ -119,8 +130,9 @@ def test_a_moving_shard_counts_toward_its_target() -> None:
     assert headroom_of(state, "e2").shards == 3
 
 
-def test_only_pins_to_the_drained_executor_count() -> None:
+def test_only_shards_both_on_and_pinned_to_the_drained_executor_count_as_pinned() -> None:
     state = fleet(2, 4, policy=Policy())
+    # e1 owns shards 0 and 2. Only shard 0 counts.
     applied(state, pin("0", "e1"))
     applied(state, pin("2", "e2"))
     applied(state, move("1", "e1"))

@@ -1,4 +1,11 @@
-"""Each hold is listed while it lasts, and only harmful ones need attention."""
+"""`list_holds` lists each hold while it lasts, and only harmful ones need attention.
+
+A hold is a condition that delays failover, assignment or balancing, written here as "kind/reason".
+`skipped/...` means that no balancing is done: `listening` while a new leader collects loads,
+`stale_data` without recent loads, and `quiet` if all executors are lightly loaded. `blocked/...`
+means that a pass cannot relieve the hottest executor: `floor` if its shards would overload any
+other. `failover/...` is the pause when half of the executors or more go silent.
+"""
 
 import re
 import shlex
@@ -19,6 +26,7 @@ from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 
 
 def times(world):
+    """The leader's monotonic time in seconds and its wall time in milliseconds."""
     return world.now, WALL_MS + round(world.now * 1000)
 
 
@@ -34,18 +42,20 @@ def holds(world):
 
 
 def check_remedy(reason):
+    """Assert that the `shardctl` commands and options in a hold's advice exist."""
     for line in re.findall(r"`shardctl (?:-n jobs )?(.*?)`", remedy("jobs", reason)):
         group, verb, *rest = shlex.split(line)
         options = {name for param in commands()[f"{group} {verb}"].params for name in param.opts}
         assert {word for word in rest if word.startswith("--")} <= options
 
 
-def wait_for(world, name):
+def run_until_hold(world, name):
     world.run_until(lambda _: name in holds(world), 120)
     return holds(world)[name]
 
 
-def fleet(executors=3, shards=12, capacity=100.0, **options):
+def running_world(executors=3, shards=12, capacity=100.0, **options):
+    """A fleet that has run for 20 s with all shards assigned, by default at load 1 each."""
     world = World(executors, shards, **options)
     for member in world.members.values():
         member.capacity = capacity
@@ -53,6 +63,7 @@ def fleet(executors=3, shards=12, capacity=100.0, **options):
 
 
 def kill(world, count):
+    """Crash the first `count` executors."""
     for member in list(world.members.values())[:count]:
         member.die(world.now)
     return world
@@ -68,62 +79,67 @@ def test_remedies_name_real_commands(reason):
 
 
 def test_a_healthy_fleet_has_no_hold():
-    world = fleet()
+    world = running_world()
     assert holds(world) == {}
     assert why_no_rebalance(world.namespace, world.soft, *times(world)) == ""
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
-def test_an_operators_choice_needs_no_attention(mode):
-    world = fleet(policy=quick_policy(mode=mode)).run(70)
+def test_a_balancer_that_an_operator_turned_off_or_to_dry_run_needs_no_attention(mode):
+    world = running_world(policy=quick_policy(mode=mode)).run(70)
     assert not holds(world)[f"skipped/{mode}"].needs_attention
     assert why_no_rebalance(world.namespace, world.soft, *times(world)) == mode
 
 
 @pytest.mark.parametrize("heavy", [1.0, 2.0])
 def test_listening_needs_attention_only_on_an_uneven_fleet(heavy):
-    world = fleet(capacity=20.0).run(CHANGE_WINDOW_S)
+    world = running_world(capacity=20.0).run(CHANGE_WINDOW_S)
     keys = set(world.namespace.owned("e1"))
     world.load = lambda key: heavy if key in keys else 1.0
     world.elect()
-    assert not wait_for(world, "skipped/listening").needs_attention
+    assert not run_until_hold(world, "skipped/listening").needs_attention
+    # A skipped pass can need attention only after a minute.
     assert holds(world.run(70))["skipped/listening"].needs_attention == (heavy > 1)
 
 
 def test_stale_loads_need_attention_after_a_minute():
-    world = fleet()
+    world = running_world()
     world.load = lambda _: None
-    assert not wait_for(world, "skipped/stale_data").needs_attention
+    assert not run_until_hold(world, "skipped/stale_data").needs_attention
     assert holds(world.run(61))["skipped/stale_data"].needs_attention
 
 
-def test_lasting_overload_keeps_means_that_match_recent_loads():
-    world = fleet(capacity=20.0)
+def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
+    world = running_world(capacity=20.0)
     for key in world.owners:
         world.apply_command(pin(key, "e1"))
     world.run(240)
+    # A lasting overload discards smoothed loads that are out of date. This one was kept: it still
+    # rests on about the whole 240 s of reports.
     assert world.soft.loads.measured_s("0") > 230
     assert "blocked/pinned" in holds(world)
 
 
 def test_pins_block_a_pass():
-    world = fleet(policy=quick_policy(), capacity=20.0)
+    world = running_world(policy=quick_policy(), capacity=20.0)
     for key in world.owners:
         world.apply_command(pin(key, "e1"))
-    assert wait_for(world, "blocked/pinned").needs_attention
+    assert run_until_hold(world, "blocked/pinned").needs_attention
 
 
-@pytest.mark.parametrize(("capacity", "is_hold"), [(20.0, True), (1000.0, False)])
-def test_a_dominant_shard_is_no_hold_on_an_almost_idle_executor(capacity, is_hold):
-    world = fleet(policy=quick_policy(), capacity=capacity)
+@pytest.mark.parametrize(("capacity", "is_blocked"), [(20.0, True), (1000.0, False)])
+def test_a_very_heavy_shard_blocks_balancing_unless_its_executor_is_almost_idle(
+    capacity, is_blocked
+):
+    world = running_world(policy=quick_policy(), capacity=capacity)
     world.load = lambda key: 10.0 if key == "0" else 0.1
     world.run(120)
-    assert list(holds(world)) == ["blocked/floor" if is_hold else "skipped/quiet"]
+    assert list(holds(world)) == ["blocked/floor" if is_blocked else "skipped/quiet"]
 
 
 def test_failover_happens_at_the_announced_time():
-    world = kill(fleet(6), 3)
-    left_s = wait_for(world, "failover/waiting").retry_in_s
+    world = kill(running_world(6), 3)
+    left_s = run_until_hold(world, "failover/waiting").retry_in_s
     assert holds(world.run(left_s - 2))["failover/waiting"].retry_in_s == pytest.approx(2)
     assert not world.run(4).namespace.executors.keys() & {"e1", "e2", "e3"}
     assert "failover/waiting" not in holds(world)
@@ -131,23 +147,24 @@ def test_failover_happens_at_the_announced_time():
 
 @pytest.mark.parametrize("dead", [3, 6])
 def test_failover_without_room_announces_no_time(dead):
-    world = kill(fleet(6, capacity=2.5), dead)
-    assert wait_for(world, "failover/lacks_room").retry_in_s is None
+    # Each executor has a load of 2, so none has room for another shard.
+    world = kill(running_world(6, capacity=2.5), dead)
+    assert run_until_hold(world, "failover/lacks_room").retry_in_s is None
 
 
 @pytest.mark.parametrize(
     ("setting", "value"), [("mass_failure_hold_s", None), ("on_lease_loss", LeaseLoss.CONTINUE)]
 )
 def test_an_indefinite_hold_names_its_setting(setting, value):
-    world = kill(fleet(6, policy=replace(Policy(), **{setting: value})), 3)
-    assert setting in wait_for(world, "failover/indefinite").message
+    world = kill(running_world(6, policy=replace(Policy(), **{setting: value})), 3)
+    assert setting in run_until_hold(world, "failover/indefinite").message
 
 
 def test_failing_starts_are_listed_until_one_succeeds():
     world = World()
     for member in world.members.values():
         member.fails_on = set(world.owners)
-    assert wait_for(world, "starts_failing/starts_failing").needs_attention
+    assert run_until_hold(world, "starts_failing/starts_failing").needs_attention
     for member in world.members.values():
         member.fails_on = set()
     assert "starts_failing/starts_failing" not in holds(settled(world).run(5))
@@ -157,7 +174,7 @@ def test_an_automatic_park_announces_its_retry():
     world = World()
     for member in world.members.values():
         member.fails_on = {"7"}
-    wait_for(world, "parked/poison")
+    run_until_hold(world, "parked/poison")
     hold = holds(world.run(2))["parked/poison"]
     assert ": 7. Next retry in" in hold.message
     assert "retried automatically" in explanation_of(world, "7").stays
@@ -169,30 +186,33 @@ def test_an_automatic_park_announces_its_retry():
 def test_a_backed_off_executor_is_named():
     world = World()
     world.members["e2"].fails_on = set(world.owners)
-    assert ": e2. Next probe in" in wait_for(world, "backed_off/failed_starts").message
+    assert ": e2. Next probe in" in run_until_hold(world, "backed_off/failed_starts").message
 
 
 def test_a_full_fleet_cannot_be_relieved():
-    hold = holds(fleet(6, capacity=2.0))["saturated/no_relief"]
+    # Each executor has a load of 2, which is its whole capacity.
+    hold = holds(running_world(6, capacity=2.0))["saturated/no_relief"]
     assert hold.message.endswith("e1, e2, e3, e4, e5 and 1 more.")
 
 
 def test_an_undeclared_capacity_is_never_full():
-    assert holds(fleet(capacity=1.0)) == {}
+    # A simulated executor with a capacity of 1.0 declares none. Each has a load of 4.
+    assert holds(running_world(capacity=1.0)) == {}
 
 
 @pytest.mark.parametrize("by", [BalanceBy.AUTO, BalanceBy.COUNT])
 def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
-    world = fleet(policy=quick_policy(by=by, mode=BalancerMode.OFF))
+    world = running_world(policy=quick_policy(by=by, mode=BalancerMode.OFF))
     keys = set(world.namespace.owned("e1"))
     world.load = lambda key: 30.0 if key in keys else 1.0
     world.run_until(lambda _: world.soft.is_saturated(world.namespace, "e1"), 60)
+    # Balancing by load could relieve e1, so its saturation is then no hold.
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
     assert holds(world).keys() - {"skipped/off"} == expected
 
 
-def test_explanations_and_effects_use_counts_without_loads():
-    world = fleet(1, capacity=1.0, load=lambda _: None, policy=quick_policy())
+def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_reported():
+    world = running_world(1, capacity=1.0, load=lambda _: None, policy=quick_policy())
     world.add("e2")
     world.run(1)
     world.soft.balancer.request_rebalance(world.now)
@@ -200,4 +220,5 @@ def test_explanations_and_effects_use_counts_without_loads():
     assert "urgent rebalance" in explanation_of(world, key).stays
     world.run(120)
     assert explanation_of(world, key).elsewhere[0].rule is RejectionRule.NOT_COLDER
+    # `realised` is the balance measured after the moves: 12 shards on two executors.
     assert world.soft.balancer.decisions.all()[0].realised.figures.hottest_utilisation == 6

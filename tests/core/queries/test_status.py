@@ -1,4 +1,9 @@
-"""Executor, shard and balance statistics from the soft state."""
+"""The executor, shard and balance statistics that the leader computes from its soft state.
+
+The leader's term begins at `NOW`. `fleet(executors, shards)` deals shards to e1, e2, ... in turn,
+and `ReportedShard` takes an epoch and a load. In a balance status, `figures` describes the present
+balance, `bound` the best possible one, and `hashed` the one that static hashing would give.
+"""
 
 import pytest
 
@@ -48,6 +53,7 @@ def test_shard_stats_show_load_and_cooldown() -> None:
     soft.balancer.start_cooldown("0", 30, NOW)
     measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))
     assert measured.load == pytest.approx(2.0)
+    # The first report counts as one heartbeat interval of 2 s.
     assert measured.measured_s == pytest.approx(2.0)
     assert measured.cooldown_left_s == 20.0
     assert (unmeasured.load, unmeasured.measured_s, unmeasured.cooldown_left_s) == (None, 0.0, 0.0)
@@ -62,15 +68,16 @@ def test_balance_status_excludes_unavailable_capacity() -> None:
         }
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     full = balance_status(namespace_of(state), soft, NOW, AT_MS)
-    assert full.figures.total == pytest.approx(21.0)
+    assert full.figures.total == pytest.approx(21.0)  # 1 + 2 + ... + 6
     assert (full.figures.hottest, full.figures.coldest) == ("e3", "e1")
     assert set(full.capacities) == {"e1", "e2", "e3"}
+    # "listening" means that the new leader is still collecting loads.
     assert (full.unmeasured, full.in_flight, full.skipped) == (0, 0, "listening")
     applied(state, drain("e1"))
     drained = balance_status(namespace_of(state), soft, NOW, AT_MS)
     assert drained.hashed is not None
     assert drained.hashed.modulo.total == drained.hashed.ring.total == pytest.approx(21.0)
-    assert drained.bound.level == pytest.approx(10.5)
+    assert drained.bound.level == pytest.approx(10.5)  # shared by e2 and e3 alone
     assert set(drained.loads) == {"e1", "e2", "e3"}
     applied(state, close("e1"))
     assert set(balance_status(namespace_of(state), soft, NOW, AT_MS).loads) == {"e2", "e3"}
@@ -90,6 +97,7 @@ def test_an_executor_removed_during_collection_is_omitted() -> None:
     state = fleet(3, 6)
     soft = new_soft_state(state)
     collecting = build_planner_input(namespace_of(state), soft, NOW)
+    # The input is collected in slices. Run only the first.
     next(collecting)
     applied(state, close("e3"))
     assert {executor.name for executor in run_to_completion(collecting).executors} == {"e1", "e2"}

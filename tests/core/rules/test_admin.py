@@ -1,4 +1,10 @@
-"""Rules for policies, drains, cordons and pauses."""
+"""The state machine's rules for policy changes, drains, cordons and balancer pauses.
+
+`applied` and `refused` apply a command and assert that outcome; an outcome's `count` is the number
+of records affected. `fleet(executors, shards)` deals shards to e1, e2, ... in turn, on hosts h1,
+h2, ... `start` begins a handoff and returns how many began, and `release` acknowledges the owner's
+stop.
+"""
 
 import pytest
 
@@ -55,7 +61,8 @@ def test_identical_policy_changes_nothing() -> None:
     assert (namespace_of(state).revision, namespace_of(state).info.policy_version) == (revision, 1)
 
 
-def test_lease_bound_stays_until_settled() -> None:
+def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_settled() -> None:
+    """`SettleLease` records that all leases granted under earlier policies have expired."""
     state = empty(policy=Policy(lease_ttl_s=10))
     applied(state, set_policy(Policy(lease_ttl_s=20)))
     applied(state, set_policy(Policy(lease_ttl_s=5)))
@@ -149,7 +156,7 @@ def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> 
     assert moved == {TargetKind.EXECUTOR: 2, TargetKind.HOST: 2}
 
 
-def test_drain_waits_for_incoming_handoffs() -> None:
+def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
     state = fleet(2, 2)
     start(state, "1", "e1")
     applied(state, drain("e1"))

@@ -1,4 +1,8 @@
-"""Automatic parks are distinguished from an operator's."""
+"""Automatic parks of poison shards are distinguished from an operator's parks.
+
+The leader retries only its own parks. No stored field says who parked a shard, so
+`Shard.is_auto_parked` infers it from the shard's cause, strikes and note.
+"""
 
 from dataclasses import replace
 
@@ -10,12 +14,14 @@ from tests.core.builders import NS, ack, applied, assign, close, epoch, fleet, p
 
 
 def failed_once():
+    """A fleet in which shard 0 is unassigned after one failed start."""
     state = fleet()
     applied(state, ack(shard(state).executor, failed=[("0", epoch(state))]))
     return state
 
 
-def test_the_note_keeps_the_released_wording():
+def test_the_note_of_an_automatic_park_keeps_the_wording_of_earlier_releases():
+    """Stored notes are compared with this text, so it must not change."""
     strikes = [Strike(kind=kind, executor="a", at_ms=0) for kind in StrikeKind]
     assert poison_note(strikes) == (
         "poison: present at 1 crashes of its executor and 1 failed starts,"
@@ -23,9 +29,10 @@ def test_the_note_keeps_the_released_wording():
     )
 
 
-def test_only_a_format_2_park_replaces_an_automatic_one():
+def test_an_operators_park_replaces_an_automatic_one_only_if_the_command_says_so():
     state = failed_once()
     applied(state, ParkPoison(namespace=NS, key="0", strikes=1, note="poison", at_ms=0))
+    # Log entries written before storage format 2 lack `replaces_auto_park`.
     applied(state, park("0", "mine"))
     assert shard(state).is_auto_parked
     applied(state, replace(park("0", "mine"), replaces_auto_park=True))
@@ -35,6 +42,7 @@ def test_only_a_format_2_park_replaces_an_automatic_one():
 
 @pytest.mark.parametrize("owner", [None, "releases", "crashes", "fails"])
 def test_an_operators_park_with_the_leaders_note_is_not_automatic(owner):
+    """`owner` is what the shard's owner does after the park, or None if the shard has no owner."""
     state = failed_once()
     if owner:
         assign(state, ("0", "e2"))

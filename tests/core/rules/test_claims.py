@@ -1,4 +1,11 @@
-"""Claim resolution and the claim window."""
+"""The rules of the claim window, in which executors report their shards after state was lost.
+
+`claim(executor, (key, epoch))` reports a running shard, and with `is_held=False` one that the
+executor stopped when its lease expired. The highest epoch wins, and the winner is granted the shard
+under a new epoch, counted from `EPOCH_BASE`; `claimed_epoch` remembers what it claimed. An
+outcome's `count` is the number of shards adopted. A survivor is a process that outlived the
+previous cluster.
+"""
 
 from dataclasses import replace
 
@@ -63,8 +70,8 @@ def recovering_state(
     return state
 
 
-def stale_survivor_state(executors: int = 2, shards: int = 2) -> ClusterState:
-    """Reopen the claim window on a stale table."""
+def state_with_stale_table(executors: int = 2, shards: int = 2) -> ClusterState:
+    """A namespace with a claim window whose shards still have their possibly outdated owners."""
     state = fleet(executors, shards)
     image = state.image()
     old_info = image.namespaces[0].info
@@ -74,11 +81,12 @@ def stale_survivor_state(executors: int = 2, shards: int = 2) -> ClusterState:
     )
 
 
-def kinds(state: ClusterState) -> list[EventKind]:
+def event_kinds(state: ClusterState) -> list[EventKind]:
     return [event.kind for event in namespace_of(state).events]
 
 
-def later_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
+def survivor_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
+    """The join of a process whose highest epoch from the previous cluster is `claimed`."""
     command = join(executor, f"{executor}-{number}")
     return c.JoinExecutor(
         namespace=NS,
@@ -90,7 +98,7 @@ def later_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
     )
 
 
-# A window.
+# Opening and closing the window.
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
@@ -116,7 +124,7 @@ def test_window_blocks_placements_and_moves() -> None:
     applied(state, close("e1", ("0", "e2")))
     assert owners(state) == {"0": None, "1": None}
     close_window(state)
-    assert assign(state, ("0", "e1"), ("1", "e2")).count == 1
+    assert assign(state, ("0", "e1"), ("1", "e2")).count == 1  # e1 is gone
     applied(state, move("0", "e2"))
 
 
@@ -131,7 +139,7 @@ def test_close_window_is_idempotent_and_checks_namespace() -> None:
     revision = namespace_of(state).revision
     close_window(state)
     assert namespace_of(state).revision == revision
-    assert kinds(state).count(EventKind.CLAIMS_CLOSED) == 1
+    assert event_kinds(state).count(EventKind.CLAIMS_CLOSED) == 1
 
 
 def test_claims_after_window_are_refused() -> None:
@@ -149,7 +157,7 @@ def test_held_shard_gets_new_epoch() -> None:
     assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
     assert (epoch(state), shard(state).claimed_epoch) == (EPOCH_BASE, OLD)
     assert shard(state).cause is Cause.CLAIM
-    assert kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
+    assert event_kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
     assert list(namespace_of(state).events)[-1].count == 2
 
 
@@ -162,7 +170,7 @@ def test_repeated_claim_changes_nothing() -> None:
     assert namespace_of(state).revision == revision
 
 
-def test_counter_exceeds_claimed_epochs() -> None:
+def test_new_epochs_are_higher_than_every_claimed_one() -> None:
     state = recovering_state()
     applied(state, claim("e1", ("0", 5_000), ("1", OLD)))
     assert epoch(state, "0") == 5_001
@@ -172,16 +180,17 @@ def test_counter_exceeds_claimed_epochs() -> None:
 
 def test_future_epoch_is_refused() -> None:
     state = recovering_state()
+    # Epochs start from the clock's seconds, shifted left. A claim may be at most a day ahead.
     ceiling = epoch_ceiling(AT_MS)
     assert ceiling == AT_MS // 1000 + EPOCH_SLACK_S << EPOCH_SHIFT_BITS
     assert applied(state, claim("e1", ("0", ceiling + 1))).count == 0
     assert state.next_epoch == EPOCH_BASE
-    assert kinds(state)[-1] is EventKind.CLAIMS_REFUSED
+    assert event_kinds(state)[-1] is EventKind.CLAIMS_REFUSED
     assert applied(state, claim("e1", ("0", ceiling))).count == 1
     assert epoch(state) == ceiling + 1
 
 
-def test_claim_cannot_exhaust_epochs() -> None:
+def test_the_highest_claimable_epoch_leaves_room_for_another_at_any_time() -> None:
     assert epoch_ceiling(2**62) == EPOCH_MAX - 1
 
 
@@ -190,7 +199,7 @@ def test_claims_create_shards_up_to_limit() -> None:
     applied(state, join("e1"))
     assert applied(state, claim("e1", ("a", 1), ("b", 2), ("c", 3))).count == 2
     assert owners(state) == {"a": "e1", "b": "e1"}
-    assert kinds(state)[-2:] == [EventKind.CLAIMS_ADOPTED, EventKind.CLAIMS_REFUSED]
+    assert event_kinds(state)[-2:] == [EventKind.CLAIMS_ADOPTED, EventKind.CLAIMS_REFUSED]
 
 
 @pytest.mark.parametrize("key", ["", "k" * 257, "a\nb", "\u0085", "é" * 129])
@@ -252,6 +261,7 @@ def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
     applied(state, claim("e1", ("0", OLD)))
     assert applied(state, claim("e2", ("0", OLD + 1), is_held=False)).count == 0
     assert (owners(state)["0"], epoch(state)) == ("e1", EPOCH_BASE)
+    # A fenced store may have seen epoch 9,000, so the running owner needs a higher one.
     assert applied(state, claim("e2", ("0", 9_000), is_held=False)).count == 0
     assert (owners(state)["0"], epoch(state)) == ("e1", 9_001)
 
@@ -280,6 +290,7 @@ def test_first_of_equal_claims_wins() -> None:
 def test_restart_does_not_strengthen_claim() -> None:
     state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
+    # The restart issues a new epoch, but rival claims are still compared with the claimed one.
     applied(state, join("e1", "e1-2", dead="e1-1"))
     assert (owners(state)["0"], shard(state).claimed_epoch) == ("e1", OLD)
     applied(state, claim("e2", ("0", OLD + 1)))
@@ -291,7 +302,7 @@ def test_unassigned_shard_keeps_claimed_epoch() -> None:
     applied(state, claim("e1", ("0", OLD)))
     applied(state, close("e1"))
     assert applied(state, claim("e2", ("0", OLD - 1))).count == 0
-    assert EventKind.CLAIM_CONFLICT not in kinds(state)
+    assert EventKind.CLAIM_CONFLICT not in event_kinds(state)
     assert applied(state, claim("e2", ("0", OLD))).count == 1
 
 
@@ -337,29 +348,29 @@ def test_claim_recreates_retired_shard() -> None:
 
 def test_surviving_incarnation_can_join() -> None:
     state = recovering_state(executors=0)
-    assert applied(state, later_join("e1", OLD)).created
-    assert not applied(state, later_join("e1", OLD)).created
+    assert applied(state, survivor_join("e1", OLD)).created
+    assert not applied(state, survivor_join("e1", OLD)).created
 
 
 def test_unknown_incarnation_is_closed_after_window() -> None:
     state = recovering_state(executors=0)
     close_window(state)
-    assert refused(state, later_join("e1", OLD)).cause == "expired"
+    assert refused(state, survivor_join("e1", OLD)).cause == "expired"
     applied(state, join("e1", "e1-2"))
-    assert not applied(state, later_join("e1", OLD)).created
+    assert not applied(state, survivor_join("e1", OLD)).created
 
 
 def test_survivor_does_not_supersede_new_process() -> None:
     state = recovering_state()
-    assert refused(state, later_join("e1", 9_000)).cause == "superseded"
+    assert refused(state, survivor_join("e1", 9_000)).cause == "superseded"
 
 
 def test_survivor_with_higher_epochs_gets_the_name() -> None:
     state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
-    assert refused(state, later_join("e1", OLD)).cause == "superseded"
-    assert refused(state, later_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
-    applied(state, later_join("e1", OLD + 1))
+    assert refused(state, survivor_join("e1", OLD)).cause == "superseded"
+    assert refused(state, survivor_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
+    applied(state, survivor_join("e1", OLD + 1))
     assert namespace_of(state).executors["e1"].predecessor is None
     assert owners(state)["0"] == "e1"
 
@@ -368,22 +379,22 @@ def test_claim_does_not_supersede_waiting_successor() -> None:
     state = recovering_state()
     applied(state, claim("e1", ("0", OLD)))
     applied(state, join("e1", "e1-2"))
-    assert refused(state, later_join("e1", OLD + 1, number=3)).cause == "superseded"
+    assert refused(state, survivor_join("e1", OLD + 1, number=3)).cause == "superseded"
 
 
 # Stale tables.
 
 
 def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
-    state = stale_survivor_state()
-    at = epoch(state)
+    state = state_with_stale_table()
+    table_epoch = epoch(state)
     assert owners(state) == {"0": "e1", "1": "e2"}
-    applied(state, claim("e2", ("0", at + 500)))
-    assert (owners(state)["0"], epoch(state)) == ("e2", at + 501)
+    applied(state, claim("e2", ("0", table_epoch + 500)))
+    assert (owners(state)["0"], epoch(state)) == ("e2", table_epoch + 501)
 
 
 def test_stale_table_beats_lower_claims_and_accepts_equal_ones() -> None:
-    state = stale_survivor_state()
+    state = state_with_stale_table()
     before = {key: record.epoch for key, record in namespace_of(state).shards.items()}
     applied(state, claim("e2", ("0", before["0"] - 1)))
     assert applied(state, claim("e1", ("0", before["0"]))).count == 0
@@ -392,7 +403,7 @@ def test_stale_table_beats_lower_claims_and_accepts_equal_ones() -> None:
 
 
 def test_higher_stopped_claim_overrides_stale_table() -> None:
-    state = stale_survivor_state()
+    state = state_with_stale_table()
     applied(state, claim("e2", ("0", epoch(state) + 500), is_held=False))
     assert owners(state)["0"] == "e2"
 
@@ -400,7 +411,11 @@ def test_higher_stopped_claim_overrides_stale_table() -> None:
 # Namespaces deleted while in use.
 
 
-def window_of_its_successor(state: ClusterState) -> float:
+def recreate_and_get_window_s(state: ClusterState) -> float:
+    """Delete the namespace, create it with a lease of 1 s, and return its claim window's length.
+
+    Also asserts that a replica restored from a snapshot in between opens the same window.
+    """
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     twin = ClusterState.from_image(state.image())
     applied(state, create(policy=Policy(lease_ttl_s=1)))
@@ -412,16 +427,17 @@ def window_of_its_successor(state: ClusterState) -> float:
 
 
 def test_recreated_namespace_waits_for_old_leases() -> None:
-    assert window_of_its_successor(fleet(1, 1, policy=Policy(lease_ttl_s=30))) == 30
-    assert window_of_its_successor(empty(policy=Policy(lease_ttl_s=30))) == 1
+    assert recreate_and_get_window_s(fleet(1, 1, policy=Policy(lease_ttl_s=30))) == 30
+    # The deleted namespace had no executors, so no old lease can exist.
+    assert recreate_and_get_window_s(empty(policy=Policy(lease_ttl_s=30))) == 1
 
 
 def test_recreated_namespace_waits_for_old_window() -> None:
     state = empty(policy=Policy(lease_ttl_s=30), is_recovering=True)
-    assert window_of_its_successor(state) == 30
-    assert window_of_its_successor(state) == 30
+    assert recreate_and_get_window_s(state) == 30
+    assert recreate_and_get_window_s(state) == 30
     close_window(state)
-    assert window_of_its_successor(state) == 1
+    assert recreate_and_get_window_s(state) == 1
 
 
 def test_deleted_namespace_records_are_bounded() -> None:
@@ -429,5 +445,6 @@ def test_deleted_namespace_records_are_bounded() -> None:
     for number in range(NAMESPACES_MAX + 1):
         applied(state, create(name=f"n{number}"))
         applied(state, c.DeleteNamespace(namespace=f"n{number}"))
+    # `former` holds the longest lease of each namespace that was deleted while it could be in use.
     assert len(state.former) == NAMESPACES_MAX
     assert "n0" not in state.former

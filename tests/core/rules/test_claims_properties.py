@@ -1,4 +1,10 @@
-"""Ownership stays exclusive after total state loss, with claims in any order."""
+"""Ownership stays exclusive after total state loss, with claims in any order.
+
+Each seed runs a random history on one cluster and then replaces it with an empty one. During the
+new claim window, the surviving executors report their shards, repeat outdated reports or lose their
+leases. `OwnershipModel` tracks what each may still be running; a holder is an executor's name and
+incarnation. The last tests inject bugs, to show that this check can fail.
+"""
 
 import random
 from collections.abc import Iterator
@@ -47,6 +53,7 @@ class RecoveryModel:
     previous: dict[Holder, dict[str, int]] = field(default_factory=dict)
     """Every shard and epoch that each executor ever held, for delayed claims."""
     reported: dict[Holder, None] = field(default_factory=dict)
+    """The holders whose heartbeat the new cluster has accepted, as an ordered set."""
     given_up: dict[Holder, dict[str, int]] = field(default_factory=dict)
     """The shards of executors whose lease expired before they reported."""
 
@@ -65,14 +72,16 @@ class RecoveryModel:
         applied(self.state, create())
 
     def holds(self, holder: Holder) -> dict[str, int]:
+        """The shards that the holder may be running, each with its highest epoch."""
         acting = self.ownership.acting.items()
         return {key: max(epochs[holder]) for key, epochs in acting if holder in epochs}
 
     def survivors(self) -> list[Holder]:
+        """The holders that may be running any shard."""
         return sorted({holder for holders in self.ownership.acting.values() for holder in holders})
 
     def run(self) -> str:
-        """Describe the first double ownership, if any."""
+        """Run all steps. Describe the first double ownership or broken invariant, or return ""."""
         for at, step in enumerate(self.steps()):
             faults = check_invariants(self.state)
             contested = self.ownership.contested()
@@ -81,6 +90,7 @@ class RecoveryModel:
         return ""
 
     def steps(self) -> Iterator[object]:
+        """Run the window, close it and run more random commands, yielding a description of each."""
         for _ in range(WINDOW_STEPS):
             yield self.in_window()
             if self.are_assignments_served:
@@ -102,6 +112,7 @@ class RecoveryModel:
             yield command
 
     def in_window(self) -> object:
+        """Perform one random event of the claim window, and return a description of it."""
         holders = self.survivors()
         match self.rng.choice(("beat", "beat", "late", "lapse", "other")):
             case "beat" if holders:
@@ -125,7 +136,7 @@ class RecoveryModel:
                 return command
 
     def heartbeat(self, holder: Holder, claims: dict[str, int]) -> object:
-        """A heartbeat is acknowledged only after all that it holds is adopted."""
+        """Join and claim as the leader does for a heartbeat. A refused holder stops its shards."""
         executor, incarnation = holder
         status = self.rng.choice((ExecutorStatus.ACTIVE, ExecutorStatus.LEAVING))
         outcome = self.state.apply(
@@ -149,7 +160,7 @@ class RecoveryModel:
         return holder, claims, outcome
 
     def expire_lease(self, holder: Holder) -> object:
-        """Expire the executor's lease before it reports the shards that it stopped."""
+        """Expire an unreported holder's lease. It rejoins, and claims its shards later."""
         if holder in self.reported:
             return None
         claims = self.holds(holder)
@@ -168,18 +179,19 @@ def test_recovery_never_creates_two_owners() -> None:
 def test_reporting_survivor_keeps_its_shards() -> None:
     claimed = 0
     for seed in range(SEEDS):
-        aftermath = RecoveryModel(seed)
-        held = {holder: aftermath.holds(holder) for holder in aftermath.survivors()}
+        model = RecoveryModel(seed)
+        held = {holder: model.holds(holder) for holder in model.survivors()}
         for holder, claims in held.items():
-            aftermath.heartbeat(holder, claims)
-        close_window(aftermath.state)
-        now = namespace_of(aftermath.state)
+            model.heartbeat(holder, claims)
+        close_window(model.state)
+        now = namespace_of(model.state)
         for (executor, incarnation), claims in held.items():
-            if (executor, incarnation) in aftermath.reported:
+            if (executor, incarnation) in model.reported:
                 assigned = {key: epoch for key, epoch, _ in now.assignments(executor, incarnation)}
                 assert assigned.keys() >= claims.keys()
                 assert all(assigned[key] > epoch for key, epoch in claims.items())
                 claimed += len(claims)
+    # The histories must leave enough running shards for the check to mean something.
     assert claimed > SEEDS
 
 
@@ -197,8 +209,8 @@ def test_model_detects_wrong_claim_priority(
 
     def first_come(*args: object, **options: object) -> ClaimResult:
         result = original(*args, **options)  # type: ignore[arg-type]
-        shard = args[1]
-        is_taken = shard is not None and shard.executor not in (None, args[2])  # type: ignore[attr-defined]
+        shard, claimant = args[1], args[2]
+        is_taken = shard is not None and shard.executor not in (None, claimant)  # type: ignore[attr-defined]
         return ClaimResult.LOST if is_taken else result
 
     monkeypatch.setattr(claim_rules, "resolve_claim", first_come)
@@ -220,6 +232,7 @@ def test_model_detects_ignored_claims_of_leaving_executors(
 
 
 def _is_detected(*, are_assignments_served: bool = False) -> bool:
+    """Whether any seed finds a violation."""
     for seed in range(SEEDS):
         try:
             if RecoveryModel(seed, are_assignments_served=are_assignments_served).run():

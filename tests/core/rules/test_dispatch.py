@@ -1,4 +1,9 @@
-"""Every command has a rule, and refusals that can be stored keep their released text."""
+"""Every namespace command has a rule, and refusals of operator commands keep their wording.
+
+The outcome of a command with an idempotency key is stored in the replicated state, including the
+text of a refusal. Nodes of different releases must therefore produce the same text. The fixture
+holds log entries together with the outcomes that an earlier release gave them.
+"""
 
 from typing import get_args
 
@@ -22,7 +27,7 @@ def test_every_namespace_command_has_a_rule_for_its_type():
     assert accepted == {kind: kind for kind in get_args(c.NamespaceCommand)}
 
 
-def test_operator_refusals_keep_their_released_text():
+def test_operator_commands_are_refused_with_the_same_text_as_in_the_earlier_release():
     compared = 0
     for steps in read_fixture("replays.msgpack.gz").values():
         state = ClusterState()
@@ -32,4 +37,4 @@ def test_operator_refusals_keep_their_released_text():
             if isinstance(entry, OPERATOR_COMMANDS) and isinstance(outcome, c.Refused):
                 assert outcome.detail == step["outcome"]["detail"]
                 compared += 1
-    assert compared > 100
+    assert compared > 100  # the fixture must contain enough refusals

@@ -1,4 +1,9 @@
-"""Raising the epoch floor."""
+"""Raising epochs above those of a previous cluster, which fenced stores may have seen.
+
+`RaiseEpochFloor` makes all later epochs higher than a given number. `ReissueEpochs` then gives
+running shards new epochs without moving them. A cluster's first epoch is the clock's seconds
+shifted left by 20 bits.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.model.events import EventKind
@@ -33,11 +38,14 @@ def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
     before = owners(state)
     assert applied(state, reissue("1")).count == 0  # the floor is not raised yet
     applied(state, c.RaiseEpochFloor(above=FLOOR, at_ms=1))
+    # Shard 0 is being released, and the repeated and unknown keys are skipped.
     assert applied(state, reissue("0", "1", "1", "missing")).count == 1
     assert epoch(state, "0") < FLOOR < epoch(state, "1")
     assert owners(state) == before
 
 
 def test_a_recovery_skips_lost_epochs_even_if_the_clock_went_back():
+    # The arguments are the clock's epoch and the surviving counter. The clock is first 600 s behind
+    # the counter, and then 5 s ahead.
     assert recovery_base(FLOOR - (600 << 20), FLOOR) == FLOOR + EPOCH_MARGIN
     assert recovery_base(FLOOR + (5 << 20), FLOOR) == FLOOR + (5 << 20)

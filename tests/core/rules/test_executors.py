@@ -1,4 +1,11 @@
-"""Rules for executors that join, restart and leave."""
+"""The state machine's rules for executors that join, restart, are evicted and leave.
+
+Incarnations of e1 are named e1-1, e1-2 and so on. A new one (the successor) supersedes the old one
+(the predecessor), but inherits its shards only after the old lease has expired (`inherit`), or at
+once if the old process is known to be `dead`. `close` removes an incarnation and takes (shard, new
+owner) pairs. `held` gives an incarnation's assignments, `start` begins a handoff, and `placeable`
+holds the unassigned shards.
+"""
 
 import pytest
 
@@ -67,12 +74,12 @@ def test_repeated_join_updates_profile() -> None:
 
 def test_executor_count_is_bounded() -> None:
     state = empty(1)
-    template = join("e0")
+    one_more = join("e0")
     for number in range(EXECUTORS_MAX):
         state.apply(join(f"x{number}", "1"))
-    assert refused(state, template).reason is Reason.QUOTA_EXCEEDED
+    assert refused(state, one_more).reason is Reason.QUOTA_EXCEEDED
     state.apply(close("x0", incarnation="1"))
-    applied(state, template)
+    applied(state, one_more)
 
 
 def test_closed_incarnation_cannot_rejoin() -> None:
@@ -117,6 +124,7 @@ def test_wrong_dead_predecessor_is_ignored() -> None:
 
 def test_third_incarnation_waits_for_first() -> None:
     state = restarted_state()
+    # e1-2 is dead, but it never got the shards. e1-1 may still be running them.
     applied(state, join("e1", "e1-3", dead="e1-2"))
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     assert refused(state, inherit("e1", "e1-2")).reason is Reason.CONFLICT
@@ -317,6 +325,7 @@ def test_target_loss_during_release_issues_new_epoch() -> None:
     applied(state, close("e2"))
     assert held(state, "e1")[key] == "run"
     assert epoch(state, key) > before
+    # e1 may already have stopped the old epoch. Its late acknowledgement is ignored.
     assert applied(state, ack("e1", released=[(key, before)])).count == 0
 
 
@@ -364,7 +373,7 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-def test_draining_successor_still_inherits() -> None:
+def test_a_drained_or_leaving_successor_still_inherits() -> None:
     for action in (drain("e1"), update("e1", "e1-2", status=ExecutorStatus.LEAVING)):
         state = restarted_state()
         applied(state, action)
@@ -376,6 +385,7 @@ def test_release_to_waiting_successor_frees_shard() -> None:
     state = fleet(2, 2)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     start(state, key, "e2")
+    # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.
     applied(state, join("e2", "e2-2"))
     assert release(state, key) == 1
     assert sorted(namespace_of(state).placeable) == [key]

@@ -1,4 +1,9 @@
-"""Drain completion and the expiry of operator actions."""
+"""Drains are marked as finished once empty, and operator actions expire at their `until_ms`.
+
+The leader plans both with `plan_action_expiry`. The actions are drains, cordons, pins and balancer
+pauses. `fleet(executors, shards)` deals shards to e1, e2, ... in turn, on hosts h1, h2, ... `start`
+begins a handoff, and `release` acknowledges the owner's stop of shard 0.
+"""
 
 from dataclasses import replace
 
@@ -33,8 +38,8 @@ EXPIRES_MS = AT_MS + 1_000
 HOST = TargetKind.HOST
 
 
-def step(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
-    """Apply the leader's expiry commands and return their events."""
+def apply_due_commands(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
+    """Apply what the leader plans now, check that no more is due, and return the events."""
     before = len(list(namespace_of(state).events))
     for command in plan_action_expiry(namespace_of(state), at_ms):
         applied(state, command)
@@ -45,15 +50,15 @@ def step(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
 def test_drain_finishes_once_when_empty() -> None:
     state = fleet(2, 2)
     applied(state, drain("e1"))
-    assert step(state) == []
+    assert apply_due_commands(state) == []
     start(state, "0", "e2", Cause.DRAIN)
-    assert step(state) == []
+    assert apply_due_commands(state) == []
     release(state)
-    (event,) = step(state, AT_MS + 7)
+    (event,) = apply_due_commands(state, AT_MS + 7)
     assert (event.kind, event.executor, event.count) == (EventKind.DRAIN_FINISHED, "e1", 1)
     assert event.detail == namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id
     assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].finished_ms == AT_MS + 7
-    assert step(state) == []
+    assert apply_due_commands(state) == []
 
 
 def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
@@ -63,29 +68,24 @@ def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
     applied(state, drain("h1", HOST))
     start(state, "0", "e3", Cause.DRAIN)
     release(state)
-    assert step(state) == []
+    assert apply_due_commands(state) == []
     abort(state, "1")
-    (event,) = step(state)
+    (event,) = apply_due_commands(state)
     assert (event.kind, event.host, event.executor) == (EventKind.DRAIN_FINISHED, "h1", None)
-
-
-def claim_of(state: ClusterState, key: str):
-    from coordinator.core.model.types import Claim
-
-    return Claim(key, shard(state, key).epoch)
 
 
 def test_drain_of_removed_executor_finishes() -> None:
     state = fleet(2, 2)
     applied(state, drain("e1"))
     applied(state, close("e1", ("0", "e2")))
-    assert [event.kind for event in step(state)] == [EventKind.DRAIN_FINISHED]
+    assert [event.kind for event in apply_due_commands(state)] == [EventKind.DRAIN_FINISHED]
 
 
 def test_finish_skips_busy_targets() -> None:
     state = fleet(2, 2)
     applied(state, drain("e1"))
     applied(state, drain("h9", HOST))
+    # Only h9 finishes: e1 still owns a shard, and "nowhere" has no drain.
     targets = ((TargetKind.EXECUTOR, "e1"), (HOST, "h9"), (HOST, "nowhere"))
     finish = c.FinishDrains(namespace=NS, targets=targets, at_ms=AT_MS)
     assert applied(state, finish).count == 1
@@ -100,8 +100,8 @@ def test_actions_expire_on_time() -> None:
     applied(
         state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS, until_ms=EXPIRES_MS)
     )
-    assert step(state, EXPIRES_MS - 1) == []
-    by_kind = {event.kind: event for event in step(state, EXPIRES_MS)}
+    assert apply_due_commands(state, EXPIRES_MS - 1) == []
+    by_kind = {event.kind: event for event in apply_due_commands(state, EXPIRES_MS)}
     assert list(by_kind) == [
         EventKind.DRAIN_ENDED,
         EventKind.CORDON_ENDED,
@@ -129,24 +129,24 @@ def test_actions_without_expiry_remain() -> None:
         applied(state, action)
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS))
     assert applied(state, c.ExpireActions(namespace=NS, at_ms=2**50)).count == 0
-    assert [event.kind for event in step(state, 2**50)] == []
+    assert [event.kind for event in apply_due_commands(state, 2**50)] == []
 
 
 def test_replaced_pin_uses_new_expiry() -> None:
     state = fleet(2, 2)
     applied(state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
     applied(state, pin("0", "e1"))
-    assert step(state, EXPIRES_MS) == []
+    assert apply_due_commands(state, EXPIRES_MS) == []
     assert shard(state).pin == "e1"
 
 
 def test_restarted_drain_finishes_again() -> None:
     state = fleet(2, 2)
     applied(state, drain("h9", HOST))
-    assert len(step(state)) == 1
+    assert len(apply_due_commands(state)) == 1
     applied(state, undrain("h9", HOST))
     applied(state, drain("h9", HOST))
-    assert len(step(state)) == 1
+    assert len(apply_due_commands(state)) == 1
 
 
 def test_expiry_is_batched() -> None:
@@ -165,6 +165,7 @@ def test_only_named_pins_that_have_expired_are_removed() -> None:
     state = fleet(2, 5)
     for key, until_ms in {"0": EXPIRES_MS, "1": EXPIRES_MS, "2": EXPIRES_MS + 1, "3": None}.items():
         applied(state, replace(pin(key, "e1"), until_ms=until_ms))
+    # Shard 0 is not named, 2 expires later, 3 never expires, and 4 has no pin.
     keys = ("1", "1", "2", "3", "4", "missing")
     assert applied(state, c.ExpireActions(namespace=NS, at_ms=EXPIRES_MS, pins=keys)).count == 1
     assert sorted(namespace_of(state).pinned) == ["0", "2", "3"]

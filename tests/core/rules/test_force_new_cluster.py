@@ -1,4 +1,9 @@
-"""Namespaces recover through claims after a forced new cluster."""
+"""After `ForceNewCluster`, namespaces recover through claims.
+
+The command lets a surviving node continue when the other members are lost for good. They may have
+committed moves that it never saw, so each namespace keeps its table but opens a claim window. New
+epochs start at `BASE`.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.commands import Reason
@@ -24,6 +29,7 @@ FIXED = NamespaceKind.FIXED
 
 
 def forced_state(executors: int = 2, shards: int = 2) -> ClusterState:
+    """A fleet with assigned shards, just after the forced recovery."""
     state = fleet(executors, shards)
     applied(
         state,
@@ -33,6 +39,7 @@ def forced_state(executors: int = 2, shards: int = 2) -> ClusterState:
 
 
 def claim(executor: str, key: str, at: int, *, is_held: bool = True) -> c.AdoptClaims:
+    """The executor reports that it has the shard under epoch `at`."""
     return c.AdoptClaims(
         namespace=NS,
         executor=executor,
@@ -56,6 +63,7 @@ def test_every_namespace_opens_a_window_and_keeps_its_table() -> None:
     assert namespace_of(state).image().shards == before.image().shards
     assert namespace_of(state).revision > before.revision
     (opened,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIMS_OPENED]
+    # The lost cluster's id is "cluster".
     assert (opened.detail, opened.at_ms) == ("cluster cluster is lost", 9)
     move = c.MoveShard(namespace=NS, key="0", target="e2", at_ms=1)
     assert refused(state, move).reason is Reason.RECOVERING
@@ -64,6 +72,7 @@ def test_every_namespace_opens_a_window_and_keeps_its_table() -> None:
 def test_open_window_keeps_longest_lease() -> None:
     state = ClusterState()
     applied(state, c.Bootstrap(cluster_id="cluster", epoch_base=1))
+    # The namespace is recreated twice, and its window must still outlast the first lease of 30 s.
     for policy in (ttl(30.0), ttl(10.0)):
         applied(
             state,
@@ -82,7 +91,7 @@ def test_open_window_keeps_longest_lease() -> None:
     assert window.lease_s == 30.0
 
 
-def test_move_by_lost_members_is_adopted() -> None:
+def test_a_move_that_only_the_lost_members_knew_is_adopted_from_a_higher_claim() -> None:
     state = forced_state()
     old_epoch = epoch(state, "0")
     (owner, other) = ("e1", "e2") if "0" in namespace_of(state).owned("e1") else ("e2", "e1")

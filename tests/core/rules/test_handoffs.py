@@ -1,4 +1,11 @@
-"""Rules for assignment and handoff."""
+"""The state machine's rules for assigning shards and handing them off.
+
+With the `WARM` policy the target first prepares (warms up) the shard; then the owner releases it
+and the target runs it. `held` gives what an executor is told to do with each shard. A release that
+misses its deadline is marked overdue, and finished once the shard's lease has expired. `start`,
+`release`, `abort`, `overdue` and `finish` apply these steps, by default to shard 0, and return the
+number of shards affected. `placeable` holds the unassigned shards.
+"""
 
 import pytest
 
@@ -63,6 +70,7 @@ def test_stale_placement_is_skipped() -> None:
     assign(state, ("0", "e1"))
     applied(state, cordon("e2"))
     before = epoch(state)
+    # Skipped: an owned shard, an unknown shard, a cordoned executor and a repeated placement.
     outcome = assign(state, ("0", "e2"), ("9", "e1"), ("1", "e2"), ("2", "e1"), ("2", "e1"))
     assert outcome.count == 1
     assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
@@ -118,7 +126,7 @@ def test_move_to_ineligible_executor_is_skipped(action: c.Command) -> None:
     state = fleet(2, 1)
     applied(state, action)
     assert start(state, "0", "e2") == 0
-    assert start(state, "0", "e1") == 0
+    assert start(state, "0", "e1") == 0  # e1 is the owner already
 
 
 def test_pin_blocks_only_balancing_moves_away() -> None:
@@ -130,7 +138,7 @@ def test_pin_blocks_only_balancing_moves_away() -> None:
     assert start(state, "0", "e1", Cause.BALANCE) == 1
 
 
-def test_target_closed_during_warmup_gets_nothing() -> None:
+def test_target_cordoned_during_warmup_gets_nothing() -> None:
     state = state_in_handoff(warmup=True)
     before = epoch(state)
     applied(state, cordon("e2"))
@@ -139,7 +147,7 @@ def test_target_closed_during_warmup_gets_nothing() -> None:
     assert epoch(state) == before
 
 
-def test_target_closed_during_release_frees_shard() -> None:
+def test_target_cordoned_during_release_leaves_the_shard_unassigned() -> None:
     state = state_in_handoff()
     applied(state, cordon("e2"))
     release(state)
@@ -155,6 +163,7 @@ def test_policy_change_does_not_affect_open_handoff() -> None:
         applied(state, set_policy(policy))
         assert (held(state, "e1"), held(state, "e2")) == before
     assert held(warm, "e2") == {"0": "prepare"}
+    # A park does end the warm-up.
     applied(warm, park("0"))
     assert held(warm, "e2") == {}
 
@@ -235,7 +244,7 @@ def test_target_failure_before_grant_is_ignored() -> None:
     assert shard(state).state is ShardState.RELEASING
 
 
-# Ends without an acknowledgement.
+# Handoffs that end without an acknowledgement.
 
 
 def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one() -> None:
@@ -325,7 +334,7 @@ def test_unpark_during_release_frees_shard() -> None:
     assert sorted(namespace_of(state).placeable) == ["0"]
 
 
-def test_handoff_ends_despite_drained_target() -> None:
+def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_drain() -> None:
     state = state_in_handoff()
     applied(state, drain("e2"))
     assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "draining"

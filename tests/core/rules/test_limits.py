@@ -1,4 +1,9 @@
-"""Applying a command never breaks a pool or ceiling, whatever the leader planned."""
+"""Applying a command never breaks a pool or ceiling, whatever the leader planned.
+
+`b.fleet(executors, shards)` deals shards to e1, e2, ... in turn; none of them is in zone "eu".
+`b.assign` and `b.close` take (shard, new owner) pairs, and `b.start` returns the number of handoffs
+begun. `placeable` holds the unassigned shards.
+"""
 
 from dataclasses import replace
 
@@ -18,7 +23,8 @@ EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
 MEMORY = Policy(max_memory_per_executor=100, default_shard_memory=10)
 
 
-def sizes(*pairs):
+def record_memory(*pairs):
+    """The command that stores the memory of shards, given as (key, memory) pairs."""
     return c.RecordMemory(namespace=b.NS, sizes=pairs)
 
 
@@ -31,6 +37,7 @@ def test_one_command_cannot_overfill_an_executor():
 
 def test_a_shard_in_a_handoff_counts_at_both_ends():
     state = b.fleet(3, 4, policy=TWO_PER_EXECUTOR)
+    # e1 owns shards 0 and 3, and e2 owns 1. While shard 0 moves, both are full.
     assert b.start(state, "0", "e2") == 1
     assert b.start(state, "2", "e2") == b.start(state, "2", "e1") == 0
     b.release(state, "0")
@@ -39,6 +46,7 @@ def test_a_shard_in_a_handoff_counts_at_both_ends():
 
 
 def import_pin(key, executor):
+    """An import that pins the shard to the executor."""
     rows = (c.ImportedShard(key=key, pin=executor),)
     return c.ImportShards(namespace=b.NS, shards=rows, wait_until_ms=0, by="", at_ms=0)
 
@@ -55,7 +63,7 @@ def import_pin(key, executor):
 def test_moves_and_pins_are_refused_with_the_limit(action, policy, error):
     state = b.fleet(2, 4)
     applied(state, b.set_policy(policy))
-    applied(state, sizes(("0", 81)))
+    applied(state, record_memory(("0", 81)))
     assert error in refused(state, action("0", "e2")).detail
 
 
@@ -80,7 +88,7 @@ def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
         assert namespace_of(state).shards["0"].pin == executor
 
 
-def test_a_pin_that_is_outside_its_pool_already_does_not_block_other_rules():
+def test_a_pin_that_is_outside_its_pool_already_does_not_block_adding_another_pool():
     state = b.fleet(1, 2)
     applied(state, b.set_policy(EU))
     applied(state, import_pin("0", "late"))
@@ -96,6 +104,7 @@ def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
     applied(state, b.set_policy(EU))
     applied(state, b.ack("e2", prepared=[("0", b.epoch(state))]))
     b.release(state, "0")
+    # After a warm-up the owner keeps the shard. Otherwise it has stopped it, and nobody gets it.
     assert owners(state)["0"] == ("e1" if warmup else None)
 
 
@@ -120,14 +129,17 @@ def test_only_a_running_shard_is_adopted_outside_its_pool(is_held):
 
 def test_memory_follows_a_shard_and_survives_a_snapshot():
     state = b.fleet(2, 4, policy=MEMORY)
-    assert applied(state, sizes(("0", 5), ("1", 7), ("missing", 1))).count == 2
-    applied(state, sizes(("0", 30)))
+    assert applied(state, record_memory(("0", 5), ("1", 7), ("missing", 1))).count == 2
+    applied(state, record_memory(("0", 30)))
     b.start(state, "0", "e2")
     restored = run_to_completion(read_snapshot(encode_snapshot(state.view())))
+    # Each total is (shards with a reported size, their memory). Shard 0 counts at both ends.
     assert namespace_of(restored).memory.totals == {"e1": (1, 30), "e2": (2, 37)}
+    # Parking forgets a shard's size.
     applied(state, b.park("0"))
     b.release(state, "0")
     assert namespace_of(state).memory.by_key == {"1": 7}
+    # Loading a snapshot drops the sizes of unknown shards.
     image = replace(namespace_of(state).image(), memory={"missing": 1})
     assert not namespace_of(state).from_image(image).memory.by_key
 
@@ -137,10 +149,11 @@ def test_memory_follows_a_shard_and_survives_a_snapshot():
     [
         *map(b.set_policy, (TWO_PER_EXECUTOR, EU, MEMORY)),
         b.join("e1", max_memory=1),
-        sizes(("0", 1)),
+        record_memory(("0", 1)),
     ],
 )
 def test_limits_need_format_2(command):
+    """Nodes that read only storage format 1 must never be sent these commands."""
     assert FORMATS.decode(FORMATS.encode(command, 2)) == (2, command)
     with pytest.raises(NotReadableYetError):
         FORMATS.encode(command, 1)

@@ -1,4 +1,9 @@
-"""Rules for the mass-failure alarm."""
+"""The state machine's rules for the mass-failure alarm.
+
+When many executors go silent together, the leader raises an alarm that pauses failover
+(`is_holding`). `ProceedMassFailure` ends the pause and marks the listed incarnations as `given_up`,
+which lets their shards move. `EndMassFailure` clears the alarm.
+"""
 
 from dataclasses import replace
 
@@ -30,7 +35,7 @@ def given_up(state: ClusterState) -> list[str]:
     return [record.id for record in namespace_of(state).executors.values() if record.given_up]
 
 
-def kinds(state: ClusterState, since: int) -> list[EventKind]:
+def event_kinds_since(state: ClusterState, since: int) -> list[EventKind]:
     return [event.kind for event in namespace_of(state).events.after(position_at(since))]
 
 
@@ -38,10 +43,10 @@ def test_alarm_is_raised_once_with_counts_and_names() -> None:
     state = fleet(4, 4)
     assert applied(state, RAISE).created
     assert alarm(state) == MassFailure(since_ms=AT_MS, silent=3, total=4, executors=("e1", "e2"))
-    at = namespace_of(state).revision
+    revision = namespace_of(state).revision
     later = replace(RAISE, silent=4, at_ms=AT_MS + 9)
     assert applied(state, later) == c.Applied(resource=NS)
-    assert namespace_of(state).revision == at
+    assert namespace_of(state).revision == revision
     (event,) = (e for e in namespace_of(state).events if e.kind is EventKind.MASS_FAILURE_RAISED)
     assert event.detail == "3 of 4 executors are silent"
 
@@ -50,19 +55,20 @@ def test_proceed_marks_only_listed_incarnations() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     applied(state, join("e2", "e2-2"))
+    # The command lists e2-1, which has been superseded, and e9, which does not exist.
     assert applied(state, proceed("e1", "e2", "e9")).count == 1
     assert given_up(state) == ["e1"]
-    now = alarm(state)
-    assert now is not None
-    assert (now.is_holding, now.by, now.reason, now.proceeded_ms) == (
+    current = alarm(state)
+    assert current is not None
+    assert (current.is_holding, current.by, current.reason, current.proceeded_ms) == (
         False,
         "ops",
         "rack 4",
         AT_MS + 1,
     )
-    at = namespace_of(state).revision
+    revision = namespace_of(state).revision
     assert applied(state, proceed("e1")) == c.Applied(resource=NS)
-    assert namespace_of(state).revision == at
+    assert namespace_of(state).revision == revision
     assert applied(state, proceed("e3")).count == 1
     assert given_up(state) == ["e1", "e3"]
 
@@ -71,9 +77,9 @@ def test_proceed_without_executors_ends_hold() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     assert applied(state, proceed()).count == 0
-    now = alarm(state)
-    assert now is not None
-    assert not now.is_holding
+    current = alarm(state)
+    assert current is not None
+    assert not current.is_holding
 
 
 def test_proceed_and_end_without_alarm_change_nothing() -> None:
@@ -88,25 +94,25 @@ def test_new_alarm_keeps_given_up_flags() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
-    at = namespace_of(state).revision
+    revision = namespace_of(state).revision
     assert applied(state, replace(RAISE, at_ms=AT_MS + 5)).created
-    now = alarm(state)
-    assert now is not None
-    assert now.is_holding
-    assert now.since_ms == AT_MS + 5
+    current = alarm(state)
+    assert current is not None
+    assert current.is_holding
+    assert current.since_ms == AT_MS + 5
     assert given_up(state) == ["e1"]
-    assert kinds(state, at) == [EventKind.MASS_FAILURE_RAISED]
+    assert event_kinds_since(state, revision) == [EventKind.MASS_FAILURE_RAISED]
 
 
 def test_end_clears_given_up_flags() -> None:
     state = fleet(4, 4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
-    at = namespace_of(state).revision
+    revision = namespace_of(state).revision
     applied(state, END)
     assert alarm(state) is None
     assert given_up(state) == []
-    assert kinds(state, at) == [EventKind.MASS_FAILURE_OVER]
+    assert event_kinds_since(state, revision) == [EventKind.MASS_FAILURE_OVER]
 
 
 def test_restart_clears_given_up_flag() -> None:

@@ -1,4 +1,10 @@
-"""Rules for strikes and poison parks."""
+"""The state machine's rules for recording strikes and parking poison shards.
+
+A crash adds a strike to every shard of the executor. With `withhold_at=n`, shards that reach n
+crashes are suspects: they are left unassigned for the leader to place. A strike is fresh if the
+shard was reassigned since its previous one. `fleet(executors, shards)` deals shards to e1, e2, ...
+in turn.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -27,29 +33,31 @@ from tests.core.builders import (
 
 
 def crash(state: ClusterState, name: str, *placements: tuple[str, str], **fields: Any) -> None:
-    """The executor's incarnation ends as a crash."""
+    """Close the executor's incarnation as a crash. `fields` override those of the command."""
     record = namespace_of(state).executors[name]
     command = close(name, *placements, incarnation=record.incarnation)
     applied(state, replace(command, **{"is_crash": True, **fields}))
 
 
-def give(state: ClusterState, key: str, executor: str) -> None:
+def move_to(state: ClusterState, key: str, executor: str) -> None:
     applied(state, move(key, executor))
 
 
 def strikes(state: ClusterState, key: str = "0") -> list[str]:
+    """The executor of each of the shard's strikes, oldest first."""
     return [strike.executor for strike in shard(state, key).strikes]
 
 
-def poison(key: str = "0", strikes: int = 1) -> c.ParkPoison:
+def park_as_poison(key: str = "0", strikes: int = 1) -> c.ParkPoison:
+    """The leader's park, which requires an unassigned shard with exactly this many strikes."""
     return c.ParkPoison(namespace=NS, key=key, strikes=strikes, note="why", at_ms=AT_MS)
 
 
-def forget(*keys: str) -> c.ForgetStrikes:
+def forget_strikes(*keys: str) -> c.ForgetStrikes:
     return c.ForgetStrikes(namespace=NS, keys=keys, reason="storm", at_ms=AT_MS)
 
 
-def kinds(state: ClusterState) -> list[EventKind]:
+def event_kinds(state: ClusterState) -> list[EventKind]:
     return [event.kind for event in namespace_of(state).events]
 
 
@@ -96,11 +104,12 @@ def test_a_successor_that_waited_inherits_with_a_strike() -> None:
 def test_suspects_are_freed_instead_of_inherited() -> None:
     state = fleet(2, 4)
     crash(state, "e2")
-    give(state, "1", "e1")
+    move_to(state, "1", "e1")
     applied(
         state,
         replace(join("e1", "e1-2"), predecessor_dead="e1-1", is_crash=True, withhold_at=2),
     )
+    # Shard 1 was in both crashes. Shards 0 and 2 were in one, and are inherited.
     assert shard(state, "1").state is ShardState.VACANT
     assert shard(state, "1").previous == "e1"
     assert list(owners(state).values()).count("e1") == 2
@@ -133,7 +142,7 @@ def test_park_keeps_strikes_and_emits_event() -> None:
     state = fleet(2, 4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    applied(state, poison(owned_key))
+    applied(state, park_as_poison(owned_key))
     parked = shard(state, owned_key)
     assert (parked.state, parked.note, len(parked.strikes)) == (ShardState.PARKED, "why", 1)
     event = list(namespace_of(state).events)[-1]
@@ -148,18 +157,18 @@ def test_park_keeps_strikes_and_emits_event() -> None:
 def test_stale_park_is_refused() -> None:
     state = fleet(2, 4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
-    assert refused(state, poison("nope")).reason is c.Reason.SHARD_NOT_FOUND
+    assert refused(state, park_as_poison("nope")).reason is c.Reason.SHARD_NOT_FOUND
     crash(state, "e1")
-    assert refused(state, poison(owned_key, strikes=2)).reason is c.Reason.CONFLICT
-    give(state, owned_key, "e2")
-    assert refused(state, poison(owned_key)).reason is c.Reason.CONFLICT
+    assert refused(state, park_as_poison(owned_key, strikes=2)).reason is c.Reason.CONFLICT
+    move_to(state, owned_key, "e2")
+    assert refused(state, park_as_poison(owned_key)).reason is c.Reason.CONFLICT
 
 
 def test_unpark_clears_strikes() -> None:
     state = fleet(2, 4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    applied(state, poison(owned_key))
+    applied(state, park_as_poison(owned_key))
     applied(state, unpark(owned_key))
     assert shard(state, owned_key).state is ShardState.VACANT
     assert not shard(state, owned_key).strikes
@@ -170,11 +179,11 @@ def test_forget_skips_parked_shards() -> None:
     first, second, third = (key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
     applied(state, park(third))
-    assert applied(state, forget(first, second, third, "nope")).count == 2
+    assert applied(state, forget_strikes(first, second, third, "nope")).count == 2
     assert [strikes(state, key) for key in (first, second, third)] == [[], [], ["e1"]]
-    assert kinds(state)[-1] is EventKind.STRIKES_FORGOTTEN
+    assert event_kinds(state)[-1] is EventKind.STRIKES_FORGOTTEN
     before = namespace_of(state).revision
-    assert applied(state, forget(first)).count == 0
+    assert applied(state, forget_strikes(first)).count == 0
     assert namespace_of(state).revision == before
 
 
@@ -182,7 +191,7 @@ def test_strikes_survive_moves() -> None:
     state = fleet(3, 3)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
-    give(state, owned_key, "e2")
+    move_to(state, owned_key, "e2")
     crash(state, "e2")
     assert strikes(state, owned_key) == ["e1", "e2"]
     assert shard(state, owned_key).cause is Cause.LOST

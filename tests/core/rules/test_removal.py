@@ -1,4 +1,10 @@
-"""Batched reassignment of a dead incarnation's shards."""
+"""A dead incarnation's shards are reassigned in batches, so that no command takes long.
+
+The command that closes or supersedes the incarnation handles the first batch, and each
+`ContinueRemoval` the next. Meanwhile the executor's record has `ending` set. In a removal the
+shards go to other executors or become unassigned (`placeable`); in a transfer they go to the
+executor's next incarnation. Batches here have two shards, so e1's seven shards take four.
+"""
 
 import pytest
 
@@ -42,7 +48,7 @@ def two_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def loaded_state() -> ClusterState:
-    """Two executors; `e1` owns all."""
+    """Two executors, of which e1 owns all shards."""
     state = fleet(1, SHARDS)
     applied(state, join("e2"))
     return state
@@ -51,6 +57,7 @@ def loaded_state() -> ClusterState:
 def continue_removal(
     state: ClusterState, *placements: tuple[str, str], executor: str = "e1"
 ) -> c.Applied:
+    """Apply the next batch. Each placement is a shard key and its new owner."""
     record = namespace_of(state).executors[executor]
     return applied(
         state,
@@ -65,6 +72,7 @@ def continue_removal(
 
 
 def finish_removal(state: ClusterState, executor: str = "e1") -> int:
+    """Apply the remaining batches, and return how many there were."""
     steps = 0
     while (record := namespace_of(state).executors.get(executor)) is not None and record.ending:
         continue_removal(state)
@@ -79,6 +87,7 @@ def test_large_loss_is_processed_in_batches() -> None:
     assert first.count == 2
     assert owners(state)["0"] == "e2"
     assert owners(state)["1"] is None
+    # The record stays until the last batch, marked as evicted so that it cannot act.
     assert namespace_of(state).executors["e1"].evicted
     assert continue_removal(state, ("2", "e2")).count == 2
     assert owners(state)["2"] == "e2"
@@ -105,6 +114,7 @@ def test_any_leader_continues_removal_immediately() -> None:
     applied(state, close("e1"))
     controller = Controller(state, NOW)  # the next leader
     soft = controller.soft_state(namespace_of(state), NOW)
+    # Keep balancing out of the test.
     soft.balancer.next_pass_at = NOW + 1e6
     sent: list[type[c.Command]] = []
     while commands := controller.step(state, NOW, AT_MS).commands:
@@ -122,6 +132,7 @@ def test_leader_places_each_batch() -> None:
     state = loaded_state()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
+    # Only e2 renews its lease. That of e1 has expired by NOW + 10.2.
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
     sent: list[c.Command] = []
     while commands := controller.step(state, NOW + 10.2, AT_MS).commands:
@@ -229,6 +240,7 @@ def test_crash_strikes_all_batches_equally() -> None:
     )
     continue_removal(state, ("2", "e2"))
     finish_removal(state)
+    # Every shard has the same single strike.
     strikes = {shard.strikes for shard in namespace_of(state).shards.values()}
     assert len(strikes) == 1
     assert len(strikes.pop()) == 1
@@ -246,7 +258,7 @@ def test_later_batches_complete_handoffs_and_parks() -> None:
 
 
 def test_reservation_is_not_batched() -> None:
-    """Its return is one command as well."""
+    """Without `is_batched`, one command reserves all shards and one join returns them."""
     state = loaded_state()
     leave_for_restart(state, "e1")
     assert "e1" not in namespace_of(state).executors
@@ -283,6 +295,7 @@ def test_invariants_hold_with_small_batches(
             state.apply(command)
             assert check_invariants(state) == [], (seed, command)
             under_way += any(executor.ending for executor in namespace_of(state).executors.values())
+    # The histories must often have a removal in progress.
     assert under_way > WALKS
 
 

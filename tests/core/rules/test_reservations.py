@@ -1,4 +1,10 @@
-"""Reservations for announced restarts."""
+"""The state machine's rules for reservations, and for tracking the newest executor version.
+
+An executor that leaves with `back_within_s` has its shards kept, without an owner, for its next
+incarnation. The return window is that time, capped by the policy. `placeable` holds the shards that
+are free to be assigned, and `held` gives an incarnation's assignments. `fleet(executors, shards)`
+deals shards to e1, e2, ... in turn, on hosts h1, h2, ...
+"""
 
 import pytest
 
@@ -115,7 +121,7 @@ def test_drained_or_evicted_executor_reserves_nothing() -> None:
         assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
-def test_empty_executor_reserves_nothing() -> None:
+def test_an_executor_without_shards_reserves_nothing() -> None:
     state = fleet(2, 1)
     applied(state, join("e3"))
     assert leave_for_restart(state, "e3").count == 0
@@ -126,6 +132,7 @@ def test_handoffs_and_placements_override_reservation() -> None:
     state = fleet(2, 6)
     start(state, "0", "e2")
     applied(state, leaving("e1", 30))
+    # Of e1's shards, 0 is already moving to e2 and 2 is placed there by this command.
     applied(state, close("e1", ("2", "e2"), cause=CloseCause.LEFT, reserve_s=30.0))
     assert reserved_keys(state) == ["4"]
     assert {shard(state, key).executor for key in E1_KEYS} == {"e2"}
@@ -150,7 +157,7 @@ def test_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(namespace_of(state).placeable) == ["1", "3"]
 
 
-# Used.
+# The executor returns.
 
 
 def test_return_grants_shards_under_new_epochs() -> None:
@@ -186,7 +193,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
     assert not namespace_of(state).reservations
 
 
-# Ended.
+# Reservations that expire or are cancelled.
 
 
 def test_expiry_frees_shards() -> None:
@@ -231,6 +238,7 @@ def test_drain_during_restart_applies_after_return() -> None:
     applied(state, join("e1", "e1-2"))
     assert not namespace_of(state).accepts(namespace_of(state).executors["e1"])
     applied(state, undrain("e1"))
+    # A name with neither an executor nor a reservation cannot be drained.
     assert refused(state, drain("e7")).reason is c.Reason.EXECUTOR_NOT_FOUND
 
 
@@ -261,7 +269,7 @@ def test_pin_to_restarting_executor_keeps_reservation() -> None:
     assert shard(state).executor == "e1"
 
 
-# Versions.
+# The newest version, which shards prefer during a deploy.
 
 
 def newest_version(state: ClusterState) -> str:
@@ -279,7 +287,7 @@ def test_last_joined_version_is_newest_even_in_rollback() -> None:
     assert newest_version(state) == "v1"
 
 
-def test_same_version_restart_keeps_newest_version() -> None:
+def test_an_executor_restarting_with_its_old_version_does_not_change_the_newest_version() -> None:
     state = fleet(0, 4)
     applied(state, join("e1", version="v1"))
     assign(state, ("0", "e1"))

@@ -1,4 +1,10 @@
-"""Shards that their owner reports as idle or finished."""
+"""Shards that their owner reports as idle or finished are stopped and then deleted.
+
+The owner's report is `EndShards`. Only a temporary shard, which a lookup created, can end for being
+idle, and only if the policy has an `idle_shard_ttl_s`. A shard that an operator declared can still
+be finished. An outcome's `count` is the number of shards affected, and `b.held` gives an executor's
+assignments.
+"""
 
 from dataclasses import replace
 
@@ -18,6 +24,7 @@ TTL = Policy(idle_shard_ttl_s=60.0)
 
 
 def look_up(state, *keys):
+    """Create missing shards as temporary ones, as a lookup does."""
     return b.applied(state, c.DeclareShards(namespace=b.NS, keys=keys, are_temporary=True))
 
 
@@ -33,7 +40,8 @@ def claims(state, *keys):
     return tuple(Claim(key, b.epoch(state, key)) for key in keys)
 
 
-def end(state, *keys, is_idle=True):
+def end_report(state, *keys, is_idle=True):
+    """e1's report that these shards are idle, or else finished."""
     return c.EndShards(
         namespace=b.NS,
         executor="e1",
@@ -45,6 +53,7 @@ def end(state, *keys, is_idle=True):
 
 
 def release(state, *keys):
+    """Apply e1's acknowledgement that it has stopped these shards."""
     command = c.Acknowledge(
         namespace=b.NS,
         executor="e1",
@@ -65,14 +74,14 @@ def park(key):
     return c.ParkShard(namespace=b.NS, key=key, note="why")
 
 
-def imported(key, **fields):
+def import_command(key, **fields):
     rows = (c.ImportedShard(key=key, **fields),)
     return c.ImportShards(namespace=b.NS, shards=rows, wait_until_ms=0, by="", at_ms=b.AT_MS)
 
 
 def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch():
     state = open_state("a")
-    report, epoch = end(state, "a"), b.epoch(state, "a")
+    report, epoch = end_report(state, "a"), b.epoch(state, "a")
     assert b.applied(state, report).count == 1
     assert b.applied(state, report).count == 0
     assert look_up(state, "a").count == 0
@@ -88,11 +97,11 @@ def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch(
     assert b.held(state, "e1")["a"] == "run"
 
 
-def test_a_batch_is_one_routine_event():
+def test_ending_and_releasing_many_shards_emits_one_event():
     keys = [f"k{number}" for number in range(30)]
     state = open_state(*keys)
     before = len(b.namespace_of(state).events)
-    b.applied(state, end(state, *keys))
+    b.applied(state, end_report(state, *keys))
     release(state, *keys)
     (event,) = [*b.namespace_of(state).events][before:]
     assert (event.kind, event.cause, event.count) == (EventKind.SHARDS_ENDED, "idle", 30)
@@ -104,28 +113,28 @@ def test_declared_pinned_and_parked_shards_do_not_time_out():
     b.applied(state, park("parked"))
     b.applied(state, c.DeclareShards(namespace=b.NS, keys=("declared",)))
     look_up(state, "0", "declared")
-    assert b.applied(state, end(state, "0", "pinned", "parked", "declared")).count == 0
+    assert b.applied(state, end_report(state, "0", "pinned", "parked", "declared")).count == 0
 
 
 def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
     state = open_state("a", "pinned", policy=b.PLAIN)
     b.applied(state, pin("pinned"))
-    assert b.applied(state, end(state, "a")).count == 0
-    assert b.applied(state, end(state, "0", "a", "pinned", is_idle=False)).count == 2
+    assert b.applied(state, end_report(state, "a")).count == 0
+    assert b.applied(state, end_report(state, "0", "a", "pinned", is_idle=False)).count == 2
     assert b.held(state, "e1") == {"0": "release", "a": "release", "pinned": "run"}
 
 
 def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
     state = open_state("a", policy=b.PLAIN)
     b.applied(state, c.SetPolicy(namespace=b.NS, policy=TTL))
-    assert b.applied(state, end(state, "0", "a")).count == 1
+    assert b.applied(state, end_report(state, "0", "a")).count == 1
 
 
 def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
     state = b.fleet(1, 1)
-    b.applied(state, imported("0", is_temporary=True))
+    b.applied(state, import_command("0", is_temporary=True))
     assert not b.namespace_of(state).temporary
-    assert b.applied(state, end(state, "0", is_idle=False)).count == 0
+    assert b.applied(state, end_report(state, "0", is_idle=False)).count == 0
     for command in (
         c.SetPolicy(namespace=b.NS, policy=TTL),
         b.create(NamespaceKind.FIXED, 4, name="other", policy=TTL),
@@ -138,13 +147,13 @@ def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
     [
         (c.DeclareShards(namespace=b.NS, keys=("a",)), ShardState.VACANT),
         (pin("a"), ShardState.VACANT),
-        (imported("a"), ShardState.VACANT),
+        (import_command("a"), ShardState.VACANT),
         (park("a"), ShardState.PARKED),
     ],
 )
 def test_an_operator_action_during_the_stop_keeps_the_shard(command, after):
     state = open_state("a")
-    b.applied(state, end(state, "a"))
+    b.applied(state, end_report(state, "a"))
     b.applied(state, command)
     assert b.held(state, "e1")["a"] == "release"
     release(state, "a")
@@ -153,20 +162,21 @@ def test_an_operator_action_during_the_stop_keeps_the_shard(command, after):
 
 def test_only_the_current_owner_can_end_a_shard():
     state = open_state("a")
-    report = end(state, "a")
+    report = end_report(state, "a")
     assert b.applied(state, replace(report, executor="e2", incarnation="e2-1")).count == 0
     assert b.refused(state, replace(report, incarnation="x")).reason is c.Reason.INCARNATION_CLOSED
+    # A new incarnation that is still waiting for its predecessor does not own the shard either.
     b.applied(state, replace(b.join("e1"), incarnation="e1-2"))
     assert b.applied(state, replace(report, incarnation="e1-2")).count == 0
 
 
-def test_an_import_declares_new_shards_and_changes_others_only_if_it_says_so():
+def test_an_import_creates_declared_shards_and_changes_is_temporary_only_if_given():
     state = open_state("a", "b")
     for command in (
-        imported("new"),
-        imported("a"),
-        imported("b", is_temporary=False),
-        imported("0", is_temporary=True),
+        import_command("new"),
+        import_command("a"),
+        import_command("b", is_temporary=False),
+        import_command("0", is_temporary=True),
     ):
         b.applied(state, command)
     assert [*b.namespace_of(state).temporary] == ["a", "0"]
@@ -186,14 +196,15 @@ def test_a_claimed_shard_can_time_out_once_the_window_has_closed(policy, tempora
     )
     b.applied(state, adopt)
     assert [*b.namespace_of(state).temporary] == temporary
-    assert b.refused(state, end(state, "a")).reason is c.Reason.RECOVERING
+    assert b.refused(state, end_report(state, "a")).reason is c.Reason.RECOVERING
     b.close_window(state)
-    assert b.applied(state, end(state, "a")).count == len(temporary)
+    assert b.applied(state, end_report(state, "a")).count == len(temporary)
 
 
 def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
     state = open_state("b", "a")
-    b.applied(state, end(state, "a"))
+    b.applied(state, end_report(state, "a"))
+    # The reader is a generator that returns the restored state.
     reader = read_snapshot(encode_snapshot(state.view()))
     with pytest.raises(StopIteration) as raised:  # noqa: PT012
         while True:
@@ -203,9 +214,10 @@ def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
 
 
 def test_retirement_commands_wait_for_upgraded_nodes():
+    """They cannot be written in storage format 1, which is all that older nodes read."""
     state = open_state("a")
     for command in (
-        end(state, "a"),
+        end_report(state, "a"),
         c.DeclareShards(namespace=b.NS, keys=("a",), are_temporary=True),
         c.SetPolicy(namespace=b.NS, policy=TTL),
     ):
@@ -215,7 +227,7 @@ def test_retirement_commands_wait_for_upgraded_nodes():
 
 def test_a_retirement_does_not_count_as_an_aborted_handoff():
     state, stats = open_state("a"), LeaderStats()
-    b.applied(state, end(state, "a"))
+    b.applied(state, end_report(state, "a"))
     stats.update_handoffs(b.namespace_of(state), [("a", b.epoch(state, "a"))], 0.0)
     release(state, "a")
     stats.update_handoffs(b.namespace_of(state), [], 1.0)
@@ -226,6 +238,7 @@ def test_the_loads_of_ended_shards_are_dropped_without_waiting_for_a_balancing_p
     state = open_state("a")
     controller = Controller(state, 0.0)
     soft = controller.soft_state(b.namespace_of(state), 0.0)
+    # Ten shards, b to k, have ended but still have loads. Only "a" exists.
     soft.stats.ended_total["idle"] = 10
     soft.loads.record_loads("e1", dict.fromkeys("abcdefghijk", 1.0), tuple("abcdefghijk"), 0.0)
     assert len(soft.loads) == 11

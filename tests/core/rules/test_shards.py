@@ -1,4 +1,10 @@
-"""Rules that declare, retire, park and pin shards."""
+"""The state machine's rules that declare (create), retire, park and pin shards.
+
+`applied` and `refused` apply a command and assert that outcome. `empty(n)` is a fixed namespace of
+n shards, `empty()` an open one, and `fleet(executors, shards)` deals shards to e1, e2, ... in turn.
+A shard's `fate` says that it is parked or retired, or will be once its owner has stopped it;
+`release` acknowledges that stop.
+"""
 
 from coordinator.core import commands as c
 from coordinator.core.commands import Reason
@@ -90,6 +96,7 @@ def test_a_parked_shard_can_be_retired_before_and_after_its_owner_stopped() -> N
     applied(state, retire("0"))
     applied(state, park("1"))
     applied(state, retire("1"))
+    # While it is being retired, the shard can be neither parked nor unparked.
     assert refused(state, park("1")).reason is Reason.CONFLICT
     assert applied(state, unpark("1")).count == 0
     release(state, "1")

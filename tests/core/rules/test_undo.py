@@ -1,4 +1,10 @@
-"""Undo restores the previous state or explains its refusal."""
+"""Undoing an operator action restores the previous state, or is refused with an explanation.
+
+An undo names the action's event, whose `former` field holds what the action replaced. The undo
+emits an event of its own, so undoing that redoes the action. Every undo happens at `UNDO_MS`, so an
+action with `until_ms=UNDO_MS` has expired by then. `fleet(executors, shards)` deals shards to e1,
+e2, ... in turn.
+"""
 
 from dataclasses import replace
 
@@ -41,7 +47,7 @@ from tests.core.builders import (
     unpin,
 )
 
-LATER = AT_MS + 60_000
+UNDO_MS = AT_MS + 60_000
 
 
 def apply_action(state: ClusterState, entry: c.Entry) -> Event:
@@ -54,13 +60,13 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event:
 
 def undo(event: Event | int, reason: str = "") -> c.UndoAction:
     number = event if isinstance(event, int) else event.id
-    return c.UndoAction(namespace=NS, event=number, reason=reason, by="ops", at_ms=LATER)
+    return c.UndoAction(namespace=NS, event=number, reason=reason, by="ops", at_ms=UNDO_MS)
 
 
 def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
     """Undo an action and return the new event."""
     entry = apply_action(state, undo(event, reason))
-    assert (entry.undoes, entry.by, entry.at_ms) == (event.id, "ops", LATER)
+    assert (entry.undoes, entry.by, entry.at_ms) == (event.id, "ops", UNDO_MS)
     return entry
 
 
@@ -107,7 +113,7 @@ def test_undo_undrain_restores_id() -> None:
 @pytest.mark.parametrize(("begin", "end"), [(drain, undrain), (cordon, uncordon)])
 def test_expired_action_is_not_restored(begin, end) -> None:
     state = fleet(2, 2)
-    applied(state, replace(begin("e1"), until_ms=LATER))
+    applied(state, replace(begin("e1"), until_ms=UNDO_MS))
     event = apply_action(state, end("e1"))
     outcome = refused(state, undo(event))
     assert outcome.reason is Reason.CONFLICT
@@ -127,15 +133,16 @@ def test_undo_and_redo_park() -> None:
 
 def test_undo_pin_restores_previous_pin() -> None:
     state = fleet(3, 3)
-    first = apply_action(state, replace(pin("0", "e2", "cache"), until_ms=LATER + 1))
+    first = apply_action(state, replace(pin("0", "e2", "cache"), until_ms=UNDO_MS + 1))
     second = apply_action(state, pin("0", "e3", "wrong"))
     event = apply_undo(state, second)
     now = shard(state)
     assert (event.kind, event.target) == (EventKind.SHARD_PINNED, "e2")
-    assert (now.pin, now.pin_note, now.pin_until_ms) == ("e2", "cache", LATER + 1)
+    assert (now.pin, now.pin_note, now.pin_until_ms) == ("e2", "cache", UNDO_MS + 1)
+    # The first pin can no longer be undone, because later actions changed the same pin.
     assert "came after it" in refused(state, undo(first)).detail
-    off = apply_action(state, unpin("0"))
-    assert apply_undo(state, off).kind is EventKind.SHARD_PINNED
+    unpinned = apply_action(state, unpin("0"))
+    assert apply_undo(state, unpinned).kind is EventKind.SHARD_PINNED
     assert shard(state).pin == "e2"
     entry = apply_action(state, pin("1", "e1"))
     assert apply_undo(state, entry).kind is EventKind.SHARD_UNPINNED
@@ -144,12 +151,12 @@ def test_undo_pin_restores_previous_pin() -> None:
 
 def test_expired_or_orphaned_pin_is_not_restored() -> None:
     state = fleet(3, 3)
-    applied(state, replace(pin("0", "e2"), until_ms=LATER))
+    applied(state, replace(pin("0", "e2"), until_ms=UNDO_MS))
     assert "over by now" in refused(state, undo(apply_action(state, unpin("0")))).detail
     applied(state, pin("0", "e3"))
-    off = apply_action(state, unpin("0"))
+    unpinned = apply_action(state, unpin("0"))
     applied(state, close("e3"))
-    assert refused(state, undo(off)).reason is Reason.EXECUTOR_NOT_FOUND
+    assert refused(state, undo(unpinned)).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_undo_finished_move_starts_handoff() -> None:
@@ -222,7 +229,8 @@ def test_undo_is_refused_for_retired_shard() -> None:
     release(state, "a")
     events += [apply_action(state, unpark("a"))]
     applied(state, retire("a"))
-    for event in events[1:3] + events[4:]:
+    _, unpinned, moved, _, unparked = events  # the pin and the park were already reverted
+    for event in (unpinned, moved, unparked):
         assert refused(state, undo(event)).reason is Reason.SHARD_NOT_FOUND
 
 
@@ -239,21 +247,22 @@ def test_undo_pause_and_resume() -> None:
     entry = apply_undo(state, event)
     assert (entry.kind, namespace_of(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
     apply_undo(state, entry)
-    assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=LATER)
+    assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=UNDO_MS)
 
 
 def test_undo_pause_restores_unexpired_previous_pause() -> None:
     state = empty()
-    applied(state, pause(LATER + 1, reason="long"))
+    applied(state, pause(UNDO_MS + 1, reason="long"))
     event = apply_action(state, pause(None, AT_MS + 1))
     apply_undo(state, event)
     assert namespace_of(state).info.pause == Pause(
-        reason="long", by="ops", since_ms=LATER, until_ms=LATER + 1
+        reason="long", by="ops", since_ms=UNDO_MS, until_ms=UNDO_MS + 1
     )
-    applied(state, pause(LATER, reason="short"))
+    # This time the replaced pause has expired, so the undo resumes balancing.
+    applied(state, pause(UNDO_MS, reason="short"))
     event = apply_action(state, pause(None, AT_MS + 2))
     assert apply_undo(state, event).kind is EventKind.BALANCER_RESUMED
-    applied(state, pause(LATER))
+    applied(state, pause(UNDO_MS))
     assert "over by now" in refused(state, undo(apply_action(state, RESUME))).detail
 
 
@@ -307,23 +316,25 @@ def test_undo_without_effect_is_refused() -> None:
     state = fleet(2, 2)
     event = apply_action(state, park("0"))
     release(state)
+    # Unpark the shard directly, so that no later event blocks the undo.
     namespace_of(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
     namespace_of(state).placeable["0"] = None
     assert "is over" in refused(state, undo(event)).detail
 
 
 @pytest.mark.parametrize(("build", "table"), [(drain, "drains"), (cordon, "cordons")])
-@pytest.mark.parametrize("former_ms", [None, LATER + 1, LATER])
+@pytest.mark.parametrize("former_ms", [None, UNDO_MS + 1, UNDO_MS])
 def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_ms):
     state, target = fleet(), (TargetKind.HOST, "h")
     first = replace(build("h", TargetKind.HOST), until_ms=former_ms, replaces_expiry=True)
     applied(state, first)
     records = getattr(namespace_of(state), table)
-    original, second = records[target], replace(first, until_ms=2 * LATER, reason="longer")
+    original, second = records[target], replace(first, until_ms=2 * UNDO_MS, reason="longer")
+    # Repeating the action changes nothing, nor does a new expiry without `replaces_expiry`.
     for unchanging in (first, replace(second, replaces_expiry=False)):
         applied(state, unchanging)
         assert records[target] is original
     event = apply_action(state, second)
-    assert records[target] == replace(original, until_ms=2 * LATER)
+    assert records[target] == replace(original, until_ms=2 * UNDO_MS)
     apply_undo(state, event)
-    assert records.get(target) == (None if former_ms == LATER else original)
+    assert records.get(target) == (None if former_ms == UNDO_MS else original)

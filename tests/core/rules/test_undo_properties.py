@@ -1,4 +1,8 @@
-"""In random histories, an immediate undo restores the previous state."""
+"""In random histories, undoing an operator action at once restores the previous state.
+
+`walk(seed, state)` yields the random commands. An event can be undone if its `former` field records
+what the action replaced. A shard's `fate` says whether it is parked or being retired.
+"""
 
 import random
 from collections.abc import Iterator
@@ -18,6 +22,8 @@ pytestmark = pytest.mark.long
 
 SEEDS = range(150)
 STEPS = 100
+REVERSIBLE_KINDS = 12
+"""A move, a policy change, and the start and end of a drain, cordon, pin, park and pause."""
 
 
 def active_actions(namespace: NamespaceState) -> dict[object, object]:
@@ -38,7 +44,7 @@ def active_actions(namespace: NamespaceState) -> dict[object, object]:
     return snapshot
 
 
-def restored(actions: dict, event: Event) -> dict:
+def expected_after_undo(actions: dict, event: Event) -> dict:
     """The actions expected after an undo, which does not restore an expired pause."""
     _, until_ms = actions["pause"] or ("", None)
     is_about_pause = event.kind in {EventKind.BALANCER_PAUSED, EventKind.BALANCER_RESUMED}
@@ -63,7 +69,7 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
     return actions[0] if actions else None
 
 
-def mixed_commands(seed: int, state: ClusterState) -> Iterator[c.Command]:
+def random_commands(seed: int, state: ClusterState) -> Iterator[c.Command]:
     # An import holds several actions, and an undo reverts only one of them.
     skipped = (c.UndoAction, c.ImportShards, c.RestoreRecords)
     return (command for command in walk(seed, state, STEPS) if not isinstance(command, skipped))
@@ -76,42 +82,42 @@ def undo(event: Event) -> c.UndoAction:
 def test_immediate_undo_restores_state() -> None:
     counts: dict[EventKind, int] = {}
     for seed in range(10 * len(SEEDS)):
-        if seed not in SEEDS and len(counts) == 12:  # the rarest kinds may need more histories
+        # Continue beyond `SEEDS` only until the rarest kinds have occurred.
+        if seed not in SEEDS and len(counts) == REVERSIBLE_KINDS:
             break
         state, rng = initial_state(), random.Random(seed)
-        for command in mixed_commands(seed, state):
+        for command in random_commands(seed, state):
             before = active_actions(namespace_of(state))
             shard = namespace_of(state).shards.get(getattr(command, "key", ""))
-            if (
-                shard is not None and shard.is_ending
-            ):  # An action cancels the retirement permanently.
+            # An action cancels a retirement that the owner requested. Undo does not resume it.
+            if shard is not None and shard.is_ending:
                 owner, _, *rest = before["shard", shard.key]
                 before["shard", shard.key] = (owner, None, *rest)
             event = apply_action(state, command)
-            # Some are left in force, or there would be nothing to end.
+            # Half of the actions stay in force, so that later commands have something to end.
             if event is None or rng.random() < 0.5 or apply_action(state, undo(event)) is None:
                 continue
-            assert active_actions(namespace_of(state)) == restored(before, event), (
+            assert active_actions(namespace_of(state)) == expected_after_undo(before, event), (
                 f"walk {seed}: {command}"
             )
             counts[event.kind] = counts.get(event.kind, 0) + 1
     # Every kind of reversible action was undone at least once.
-    assert len(counts) == 12, sorted(counts)
+    assert len(counts) == REVERSIBLE_KINDS, sorted(counts)
 
 
 def test_undo_can_be_undone() -> None:
     redone_count = 0
     for seed in SEEDS[:20]:
         state = initial_state()
-        for command in mixed_commands(seed, state):
+        for command in random_commands(seed, state):
             event = apply_action(state, command)
             before = active_actions(namespace_of(state))
             undone = None if event is None else apply_action(state, undo(event))
             redone = None if undone is None else apply_action(state, undo(undone))
             # Undoing a move aborts it; redoing it starts a new handoff.
             if redone is not None and redone.kind is not EventKind.MOVE_ORDERED:
-                assert active_actions(namespace_of(state)) == restored(before, redone), (
+                assert active_actions(namespace_of(state)) == expected_after_undo(before, redone), (
                     f"walk {seed}: {command}"
                 )
                 redone_count += 1
-    assert redone_count > 50
+    assert redone_count > 50  # the histories must contain enough cases

@@ -1,4 +1,8 @@
-"""Drains and cordons of a zone."""
+"""Drains and cordons of a zone apply to every executor in it.
+
+`applied` applies a command and asserts that it succeeds. `FINISH` marks the drain of zone "eu" as
+finished, and has a `count` of 0 while the zone still has shards.
+"""
 
 from dataclasses import replace
 
@@ -31,6 +35,7 @@ FINISH = c.FinishDrains(namespace=NS, targets=((ZONE, "eu"),), at_ms=AT_MS)
 
 @pytest.fixture
 def state():
+    """e1 is in zone "eu" and owns the only shard. e2 is in "us", on a host that is named "eu"."""
     state = empty(1, policy=Policy())
     applied(state, join("e1", zone="eu"))
     applied(state, join("e2", zone="us", host="eu"))
@@ -39,6 +44,7 @@ def state():
 
 
 def statuses(state):
+    """The status of each executor, in the order e1, e2, e3."""
     return [
         namespace_of(state).status_of(record) for record in namespace_of(state).executors.values()
     ]
@@ -85,6 +91,7 @@ def test_drain_frees_reserved_shards(state):
 
 @pytest.mark.parametrize("build", [drain, undrain, cordon, uncordon])
 def test_only_zone_actions_need_format_2(build):
+    """An entry is written in the oldest storage format that can hold it, which `decode` returns."""
     host, zone = build("eu", TargetKind.HOST), build("eu", ZONE)
     assert FORMATS.decode(FORMATS.encode(host, 2)) == (1, host)
     assert FORMATS.decode(FORMATS.encode(zone, 2)) == (2, zone)

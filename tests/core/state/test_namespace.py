@@ -1,4 +1,10 @@
-"""A namespace's assignments, indexes and invariants."""
+"""`NamespaceState`: its queries, indexes and wake-ups, and the invariant checks that tests use.
+
+An executor's long poll wakes when its `assignments_revision` rises. `image()` copies the state for
+a snapshot, and `view()` gives the same content but reads shards lazily. `fleet(executors, shards)`
+deals shards to e1, e2, ... in turn, on hosts h1, h2, ... `start` begins a handoff and `release`
+completes it.
+"""
 
 from dataclasses import replace
 
@@ -130,7 +136,7 @@ def test_superseded_or_closed_executor_is_woken() -> None:
     assert namespace_of(state).assignments_revision("e2") > before
 
 
-# Restored.
+# Restoring a snapshot.
 
 
 def test_restore_rebuilds_indexes_and_resets_revisions() -> None:
@@ -142,13 +148,15 @@ def test_restore_rebuilds_indexes_and_resets_revisions() -> None:
     assert list(twin.in_flight) == ["0"]
     assert list(twin.pinned) == ["1"]
     assert twin.assignments_revision("e1") == namespace_of(state).revision
+    # Routing deltas are available only from the restored revision on.
     assert twin.ring.floor == namespace_of(state).revision
 
 
-# Self-checks.
+# `check_namespace` detects states that were corrupted on purpose.
 
 
 def violations_with(state: ClusterState, *shards: Shard) -> list[str]:
+    """The violated invariants after these records replace the shards with the same keys."""
     image = namespace_of(state).image()
     rest = tuple(shard for shard in image.shards if shard.key not in {s.key for s in shards})
     return check_namespace(NamespaceState.from_image(replace(image, shards=(*shards, *rest))))
@@ -220,12 +228,16 @@ def test_invariants_detect_invalid_reservation() -> None:
 def test_invariants_detect_invalid_event_ids() -> None:
     state = fleet(2, 0)
     ring = namespace_of(state).events
+    # Append every event a second time.
     ring.load([*ring])
     assert check_namespace(namespace_of(state)) == ["events share ids or are out of order"]
     state = fleet(1, 0)
     late = Event(id=position_at(99), at_ms=0, kind=EventKind.EXECUTOR_JOINED)
     namespace_of(state).events.load([late])
     assert check_namespace(namespace_of(state)) == [f"event {late.id} has a future revision"]
+
+
+# Large tables and views.
 
 
 def test_tables_lists_all_large_tables() -> None:

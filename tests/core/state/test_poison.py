@@ -1,4 +1,10 @@
-"""When strikes identify a shard as poison."""
+"""When a shard's strikes identify it as poison, so that the leader parks it.
+
+`crash_exemption(suspect, peers, context)` and `failed_start_exemption` return the reason not to
+park the shard, or None if it is poison. `peers` is the number of other shards with as many crashes,
+and the context holds the namespace's totals. Executors are single letters, so `crashed(*"aba")` is
+a shard that was in two crashes of a and one of b.
+"""
 
 from collections import Counter
 from dataclasses import replace
@@ -21,6 +27,7 @@ from coordinator.core.state.poison import (
 
 
 def crash_counts(*executors: str) -> Counter[str]:
+    """All crashes in the namespace by executor, with or without the suspect."""
     return Counter(executors)
 
 
@@ -41,7 +48,7 @@ def with_strikes(strikes) -> Shard:
 
 
 def crashed(*executors: str, again: int = 0) -> Shard:
-    """A shard with a crash on each executor; the last ones followed restarts in place."""
+    """A shard with a crash on each executor. The last `again` followed restarts in place."""
     fresh = len(executors) - again
     return with_strikes(
         Strike(kind=StrikeKind.CRASH, executor=executor, at_ms=at, is_fresh=at < fresh)
@@ -50,6 +57,7 @@ def crashed(*executors: str, again: int = 0) -> Shard:
 
 
 def failed(*executors: str) -> Shard:
+    """A shard with a failed start on each executor."""
     return with_strikes(
         Strike(kind=StrikeKind.FAILED_START, executor=executor, at_ms=0) for executor in executors
     )
@@ -62,7 +70,7 @@ def test_crashes_and_failed_starts_are_counted_separately() -> None:
     assert most_crashes([]) == 0
 
 
-def test_only_shard_in_every_crash_is_poison() -> None:
+def test_the_only_shard_that_was_in_every_crash_is_poison() -> None:
     assert crash_exemption(crashed("a", "b", "c"), 0, CONTEXT) is None
 
 
@@ -79,7 +87,7 @@ def test_only_shard_in_every_crash_is_poison() -> None:
         ),
         (crashed("a", "a", "a"), 0, CONTEXT, ParkExemption.ONE_PLACE),
         (crashed("a", "a", "a"), 0, replace(CONTEXT, executors=1), ParkExemption.ONE_PLACE),
-        # Two of the three crashed as often without it.
+        # a and b crashed as often without the shard as with it, which leaves only c as evidence.
         (
             crashed("a", "b", "c"),
             0,
@@ -88,7 +96,9 @@ def test_only_shard_in_every_crash_is_poison() -> None:
         ),
         # Of 1,000 shards on ten executors, one is in three crashes by chance.
         (crashed("a", "b", "c"), 0, replace(CONTEXT, executors=10), ParkExemption.CHANCE),
+        # A restart in place keeps the same shards together, so it is no new evidence.
         (crashed("a", "b", "c", again=2), 0, CONTEXT, ParkExemption.CHANCE),
+        # At most 1 % of the 1,000 shards are parked automatically.
         (crashed("a", "b", "c"), 0, replace(CONTEXT, parked=10), ParkExemption.LIMIT),
     ],
 )
@@ -99,6 +109,8 @@ def test_crash_exemptions(
 
 
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
+    # At most 0.1 healthy shards may be expected to match by chance. With one of 14 crashes missed,
+    # that is 1000 * 14 / 2^13; with none missed, 1000 / 2^14.
     thirteen = crashed(*"ab" * 6, "a")
     context = replace(CONTEXT, executors=2, crashes=crash_counts(*"ab" * 7))
     assert crash_exemption(thirteen, 0, context) is ParkExemption.CHANCE
@@ -106,12 +118,15 @@ def test_two_executors_need_14_crashes_for_1000_shards() -> None:
 
 
 def test_single_executor_counts_as_two() -> None:
+    # With one executor left, the chance is computed as for two: 3 / 2^5 is just below 0.1.
     context = replace(CONTEXT, executors=1, shards=3, crashes=crash_counts(*"ababa"))
     assert crash_exemption(crashed(*"abab"), 0, context) is ParkExemption.CHANCE
     assert crash_exemption(crashed(*"ababa"), 0, context) is None
 
 
 def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
+    # 100 / 10^3 is just at the limit of 0.1. A fourth crash makes a match four times as likely,
+    # which a fleet of 50 executors still tolerates.
     suspect = crashed("a", "b", "c")
     context = replace(CONTEXT, shards=100, executors=10, crashes=crash_counts(*"abc"))
     assert crash_exemption(suspect, 0, context) is None
@@ -138,6 +153,7 @@ def test_a_shard_that_failed_on_eight_executors_is_not_tried_on_fifty() -> None:
     [
         (failed("a", "b"), CONTEXT, ParkExemption.BELOW_THRESHOLD),
         (failed("a", "a", "b"), CONTEXT, ParkExemption.ONE_PLACE),
+        # Over 1 % of the shards fail, or over half as many as are running.
         (failed("a", "b", "c"), replace(CONTEXT, failing=11), ParkExemption.OTHERS_FAIL),
         (
             failed("a", "b", "c"),
@@ -158,11 +174,12 @@ def test_failed_start_exemptions(
     ("least", "executors"), [(2, 1), (2, 2), (2, 4), (3, 5), (6, 12), (25, 50)]
 )
 def test_storm_needs_half_the_fleet_and_two_executors(least: int, executors: int) -> None:
+    """In a storm, too many executors crash together for one shard to be the cause."""
     assert not is_storm(least - 1, executors)
     assert is_storm(least, executors)
 
 
-def test_scatter_threshold() -> None:
+def test_suspects_are_spread_out_one_crash_before_parking_but_not_before_two_crashes() -> None:
     assert [scatter_threshold(threshold) for threshold in (2, 3, 5)] == [2, 2, 4]
 
 

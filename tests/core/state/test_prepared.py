@@ -1,4 +1,8 @@
-"""Prepared shards never change the result of creating a namespace."""
+"""Preparing shards in advance never changes the result of creating a namespace.
+
+Before a large fixed namespace is created, `PrepareShards(count)` commands let each node build its
+shard records in slices. They go into `state.prepared`, a cache outside the replicated state.
+"""
 
 import pytest
 
@@ -12,6 +16,10 @@ from tests.core.builders import applied, bootstrapped, create, empty, namespace_
     ("counts", "left"), [([100], 0), ([100, 300], 0), ([400], 400), ([400, 200], 0), ([-1], 0)]
 )
 def test_creation_does_not_depend_on_preparation(counts, left):
+    """`counts` are prepared in turn before 300 shards are created; `left` stay in the cache.
+
+    The creation uses up the cache unless that is larger than the namespace.
+    """
     state, expected = bootstrapped(), empty(300, is_recovering=True)
     for count in counts:
         assert state.check(PrepareShards(count=count)) == applied(state, PrepareShards(count=count))
@@ -22,7 +30,7 @@ def test_creation_does_not_depend_on_preparation(counts, left):
     assert len(state.prepared.shards) == left
 
 
-def test_a_late_node_catches_up_in_slices():
+def test_one_command_prepares_at_most_two_slices_however_far_behind_the_node_is():
     state = bootstrapped()
     applied(state, PrepareShards(count=10**9))
     assert len(state.prepared.shards) == 2 * SLICE_SHARDS

@@ -1,4 +1,10 @@
-"""Full routing tables and deltas."""
+"""The routing tables and deltas that routers receive.
+
+`changes_after(namespace, revision)` returns the changes since a revision, or the whole table
+(`is_snapshot`) for None or a revision that it cannot serve. `owners` maps keys to (executor,
+epoch), `moving` maps them to handoff targets, and `removed` lists the keys that have no route any
+more. `fleet(executors, shards)` deals shards to e1, e2, ... in turn.
+"""
 
 import pytest
 
@@ -77,6 +83,7 @@ def test_park_is_visible_immediately() -> None:
     revision = namespace_of(state).revision
     applied(state, unpark("0"))
     delta = changes_after(namespace_of(state), revision)
+    # The shard is no longer parked, and has no owner yet.
     assert (delta.parked, delta.removed) == ([], ["0"])
 
 
@@ -110,7 +117,8 @@ def test_host_action_updates_all_its_executors() -> None:
         assert list(changes_after(namespace_of(state), revision).executors) == ["e1"]
 
 
-# The ring.
+# `ChangeRing` logs the shard keys and executors that each revision changed. Its `floor` is the
+# oldest revision from which it can give a delta.
 
 
 def test_ring_returns_later_names_sorted_and_unique() -> None:
@@ -126,6 +134,7 @@ def test_full_ring_raises_its_floor() -> None:
     ring = ChangeRing(0, names_max=6)
     for revision in range(1, 6):
         ring.add(revision, ["a"], [])
+    # Each revision counts as its names plus one, so only revisions 3 to 5 fit.
     assert ring.floor == 2
     assert ring.since(1) is None
     assert ring.since(2) == (["a"], [])

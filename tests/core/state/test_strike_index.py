@@ -1,4 +1,9 @@
-"""The strike index agrees with a scan of all shards."""
+"""`StrikeIndex` agrees with a scan of all shards, and keeps the leader's steps cheap.
+
+The index holds the shards that have strikes, with counts for the poison rules. `update(shards, 1)`
+adds records and `update(shards, -1)` removes them. A shard's `fate` is set if it is parked or being
+retired.
+"""
 
 import sys
 from collections import Counter
@@ -42,9 +47,10 @@ records = st.builds(
 
 
 def scan_shards(shards: list[Shard]) -> dict[str, object]:
+    """Compute the expected result of every index query directly from the records."""
     struck = [shard for shard in shards if shard.strikes]
     waiting = [s for s in struck if s.state is ShardState.VACANT and s.reserved is None]
-    runs = [shard for shard in struck if shard.fate is None]
+    in_service = [shard for shard in struck if shard.fate is None]
     crashes = {
         (strike.executor, strike.at_ms)
         for shard in struck
@@ -54,12 +60,12 @@ def scan_shards(shards: list[Shard]) -> dict[str, object]:
     return {
         "keys": {shard.key for shard in struck},
         "owned": {s.key for s in struck if s.executor == "a"},
-        "met": {
+        "with_crashes": {
             n: {s.key for s in struck if crashes_of(s) == n} for n in (LISTED_CRASHES_MIN, 3, 4)
         },
-        "at_least": [sum(crashes_of(s) >= n for s in runs) for n in range(5)],
+        "at_least": [sum(crashes_of(s) >= n for s in in_service) for n in range(5)],
         "suspected": [
-            sum(max(crashes_of(s), len(s.strikes) - crashes_of(s)) >= n for s in runs)
+            sum(max(crashes_of(s), len(s.strikes) - crashes_of(s)) >= n for s in in_service)
             for n in range(5)
         ],
         "waiting": len(waiting),
@@ -71,11 +77,12 @@ def scan_shards(shards: list[Shard]) -> dict[str, object]:
     }
 
 
-def counted(struck: StrikeIndex) -> dict[str, object]:
+def query_index(struck: StrikeIndex) -> dict[str, object]:
+    """The index's own results, under the same names as in `scan_shards`."""
     return {
         "keys": set(struck),
         "owned": set(struck.owned("a")),
-        "met": {n: set(struck.with_crashes(n)) for n in (LISTED_CRASHES_MIN, 3, 4)},
+        "with_crashes": {n: set(struck.with_crashes(n)) for n in (LISTED_CRASHES_MIN, 3, 4)},
         "at_least": [struck.at_least(n) for n in range(5)],
         "suspected": [struck.suspected(n) for n in range(5)],
         "waiting": struck.waiting,
@@ -95,7 +102,7 @@ def test_counts_follow_every_change(changes: list[Shard]) -> None:
             struck.update([shards[record.key]], -1)
         shards[record.key] = record
         struck.update([record], 1)
-        assert counted(struck) == scan_shards(list(shards.values()))
+        assert query_index(struck) == scan_shards(list(shards.values()))
     assert len(struck) == sum(bool(shard.strikes) for shard in shards.values())
     assert all(("s" in struck) == bool(shards["s"].strikes) for _ in shards if "s" in shards)
     fresh = StrikeIndex()
@@ -107,15 +114,18 @@ def test_counts_follow_every_change(changes: list[Shard]) -> None:
     assert struck != shards
 
 
-def steps_after_a_loss(shards: int) -> int:
-    """Count Python calls in the longest leader step that places shards with one crash."""
+def calls_per_step_after_a_crash(shards: int) -> int:
+    """Crash an executor that owns all shards but one, and count Python calls while they are placed.
+
+    Returns the highest count among the leader's next three steps.
+    """
     state = empty(kind=NamespaceKind.OPEN)
     for name in ("e1", "e2", "e3"):
         applied(state, join(name))
     for first in range(0, shards, 1_000):
         keys = tuple(f"{number}" for number in range(first, first + 1_000))
         applied(state, c.DeclareShards(namespace=NS, keys=keys))
-        # One shard keeps its owner, so that the initial hold does not apply.
+        # One shard keeps its owner, or the leader would first wait for more executors to join.
         placements = tuple(Placement(key, "e2" if key == "0" else "e1") for key in keys)
         applied(
             state, c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
@@ -159,7 +169,7 @@ def steps_after_a_loss(shards: int) -> int:
 
 def test_step_cost_is_independent_of_strike_count() -> None:
     """With a million shards, a scan in each step would exceed the election timeout."""
-    assert steps_after_a_loss(9_000) < 1.2 * steps_after_a_loss(4_000)
+    assert calls_per_step_after_a_crash(9_000) < 1.2 * calls_per_step_after_a_crash(4_000)
 
 
 def test_index_is_not_equal_to_other_types() -> None:

@@ -1,4 +1,8 @@
-"""Point-in-time views of a changing shard table."""
+"""A view of a namespace yields the shards as they were when the view was created.
+
+`image()` copies all shards at once. `view()` reads them lazily, so that a snapshot can be written
+while commands are applied; it registers as an observer to keep the old records of changed shards.
+"""
 
 from itertools import islice
 
@@ -17,18 +21,18 @@ actions = st.lists(
 
 @given(st.sampled_from([0, 2]), actions, actions, st.integers(0, 6))
 @example(0, [(declare, "x")], [], 0)
-def test_view_ignores_later_changes(owners, earlier, later, at):
-    state = fleet(owners, 6, kind=NamespaceKind.OPEN)  # without owners a retired shard is gone
+def test_view_ignores_later_changes(executors, before_reading, while_reading, read_first):
+    state = fleet(executors, 6, kind=NamespaceKind.OPEN)  # an unowned shard retires at once
     before = namespace_of(state).image()
     view = namespace_of(state).view()
-    for action, key in earlier:
+    for action, key in before_reading:
         state.apply(action(key))
     reading = iter(view.shards)
-    read = [*islice(reading, at)]
-    for action, key in later:
+    read = [*islice(reading, read_first)]
+    for action, key in while_reading:
         state.apply(action(key))
     assert (*read, *reading) == before.shards
-    assert [*view.shards] == []
+    assert [*view.shards] == []  # a view can be read only once
 
 
 def test_views_are_independent():
@@ -37,6 +41,7 @@ def test_views_are_independent():
     applied(state, park("0"))
     second = namespace_of(state).view()
     applied(state, park("1"))
+    # A shard's `fate` is None until it is parked. Only the second view sees the first park.
     assert [shard.fate for shard in first.shards] == [None, None]
     assert [shard.fate is None for shard in second.shards] == [False, True]
 

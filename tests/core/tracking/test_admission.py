@@ -1,4 +1,9 @@
-"""The leader admits executors up to the rate that its measured cost per heartbeat allows."""
+"""The leader refuses new executors if it could not keep up with their heartbeats.
+
+It measures its busy time per heartbeat, and admits executors until they would keep it 60 % busy.
+The best estimate of the last `MEMORY_S` applies. Up to `SMALL_FLEET` executors, four in these
+tests, are always admitted.
+"""
 
 import re
 import tomllib
@@ -16,12 +21,13 @@ from tests.core.heartbeats import build_heartbeat
 
 
 class Leader:
-    """Serves ten executors, of which the cluster always admits four."""
+    """The admission check of a leader with ten executors, which send five heartbeats per second."""
 
     def __init__(self):
         self.state, self.admission, self.now, self.busy_s = fleet(10, 10), Admission(), 0.0, 0.0
 
     def run(self, seconds, busy, heartbeats_per_s=5):
+        """Let time pass, with the leader busy for the fraction `busy` of it."""
         for _ in range(int(2 * seconds)):
             if self.admission.is_sample_due(self.now):
                 self.admission.record_sample(self.state, self.busy_s, self.now)
@@ -31,6 +37,7 @@ class Leader:
         return self
 
     def refusal(self, name="new", **changes):
+        """The refusal that this executor's join would get, or None if it is admitted."""
         heartbeat = build_heartbeat(name, **{"joining": True, **changes})
         return self.admission.refusal(self.state, namespace_of(self.state), heartbeat)
 
@@ -49,9 +56,11 @@ def _small_fleet(monkeypatch):
     monkeypatch.setattr(admission, "SMALL_FLEET", 4)
 
 
+# The leader can serve 10 * 0.6 / busy executors. `room` is that number less the present ten.
 @pytest.mark.parametrize(("busy", "room"), [(0.099, 50), (0.29, 10), (0.6, 0), (1.0, 0)])
 def test_a_faster_leader_admits_more(busy, room):
     leader = Leader().run(10, busy)
+    # Counting twice shows that the pending joins of the first count were released.
     assert leader.count_admitted() == leader.count_admitted() == room
 
 
@@ -70,6 +79,7 @@ def test_only_lasting_saturation_lowers_the_limit():
 
 
 def test_silent_executors_do_not_make_the_leader_look_fast():
+    # Only one heartbeat per second arrives. At its cost, all five would already take 60 %.
     assert Leader().run(10, 0.12, heartbeats_per_s=1).count_admitted() == 0
 
 
@@ -90,23 +100,26 @@ def test_a_full_cluster_admits_returning_executors():
     leader = Leader().run(10, 1.0)
     applied(leader.state, close("e1"))
     leave_for_restart(leader.state, "e2")
+    # Two others take the places of e1, which was lost, and e2, which is restarting.
     for name in ("x", "y"):
         applied(leader.state, join(name))
     assert leader.refusal() is not None
     assert [leader.refusal(name, incarnation="next") for name in ("e1", "e2", "e3")] == [None] * 3
+    # Processes that already had a lease, or that claim shards, are admitted too.
     assert leader.refusal(joining=False) is None
     assert leader.refusal(last_held={"0": 1}) is None
 
 
 def test_connections_limit_a_fast_leader():
     leader = Leader().run(10, 0.01)
+    # An executor takes 1.5 of the leader's connections, so 18 suffice for 12 executors.
     leader.admission.connections_max = 18
     assert leader.count_admitted() == 2
     leader.admission.connections_max = 15
     assert "short of its 15 connections" in leader.refusal().detail
 
 
-def test_a_refusal_names_the_published_settings():
+def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuration():
     path = Path(__file__).parents[3] / "configs" / "large-fleet.toml"
     published = tomllib.loads(path.read_text())
     published |= published["namespaces"]["fleet"]["policy"]
@@ -115,6 +128,6 @@ def test_a_refusal_names_the_published_settings():
     leader.admission.connections_max = 15
     details += leader.refusal().detail
     named = re.findall(r"`([a-z_.]+) = (\d+)`", details)
-    assert len(named) == 6
+    assert len(named) == 6  # four for CPU time and two for connections
     for name, value in named:
         assert reduce(dict.get, name.split("."), published) == int(value)

@@ -1,4 +1,10 @@
-"""Backoff of executors that fail their starts or crash repeatedly."""
+"""`ExecutorBackoff` withholds shards from executors that fail their starts or crash repeatedly.
+
+After a delay the executor is probed with one shard, and a successful start returns it to service.
+The calls are `record_failed_start(executor, key, epoch, now)`, `record_crash(executor, incarnation,
+now)` and `record_success(executor, epoch)`. `excluded(candidates, now)` returns the backed-off
+executors with their reasons.
+"""
 
 from coordinator.core.tracking.failures.backoff import (
     DELAY_MAX_S,
@@ -32,7 +38,7 @@ def crashing(*names):
     return backoff
 
 
-def test_one_shard_or_one_crash_is_not_enough():
+def test_repeated_reports_of_one_failing_shard_or_one_crash_start_no_backoff():
     backoff = ExecutorBackoff()
     for epoch in (1, 2):
         backoff.record_failed_start("a", "x", epoch, 0.0)
@@ -40,7 +46,7 @@ def test_one_shard_or_one_crash_is_not_enough():
     assert backoff.excluded(NAMES, 0.0) == {}
 
 
-def test_a_batch_of_failures_counts_once():
+def test_more_failures_during_the_delay_do_not_extend_it():
     backoff = failing("a")
     for number in range(2 * INCIDENTS_MAX):
         backoff.record_failed_start("a", str(number), 3, 1.0)
@@ -61,6 +67,7 @@ def test_each_failed_probe_doubles_the_delay_up_to_a_limit():
 
 def test_only_a_start_after_the_failures_ends_the_backoff():
     backoff = failing("a")
+    # The failures had epochs 1 and 2, so only epoch 3 was assigned after them.
     backoff.record_success("a", 2)
     assert backoff.excluded(NAMES, 1.0) == {"a": FAILED}
     backoff.record_success("a", 3)
@@ -78,6 +85,7 @@ def test_only_a_probe_ends_the_backoff_after_crashes():
 
 def test_shards_that_fail_everywhere_do_not_count():
     backoff = failing("a")
+    # The leader excuses a failure once it finds that the shard fails on other executors too.
     backoff.excuse("a", "x")
     assert backoff.excluded(NAMES, 1.0) == {"a": FAILED}
     backoff.excuse("a", "y")
@@ -85,6 +93,7 @@ def test_shards_that_fail_everywhere_do_not_count():
 
 
 def test_enough_executors_stay_in_service():
+    # Failed starts may exclude all executors but one, and crashes at most a third of them.
     assert failing("a", "b").excluded(NAMES, 1.0) == {"a": FAILED, "b": FAILED}
     assert failing(*NAMES).excluded(NAMES, 1.0) == {}
     assert crashing("a", "b").excluded(NAMES, 1.0) == {}
