@@ -1,7 +1,8 @@
-"""Writes continuously to registers in a cluster and validates the values read back.
+"""Writes continuously to registers in a real cluster and validates the values read back.
 
-A register is a namespace whose pause reason holds a number. Pausing is the cheapest write, and the
-last write wins.
+Tests use this to detect lost writes and to measure how long writes are unavailable. A register is a
+namespace that stores one number as the reason for pausing its balancer. Pausing is the cheapest
+write, and the last write wins. Each register has one writer, which writes 1, 2, 3 and so on.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ RETRY_S: Final = 0.02
 milliseconds."""
 TIMEOUT_S: Final = 0.5
 """The timeout per attempt, so that a frozen node cannot block a writer."""
-READ_S: Final = 5.0
+READ_TIMEOUT_S: Final = 5.0
 DEFINITE: Final = frozenset({"no_leader", "rate_limited", "recovering", "shutting_down"})
 """Errors that guarantee the write was not and will not be applied."""
 
@@ -47,6 +48,7 @@ class Attempt:
 
     register: int
     number: int
+    """The value that was written."""
     node: str
     began_at: float
     ended_at: float
@@ -71,11 +73,13 @@ class Register:
 
     name: str
     sent: int = 0
+    """How many writes were sent, which is also the last value sent."""
     acknowledged: dict[int, float] = field(default_factory=dict)
     """Acknowledgement time by value."""
     refused: set[int] = field(default_factory=set)
     unknown: set[int] = field(default_factory=set)
-    """Never pruned, because a frozen node may forward such a write when it resumes."""
+    """Values whose write has an unknown outcome. They stay here for good, because a frozen node may
+    forward such a write when it resumes."""
     newest: Attempt | None = None
     """The acknowledged write that started last."""
 
@@ -93,7 +97,7 @@ class Register:
 
 
 class Registers:
-    """Writers of some registers, from `start` to `stop`."""
+    """Runs one writer per register, from `start` to `stop`."""
 
     def __init__(self, nodes: LocalNodes, count: int = 6, pause_s: float = PAUSE_S) -> None:
         self._nodes = nodes
@@ -123,7 +127,7 @@ class Registers:
                 "PUT",
                 f"{leader}/v1/namespaces/{register.name}",
                 body={"kind": "open"},
-                timeout_s=READ_S,
+                timeout_s=READ_TIMEOUT_S,
             )
             if status not in {200, 201}:
                 raise RuntimeError(f"no {register.name}: {status} {body!r}")
@@ -156,7 +160,7 @@ class Registers:
                 await asyncio.sleep(RETRY_S)
 
     async def write(self, number: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
-        """Send one write through one node and record the outcome."""
+        """Write the next value to register `number` through one node, and record the outcome."""
         register = self.registers[number]
         register.sent += 1
         value = register.sent
@@ -185,6 +189,7 @@ class Registers:
         return attempt
 
     def _notify(self, attempt: Attempt) -> None:
+        """Wake the callers of `first_after` that were waiting for this write."""
         if not attempt.is_acknowledged:
             return
         for since, future in self._waiting:
@@ -213,7 +218,7 @@ class Registers:
         return faults
 
     async def _read(self, name: str) -> int:
-        end = time.monotonic() + READ_S
+        end = time.monotonic() + READ_TIMEOUT_S
         while time.monotonic() < end:
             for url in self._nodes.urls:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):

@@ -4,8 +4,8 @@
 leases, report constant loads and poll for assignments, with the kit's schedules and retry delays
 under the namespace's policy. They never acknowledge a release, nor rejoin after an expiry.
 
-Use `simulate` in a running event loop, or start this module as a `Driver` with a `Group`. The
-process then answers each query with its `Counts`.
+Use `simulate` in a running event loop, or run this module as a process (`drivers.Driver`) with the
+path of a `Group` in JSON. The process then answers each line on stdin with its `Counts`.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ class Counts(msgspec.Struct):
     """Executors whose lease has ever run out."""
     shards: int = 0
     renewed_at: float = NEVER
-    """Every lease that is still valid was renewed at or after this monotonic time."""
+    """The monotonic time of the oldest renewal among the leases that are still valid."""
 
 
 class SimulatedExecutor:
@@ -96,6 +96,7 @@ class SimulatedExecutor:
         self._joined = asyncio.Event()
         self._sequence = 0
         self._report: msgspec.Raw | None = None
+        """The encoded shard loads, cached until the assignments change."""
         self._renewal = HeartbeatAnswer(DEFAULT_LEASE_S, 2.0, cursor="")
         self._error = ShardCoordinatorError("no heartbeat has failed")
 
@@ -122,6 +123,7 @@ class SimulatedExecutor:
         )
         self.has_lapsed |= time.monotonic() > self.deadline
         if status != 200:
+            # A timeout, as opposed to a connection that failed early.
             is_late = status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * timeout_s
             self._error = (
                 TimedOut("no response") if is_late else error_of(Response(status, body=content))
@@ -129,6 +131,7 @@ class SimulatedExecutor:
             self.is_refused |= self._error.reason == "cluster_full"
             return None
         renewal = self._renewal = decoded(content, HeartbeatAnswer)
+        # Like the kit, end the lease 1 % early to allow for clock drift.
         self.deadline, self.is_refused = sent_at + 0.99 * renewal.lease_ttl_s, False
         self.renewed_at = sent_at
         self._joined.set()
@@ -248,7 +251,7 @@ async def simulate(group: Group) -> AsyncIterator[list[SimulatedExecutor]]:
 async def _serve(group: Group) -> None:
     async with simulate(group) as executors:
         gc.freeze()
-        gc.set_threshold(100_000)  # a real executor does not scan the objects of thousands more
+        gc.set_threshold(100_000)  # avoid collection pauses that a lone executor would not have
         while await asyncio.to_thread(sys.stdin.readline):
             print(msgspec.json.encode(count(executors)).decode(), flush=True)
 

@@ -1,4 +1,4 @@
-"""CPU time increases with work and is available only for running processes."""
+"""`cpu_s` returns the CPU seconds that processes have used, or NaN if one does not exist."""
 
 import math
 import os

@@ -1,4 +1,4 @@
-"""Leaders are read from the node logs by term."""
+"""The helpers that find each term's leader in the nodes' logs, and report terms with two."""
 
 from tests.rig.elections import election_conflicts, leaders_by_term
 

@@ -1,4 +1,9 @@
-"""Registers report invalid values and accept writes with an unknown outcome."""
+"""Tests of `tests.rig.registers`, which detects lost writes in a cluster.
+
+A register holds one number: 0 at first, then 1, 2, 3 and so on. `Register.fault(newest, value)`
+judges a read that began after the write `newest` was acknowledged and that returned `value`. It
+returns an error message, or None if the value is valid.
+"""
 
 import time
 
@@ -10,11 +15,12 @@ from tests.ports import free_port
 from tests.rig.registers import Attempt, Register, Registers
 
 
-def done(number, began_at, ended_at):
+def acknowledged_write(number, began_at, ended_at):
     return Attempt(0, number, "n1", began_at, ended_at, 200)
 
 
 def register(*attempts, refused=(), unknown=()):
+    """Build the history of a register from its acknowledged writes and other values sent."""
     made = Register(
         "r", 9, {one.number: one.ended_at for one in attempts}, set(refused), set(unknown)
     )
@@ -22,13 +28,16 @@ def register(*attempts, refused=(), unknown=()):
     return made
 
 
-FOUR, FIVE = done(4, 1.0, 2.0), done(5, 3.0, 4.0)
+FOUR, FIVE = (
+    acknowledged_write(4, began_at=1.0, ended_at=2.0),
+    acknowledged_write(5, began_at=3.0, ended_at=4.0),
+)
 
 
 def test_the_newest_acknowledged_value_is_valid():
-    kept = register(FOUR, FIVE)
-    assert kept.fault(FIVE, 5) is None
-    assert kept.fault(FOUR, 5) is None  # acknowledged while it was read
+    history = register(FOUR, FIVE)
+    assert history.fault(FIVE, 5) is None
+    assert history.fault(FOUR, 5) is None  # 5 was acknowledged during the read
     assert register().fault(None, 0) is None
 
 
@@ -38,8 +47,8 @@ def test_an_older_or_missing_value_is_a_lost_write():
 
 
 def test_either_of_two_concurrent_writes_may_win():
-    long = done(3, 1.0, 3.5)
-    assert register(long, FIVE).fault(FIVE, 3) is None
+    overlaps_five = acknowledged_write(3, began_at=1.0, ended_at=3.5)
+    assert register(overlaps_five, FIVE).fault(FIVE, 3) is None
 
 
 def test_a_write_with_an_unknown_outcome_may_apply_late():
@@ -50,7 +59,7 @@ def test_a_refused_value_must_never_be_read():
     assert "was refused" in register(FIVE, refused=[6]).fault(FIVE, 6)
 
 
-class Nodes:
+class FakeNodes:
     """One node with scripted responses and one that is unreachable."""
 
     names = ("n1", "n2")
@@ -70,6 +79,7 @@ class Nodes:
 
 @pytest.fixture
 async def server():
+    """Yield a server and a list of the (status, reason) pairs with which it will answer writes."""
     responses = []
 
     async def response(request):
@@ -91,7 +101,7 @@ async def server():
 async def registers(server):
     server, _ = server
     async with ClientSession() as session:
-        nodes = Nodes(session, str(server.make_url("")).rstrip("/"))
+        nodes = FakeNodes(session, str(server.make_url("")).rstrip("/"))
         yield Registers(nodes, count=1, pause_s=0.001)
 
 
@@ -99,21 +109,22 @@ async def test_responses_are_classified_as_acknowledged_refused_or_unknown(serve
     _, responses = server
     responses += [(200, ""), (503, "no_leader"), (503, "outcome_unknown")]
     first, refused, unknown = [await registers.write(0, "n1") for _ in range(3)]
-    gone = await registers.write(0, "n2")
-    assert (first.is_acknowledged, refused.is_acknowledged, gone.is_acknowledged) == (
+    unreachable = await registers.write(0, "n2")
+    assert (first.is_acknowledged, refused.is_acknowledged, unreachable.is_acknowledged) == (
         True,
         False,
         False,
     )
     assert refused.is_refused
     assert not unknown.is_refused
-    assert gone.status is None
-    kept = registers.registers[0]
-    assert (set(kept.acknowledged), kept.refused, kept.unknown) == ({1}, {2}, {3, 4})
-    assert kept.newest == first
+    assert unreachable.status is None
+    history = registers.registers[0]
+    # The four writes had the values 1 to 4.
+    assert (set(history.acknowledged), history.refused, history.unknown) == ({1}, {2}, {3, 4})
+    assert history.newest == first
 
 
-async def test_the_first_write_after_a_moment_is_one_that_was_begun_after_it(registers):
+async def test_first_after_returns_an_acknowledged_write_that_began_after_the_given_time(registers):
     async with registers:
         since = time.monotonic() + 0.05
         first = await registers.first_after(since, 5.0)

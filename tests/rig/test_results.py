@@ -1,4 +1,4 @@
-"""Percentiles and JSON output."""
+"""The percentiles and the JSON output with which benchmarks report their measurements."""
 
 import json
 import math

@@ -1,4 +1,8 @@
-"""The simulated executors speak the protocol of a real node."""
+"""The lightweight executors of the benchmarks can join real nodes and follow a failover.
+
+They send heartbeats and poll for assignments, but run no shards. An executor's `epochs` maps each
+shard that it owns to its epoch.
+"""
 
 import asyncio
 
@@ -21,7 +25,7 @@ async def test_a_crashed_executor_loses_its_lease_and_the_others_get_its_shards(
     async with running_nodes(tmp_path) as nodes:
         body = {"kind": "fixed", "shard_count": 12, "policy": POLICY}
         await nodes.request_ok("PUT", "/v1/namespaces/jobs", body)
-        async with simulate(Group(nodes.urls, "jobs", 4, join_s=0.0)) as executors:
+        async with simulate(Group(nodes.urls, "jobs", executors=4, join_s=0.0)) as executors:
             await until_they_own(executors, 12)
             crashed = max(executors, key=lambda one: len(one.epochs))
             crashed.crash()
@@ -29,4 +33,4 @@ async def test_a_crashed_executor_loses_its_lease_and_the_others_get_its_shards(
             await until_they_own(others, 12)
     epochs = {key: epoch for one in others for key, epoch in one.epochs.items()}
     assert all(epochs[key] > epoch for key, epoch in crashed.epochs.items())
-    assert count([crashed]).lost == 1
+    assert count([crashed]).lost == 1  # its lease has run out

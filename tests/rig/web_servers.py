@@ -30,18 +30,21 @@ class Servers:
         """Start `python -m ARGV`, which will listen on `port`."""
         variables |= {
             "SHARDCTL_ENDPOINTS": self.endpoints,
-            "TMPDIR": str(self.folder),  # holds the worker numbers
+            "TMPDIR": str(self.folder),  # where web workers claim their numbers
             "XDG_STATE_HOME": str(self.folder),
             "PYTHONPATH": str(_ROOT),
         }
         environment = ["/usr/bin/env", "-C", str(self.folder), *map("=".join, variables.items())]
-        foreign = [variable for variable in os.environ if variable.startswith("SHARD")]
+        inherited_settings = [variable for variable in os.environ if variable.startswith("SHARD")]
         command = [*environment, sys.executable, "-m", *argv]
-        await self.processes.start(name, command, without=foreign)
+        await self.processes.start(name, command, without=inherited_settings)
         self.urls[name] = f"http://127.0.0.1:{port}"
 
     async def start_dev(self, port: int | None = None) -> None:
-        """Start the development node on `port` and the next one, and direct later servers to it."""
+        """Start `coordinator dev`, a single node, and point servers started later at it.
+
+        The node listens on `port` and `port + 1`. By default, a free pair is chosen.
+        """
         while port is None:
             (candidate,) = free_ports(1)
             with socket.socket() as probe, contextlib.suppress(OSError):
@@ -69,7 +72,7 @@ class Servers:
         return path.read_text() if path.exists() else ""
 
     async def wait_for_log(self, name: str, text: str, count: int = 1) -> None:
-        """Wait until the log contains `text` so many times."""
+        """Wait until the log contains `text` at least `count` times."""
         deadline = asyncio.get_running_loop().time() + WAIT_S
         while self.log(name).count(text) < count:
             has_ended = self.processes.running[name].returncode is not None

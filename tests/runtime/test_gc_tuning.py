@@ -1,4 +1,13 @@
-"""Long-lived objects are frozen, and garbage is still collected."""
+"""`GcTuner` shortens collection pauses by freezing long-lived objects, without leaking memory.
+
+The collector never scans a frozen object (`gc.freeze`), so a frozen cycle would leak. The tuner
+therefore counts the frozen *foreign* objects, whose types are not from `coordinator`. Above
+`FOREIGN_OBJECTS_MAX` it runs a *memory check*: if more memory is allocated than the live objects
+explain, it unfreezes everything for one collection. Its argument is a function that estimates the
+number of live objects.
+
+The collector is global, so each test runs a script in a new process and checks what it prints.
+"""
 
 import subprocess
 import sys
@@ -9,7 +18,7 @@ from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX
 
 pytestmark = pytest.mark.long
 
-SCRIPT = """
+STARTUP_SCRIPT = """
 import gc, weakref
 import coordinator.node
 from coordinator.runtime.gc_tuning import GcTuner
@@ -31,6 +40,7 @@ print(gc.isenabled(), left * 20 < held, gone() is None)
 
 
 def run_script(script):
+    """Run Python code in a new process and return the words that it prints."""
     result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
@@ -38,7 +48,8 @@ def run_script(script):
 
 
 def test_startup_objects_are_frozen_and_later_cycles_are_collected():
-    assert run_script(SCRIPT) == ["True", "True", "True"]
+    # Collection stays enabled, over 95 % of the objects are frozen, and a new cycle is collected.
+    assert run_script(STARTUP_SCRIPT) == ["True", "True", "True"]
 
 
 def test_shards_and_placements_add_nothing_for_the_collector_to_scan():
@@ -65,10 +76,12 @@ from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
 looked = []
 GcTuner(lambda: looked.append(1) or 0).install()
 kept = [Marks(note=str(number)) for number in range(2 * FOREIGN_OBJECTS_MAX)]
+# A type whose `__module__` is not a string must not break the count.
 nameless = type("Nameless", (), {"__module__": property(str), "__slots__": ("__dict__",)})()
 gc.collect()
 print(looked == [])
 """
+    # The memory check would have asked for the estimate, and so appended to `looked`.
     assert run_script(script) == ["True"]
 
 
@@ -86,11 +99,15 @@ frozen = gc.get_freeze_count()
 live.clear()
 print(gc.get_freeze_count() <= frozen - 10_000)
 """
+    # The lists are frozen, the next collection has little to scan, and reference counting still
+    # frees frozen objects.
     assert run_script(script) == ["True", "True", "True"]
 
 
-@pytest.mark.parametrize(("held", "is_gone"), [(0, "True"), (2 * FOREIGN_OBJECTS_MAX, "False")])
-def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(held, is_gone):
+@pytest.mark.parametrize(
+    ("live_estimate", "is_collected"), [(0, "True"), (2 * FOREIGN_OBJECTS_MAX, "False")]
+)
+def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(live_estimate, is_collected):
     script = f"""
 import gc, weakref
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
@@ -98,7 +115,7 @@ from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
 class Cycle:
     pass
 
-GcTuner(lambda: {held}).install()
+GcTuner(lambda: {live_estimate}).install()
 cycles = [Cycle() for _ in range(FOREIGN_OBJECTS_MAX // 3)]
 for ring in cycles:
     ring.itself = ring
@@ -113,7 +130,9 @@ gc.collect()
 gc.collect()
 print(gone() is None)
 """
-    assert run_script(script) == ["False", is_gone]
+    # The frozen cycles survive at first. `more` then triggers the memory check, which frees them
+    # unless the estimate of live objects explains the memory.
+    assert run_script(script) == ["False", is_collected]
 
 
 def test_the_memory_check_repeats_only_when_live_data_cannot_explain_it():
@@ -147,4 +166,5 @@ tuner._count_live = lambda: FOREIGN_OBJECTS_MAX
 gc.collect()
 print(len(unfrozen))
 """
+    # Each of the three rounds of garbage unfreezes once. The live data that follows does not.
     assert run_script(script) == ["3", "3"]

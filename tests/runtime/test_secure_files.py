@@ -1,4 +1,9 @@
-"""Accepted owners and permissions of key and token files."""
+"""`read_secure_file` rejects key and token files whose owner or permissions are unsafe.
+
+`forbidden` is the set of mode bits that a file must not have. Private keys use
+`ACCESSIBLE_BY_OTHERS`, which allows only the owner any access. Files of token hashes use
+`WRITABLE_BY_OTHERS`, which also lets the group read.
+"""
 
 import os
 from pathlib import Path
@@ -14,10 +19,10 @@ from coordinator.runtime.secure_files import (
     read_secure_file,
 )
 
-ROOTS = pytest.mark.skipif(os.geteuid() != 0, reason="only root owns files of root's")
+NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to set the owner of a file")
 
 
-def written(tmp_path: Path, mode: int) -> str:
+def create_file(tmp_path: Path, mode: int) -> str:
     path = tmp_path / "file"
     path.write_bytes(b"secret")
     path.chmod(mode)
@@ -25,9 +30,9 @@ def written(tmp_path: Path, mode: int) -> str:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644])
-def test_an_own_key_readable_by_others_is_rejected(tmp_path: Path, mode: int) -> None:
+def test_a_key_that_the_group_or_others_can_read_is_rejected(tmp_path: Path, mode: int) -> None:
     with pytest.raises(SecureFileError, match=r"chmod 600"):
-        read_secure_file(written(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
+        read_secure_file(create_file(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
 
 
 @pytest.mark.parametrize("forbidden", [ACCESSIBLE_BY_OTHERS, WRITABLE_BY_OTHERS])
@@ -36,36 +41,42 @@ def test_a_secret_on_a_read_only_mount_is_accepted_with_a_warning(
     tmp_path, monkeypatch, caplog, forbidden, mode
 ) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=os.ST_RDONLY))
-    with pytest.raises(SecureFileError):
-        read_secure_file(written(tmp_path, 0o666), forbidden=forbidden, bytes_max=6)
-    assert read_secure_file(written(tmp_path, mode), forbidden=forbidden, bytes_max=6) == b"secret"
+    with pytest.raises(SecureFileError):  # a mode that lets others write is still rejected
+        read_secure_file(create_file(tmp_path, 0o666), forbidden=forbidden, bytes_max=6)
+    assert (
+        read_secure_file(create_file(tmp_path, mode), forbidden=forbidden, bytes_max=6) == b"secret"
+    )
     assert "secret_readable_by_others" in caplog.text
 
 
-@ROOTS
+@NEEDS_ROOT
 def test_a_root_owned_key_may_be_group_readable_unless_running_as_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Kubernetes mounts secrets owned by root, with mode 0440 and the pod's group."""
-    path = written(tmp_path, 0o440)
+    path = create_file(tmp_path, 0o440)
     with pytest.raises(SecureFileError):
         read_secure_file(path, forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
-    monkeypatch.setattr(os, "geteuid", lambda: 10_001)
+    monkeypatch.setattr(os, "geteuid", lambda: 10_001)  # any user but root
     assert read_secure_file(path, forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100) == b"secret"
-    for mode in (0o460, 0o444, 0o644):
+    for mode in (0o460, 0o444, 0o644):  # group-writable or world-readable
         with pytest.raises(SecureFileError):
-            read_secure_file(written(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)
+            read_secure_file(
+                create_file(tmp_path, mode), forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100
+            )
 
 
-def test_a_file_of_hashes_may_be_read_by_a_group_whoever_owns_it(tmp_path: Path) -> None:
-    assert read_secure_file(written(tmp_path, 0o640), forbidden=WRITABLE_BY_OTHERS, bytes_max=6)
-    stat = Path(written(tmp_path, 0o640)).stat()
-    assert forbidden_bits(stat, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS
+def test_a_file_of_token_hashes_may_be_group_readable(tmp_path: Path) -> None:
+    assert read_secure_file(create_file(tmp_path, 0o640), forbidden=WRITABLE_BY_OTHERS, bytes_max=6)
+    stat = Path(create_file(tmp_path, 0o640)).stat()
+    assert forbidden_bits(stat, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS  # no exception is needed
 
 
-@ROOTS
-def test_root_is_advised_to_switch_user_instead_of_taking_the_file(tmp_path: Path) -> None:
-    path = written(tmp_path, 0o600)
+@NEEDS_ROOT
+def test_root_reading_another_users_key_is_advised_to_switch_user_and_not_to_chown(
+    tmp_path: Path,
+) -> None:
+    path = create_file(tmp_path, 0o600)
     os.chown(path, 65534, 65534)
     with pytest.raises(SecureFileError, match=r"user 65534.*user 0.*as the service user") as error:
         read_secure_file(path, forbidden=ACCESSIBLE_BY_OTHERS, bytes_max=100)

@@ -1,4 +1,7 @@
-"""Notifications to systemd, received on a real datagram socket."""
+"""`Notifier` sends sd_notify messages to systemd, here played by a real datagram socket.
+
+It reads the socket's address and the watchdog interval from the environment that it is given.
+"""
 
 import socket
 from collections.abc import Iterator
@@ -55,7 +58,7 @@ def test_each_notification_is_one_datagram_of_the_protocol(manager: Manager) -> 
     notifier.close()
 
 
-def test_a_status_is_always_one_line(manager: Manager) -> None:
+def test_a_status_is_one_line_of_bounded_length(manager: Manager) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": manager.address})
     notifier.status("n1: leader\nREADY=1\x00" + "x" * 1000)
     (message,) = manager.received()
@@ -66,7 +69,7 @@ def test_a_status_is_always_one_line(manager: Manager) -> None:
 
 
 @pytest.mark.parametrize("environ", [{}, {"NOTIFY_SOCKET": ""}, {"NOTIFY_SOCKET": "vsock:2:1"}])
-def test_without_a_manager_nothing_is_sent(environ: dict[str, str]) -> None:
+def test_the_notifier_is_disabled_without_a_unix_socket_address(environ: dict[str, str]) -> None:
     notifier = Notifier(environ)
     assert not notifier.is_enabled
     notifier.ready()
@@ -74,9 +77,7 @@ def test_without_a_manager_nothing_is_sent(environ: dict[str, str]) -> None:
     assert notifier.watchdog_s is None
 
 
-def test_a_manager_that_is_gone_is_logged_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_missing_socket_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "nobody")})
     for _ in range(3):
         notifier.alive()
@@ -96,7 +97,7 @@ def test_a_manager_that_is_gone_is_logged_once(
         ({"WATCHDOG_PID": "77"}, None),
     ],
 )
-def test_the_watchdog_applies_only_to_the_named_process(
+def test_the_watchdog_needs_a_valid_interval_and_must_not_name_another_process(
     variables: dict[str, str], seconds: float | None
 ) -> None:
     assert Notifier(variables, pid=77).watchdog_s == seconds

@@ -1,9 +1,17 @@
-"""Parses and runs scenario scripts, tracing what each command changes.
+"""Parses and runs the scenario scripts (`*.txt`), tracing what each command changes.
 
-A script consists of blocks: a command, `----`, and the expected trace. `fleet` starts with only the
-state machine. `world` adds a leader and executors on a virtual clock, which `run` advances. A trace
-shows the outcome, the changed shards and executors, and the revision. For `run`, it also shows when
-owners changed and which commands the leader proposed. `events` prints the event log.
+A script consists of blocks: one or more commands, `----`, and the expected trace. A trace shows
+each command's outcome, the executors and shards that changed, and the namespace's revision. The
+commands are:
+
+- `fleet executors=N shards=N` starts with only the state machine. `world ...` adds a leader and
+  modelled executors on a virtual clock.
+- The names in `_COMMANDS` apply one command to the state machine. `e1/2` means the second
+  incarnation of executor e1.
+- `run SECONDS` advances the clock, and shows the leader's commands and the changes of owner.
+- `events` prints the event log, `lose-cluster SECONDS` wipes the state of all nodes, and `proceed`
+  lets the failover of a mass failure go ahead.
+- The remaining ones act on the modelled leader and executors; see `Script._act_on_world`.
 """
 
 from collections.abc import Callable
@@ -26,21 +34,21 @@ from tests.core import builders as b
 from tests.core.controller_world import World, quick_policy
 from tests.core.invariants import check_invariants
 
-MARK = "----"
+SEPARATOR = "----"
 
 
 def parse_script(text: str) -> list[tuple[str, str]]:
-    """The comment and command of each block, and its trace."""
+    """Split a script into blocks of (commands with their comments, recorded trace)."""
     blocks = []
     for block in text.strip().split("\n\n"):
-        command, _, trace = block.partition(f"\n{MARK}\n")
-        blocks.append((command.removesuffix(f"\n{MARK}"), trace.strip()))
+        command, _, trace = block.partition(f"\n{SEPARATOR}\n")
+        blocks.append((command.removesuffix(f"\n{SEPARATOR}"), trace.strip()))
     return blocks
 
 
 def render_script(blocks: list[tuple[str, str]]) -> str:
-    """The script with these traces."""
-    return "\n\n".join(f"{command}\n{MARK}\n{trace}" for command, trace in blocks) + "\n"
+    """Join blocks into a script. The inverse of `parse_script`."""
+    return "\n\n".join(f"{command}\n{SEPARATOR}\n{trace}" for command, trace in blocks) + "\n"
 
 
 class Script:
@@ -49,8 +57,8 @@ class Script:
     def __init__(self) -> None:
         self.state = ClusterState()
         self.world: World | None = None
-        self._shown: dict[str, str] = {}
-        self._format_outcome = 0
+        self._last_statuses: dict[str, str] = {}
+        self._last_event_id = 0
 
     def trace(self, block: str) -> str:
         """Run a block's commands, skipping comments, and return the trace."""
@@ -58,12 +66,12 @@ class Script:
         for command in block.splitlines():
             if not command.startswith("#"):
                 verb, *args = command.split()
-                lines += self._outcome(verb, args)
+                lines += self._run_command(verb, args)
         lines += self._changes()
         namespace = self.state.namespaces.get(b.NS)
         return "\n".join([*lines, f"revision {namespace.revision if namespace else 'none'}"])
 
-    def _outcome(self, verb: str, args: list[str]) -> list[str]:
+    def _run_command(self, verb: str, args: list[str]) -> list[str]:
         match verb:
             case "fleet" | "world":
                 self._begin(verb, dict(word.partition("=")[::2] for word in args))
@@ -92,7 +100,7 @@ class Script:
                 | "repair"
                 | "arrive"
             ):
-                self._happen(verb, *args)
+                self._act_on_world(verb, *args)
                 return []
             case _:
                 outcome = self.state.apply(_COMMANDS[verb](self.state, *args))
@@ -121,7 +129,7 @@ class Script:
     def _lose_cluster(self, back_after_s: float) -> None:
         assert self.world is not None
         self.world.lose_cluster(back_after_s=back_after_s)
-        self.state, self._format_outcome = self.world.state, 0
+        self.state, self._last_event_id = self.world.state, 0
 
     def _run(self, seconds: float) -> list[str]:
         assert self.world is not None
@@ -141,8 +149,8 @@ class Script:
     def _events(self) -> list[str]:
         """Return the events since the previous `events` command."""
         lines = []
-        for event in b.namespace_of(self.state).events.after(self._format_outcome):
-            self._format_outcome = event.id
+        for event in b.namespace_of(self.state).events.after(self._last_event_id):
+            self._last_event_id = event.id
             parts = [event.kind.value, event.shard, event.executor or event.host]
             parts += [f"-> {event.target}"] if event.target else []
             parts += [f"x{event.count}"] if event.count != 1 else []
@@ -164,7 +172,20 @@ class Script:
             command if isinstance(command, c.Refused) else world.apply_command(command)
         )
 
-    def _happen(self, verb: str, name: str = "", key: str = "") -> None:
+    def _act_on_world(self, verb: str, name: str = "", key: str = "") -> None:
+        """Change the modelled leader or executors. The arguments depend on the verb.
+
+        - `elect` elects a new leader.
+        - `supervise SECONDS` makes every executor restart that long after it dies.
+        - `poison SHARD` makes the shard kill every executor that runs it, until `repair`.
+        - `arrive EXECUTOR [VERSION]` adds an executor.
+        - `leave EXECUTOR` announces that it is leaving, and `gone EXECUTOR` completes that. `leave
+          EXECUTOR SECONDS` does both, with a reservation for `back EXECUTOR [VERSION]`.
+        - `crash EXECUTOR` kills it. `restart EXECUTOR [proven]` starts a new incarnation, which
+          with `proven` can prove that the old one is dead.
+        - `hang EXECUTOR SHARD` makes that shard's stop hang, and `cut-off EXECUTOR` partitions the
+          executor. `resume EXECUTOR` ends both.
+        """
         assert self.world is not None
         member = self.world.members.get(name)
         match verb:
@@ -203,6 +224,7 @@ class Script:
                 raise ValueError(f"{verb} {name}?")
 
     def _changes(self) -> list[str]:
+        """Describe each executor and shard that changed since the previous block."""
         namespace = self.state.namespaces.get(b.NS)
         statuses: dict[str, str] = {}
         if namespace is not None:
@@ -216,12 +238,12 @@ class Script:
                 parts += [f"-> {shard.target}"] if shard.target else []
                 parts += ["overdue"] if shard.overdue else []
                 parts += [f"kept for {shard.reserved}"] if shard.reserved else []
-                parts += [f"fate {shard.fate}"] if shard.fate else []
+                parts += [f"fate {shard.fate}"] if shard.fate else []  # parked or retired
                 parts += [f"pinned to {shard.pin}"] if shard.pin else []
                 parts += [f"strikes {len(shard.strikes)}"] if shard.strikes else []
                 parts += [f"({shard.next_cause or shard.cause})"]
                 statuses[key] = " ".join(word for word in parts if word)
-        before, self._shown = self._shown, statuses
+        before, self._last_statuses = self._last_statuses, statuses
         lines = [f"{name}: {text}" for name, text in statuses.items() if before.get(name) != text]
         return lines + [f"{name}: gone" for name in before if name not in statuses]
 
@@ -232,7 +254,9 @@ def _format_outcome(outcome: c.Outcome) -> str:
     return f"applied {outcome.count}" if outcome.count else "applied"
 
 
-def _ack(name_arg: str) -> Callable[..., c.Command]:
+def _ack_builder(field_name: str) -> Callable[..., c.Command]:
+    """Return a builder of acknowledgements that list shards as released, prepared or failed."""
+
     def acknowledge(state: ClusterState, executor: str, *keys: str) -> c.Command:
         # `key@epoch` overrides the current epoch, and `executor/n` the incarnation.
         name, _, number = executor.partition("/")
@@ -241,23 +265,25 @@ def _ack(name_arg: str) -> Callable[..., c.Command]:
             key, _, epoch = shard_key.partition("@")
             claims.append((key, int(epoch) if epoch else b.epoch(state, key)))
         command = b.ack(name, f"{name}-{number or 1}", released=claims)
-        if name_arg == "released":
+        if field_name == "released":
             return command
-        if name_arg == "prepared":
+        if field_name == "prepared":
             return replace(command, released=(), prepared=command.released)
         return replace(command, released=(), failed=command.released)
 
     return acknowledge
 
 
-def _claims(kind: type[c.AbortHandoffs] | type[c.MarkOverdue]) -> Callable[..., c.Command]:
-    def about(state: ClusterState, *keys: str) -> c.Command:
+def _handoff_command_builder(
+    kind: type[c.AbortHandoffs] | type[c.MarkOverdue],
+) -> Callable[..., c.Command]:
+    def build(state: ClusterState, *keys: str) -> c.Command:
         claims = tuple(Claim(key, b.epoch(state, key)) for key in keys)
         if kind is c.MarkOverdue:
             return c.MarkOverdue(namespace=b.NS, claims=claims)
         return c.AbortHandoffs(namespace=b.NS, claims=claims, at_ms=b.AT_MS)
 
-    return about
+    return build
 
 
 def _move(state: ClusterState, key: str, target: str, cause: str) -> c.Command:
@@ -276,6 +302,7 @@ def _assign(_state: ClusterState, *args: str) -> c.Command:
 
 
 def _close(_state: ClusterState, name: str, cause: str, *args: str) -> c.Command:
+    """End an incarnation. `args` are `SHARD=NEW_OWNER` pairs, and optionally `reserve=SECONDS`."""
     executor, _, number = name.partition("/")
     pairs = dict(word.split("=") for word in args)
     reserve_s = float(pairs.pop("reserve", "0"))
@@ -307,12 +334,12 @@ _COMMANDS: dict[str, Callable[..., c.Command]] = {
     "evict": lambda _s, name: b.evict(name),
     "assign": _assign,
     "handoff": _move,
-    "abort": _claims(c.AbortHandoffs),
-    "overdue": _claims(c.MarkOverdue),
+    "abort": _handoff_command_builder(c.AbortHandoffs),
+    "overdue": _handoff_command_builder(c.MarkOverdue),
     "finish": _finish,
-    "released": _ack("released"),
-    "prepared": _ack("prepared"),
-    "failed": _ack("failed"),
+    "released": _ack_builder("released"),
+    "prepared": _ack_builder("prepared"),
+    "failed": _ack_builder("failed"),
     "move": lambda _s, key, target: b.move(key, target),
     "park": lambda _s, key: b.park(key),
     "unpark": lambda _s, key: b.unpark(key),

@@ -1,4 +1,8 @@
-"""Compares scenario scripts with their recorded traces. `make rewrite` regenerates the traces."""
+"""Runs the scenario scripts in this folder and compares them with their recorded traces.
+
+Each `*.txt` file lists commands for the state machine or the leader, each followed by a trace of
+what it changed. `scripts.py` describes the format. `make rewrite` regenerates the traces.
+"""
 
 import os
 from pathlib import Path

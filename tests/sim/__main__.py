@@ -1,4 +1,9 @@
-"""Run seeded fault schedules against a simulated cluster on a virtual clock."""
+"""Run seeded fault scripts against a simulated cluster on a virtual clock.
+
+A seed determines a script: a numbered list of faults. The scope selects what is simulated: Raft
+alone (consensus), or nodes with their clients (system, limits and ending). The first failing script
+is shrunk to the lines that it needs to fail.
+"""
 
 import argparse
 import json
@@ -13,7 +18,7 @@ from tests.sim.scopes import CONSENSUS, SCOPES
 from tests.sim.shrink import shrink
 
 
-def _seeds(text: str) -> range:
+def _parse_seeds(text: str) -> range:
     first, _, last = text.partition("-")
     try:
         seeds = range(int(first), int(last or first) + 1)
@@ -24,25 +29,25 @@ def _seeds(text: str) -> range:
     return seeds
 
 
-def _unknown(without: Sequence[str], known: Sequence[str]) -> str | None:
+def _describe_unknown_rules(without: Sequence[str], known: Sequence[str]) -> str | None:
     unknown = sorted(set(without) - set(known))
     return f"unknown {', '.join(unknown)}; one of {', '.join(known)}" if unknown else None
 
 
-def _jobs(text: str) -> int:
+def _parse_jobs(text: str) -> int:
     if not text.isdigit() or not 1 <= int(text) <= 64:
         raise argparse.ArgumentTypeError("1 to 64")
     return int(text)
 
 
-def _lines(text: str) -> tuple[int, ...]:
+def _parse_line_numbers(text: str) -> tuple[int, ...]:
     parts = [] if text == "none" else text.split(",")
     if not all(part.isdigit() for part in parts):
         raise argparse.ArgumentTypeError("line numbers of a script, or none")
     return tuple(map(int, parts))
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     if not text.isdigit():
         raise argparse.ArgumentTypeError("whole seconds; 0 shrinks nothing")
     return float(text)
@@ -52,9 +57,9 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 0 only if every seed passes. Invalid arguments exit with status 2."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--scope", choices=tuple(SCOPES), default=CONSENSUS.name)
-    parser.add_argument("--seeds", type=_seeds, default=range(200), metavar="A-B")
+    parser.add_argument("--seeds", type=_parse_seeds, default=range(200), metavar="A-B")
     parser.add_argument("--json", action="store_true", help="print the summary as a JSON line")
-    parser.add_argument("--jobs", type=_jobs, default=1, metavar="N")
+    parser.add_argument("--jobs", type=_parse_jobs, default=1, metavar="N")
     parser.add_argument(
         "--resume", type=Path, metavar="FILE", help="save outcomes here and skip saved seeds"
     )
@@ -66,21 +71,25 @@ def main(arguments: list[str] | None = None) -> int:
         help="disable these patches or rules",
     )
     parser.add_argument(
-        "--only", type=_lines, metavar="N[,N]", help="run only these lines of one seed's script"
+        "--only",
+        type=_parse_line_numbers,
+        metavar="N[,N]",
+        help="run only these lines of one seed's script",
     )
     parser.add_argument(
         "--shrink",
-        type=_seconds,
+        type=_parse_seconds,
         default=60.0,
         metavar="S",
         help="seconds to spend minimizing the first failing script",
     )
     args = parser.parse_args(arguments)
     if args.only is not None and (len(args.seeds) > 1 or args.resume is not None):
+        # A partial script has another outcome than its seed, so it must not be saved by --resume.
         parser.error("--only is for one seed, and for none that is kept")
     named = (name for names in args.without for name in names.split(",") if name)
     without = tuple(dict.fromkeys(named))
-    if (unknown := _unknown(without, SCOPES[args.scope].rules)) is not None:
+    if (unknown := _describe_unknown_rules(without, SCOPES[args.scope].rules)) is not None:
         parser.error(f"--without: {unknown}")
     request = Request(args.seeds, without, args.jobs, args.resume, only=args.only, scope=args.scope)
     try:

@@ -1,7 +1,8 @@
-"""Cluster-wide invariants, checked after every step of any node.
+"""The Raft invariants of the consensus simulation, checked after every step of any node.
 
-They use only what a client or a comparison of nodes can observe, so they are independent of the
-consensus implementation and of the simulation driver.
+Nodes and clients report to one `ConsensusChecker`, which raises `Violation`. It uses only what a
+client or a comparison of nodes can observe, so it is independent of the consensus implementation. A
+command is identified by its number, and a `node_id` such as "n1.2" names one process of a node.
 """
 
 from typing import Any
@@ -18,16 +19,23 @@ class ConsensusChecker:
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
+        """The process that led each term."""
         self.ready_s: dict[int, float] = {}
+        """By term, when its leader became able to commit."""
         self.entries: dict[int, Any] = {1: None}
+        """The applied entries by log index, each as (payload, index, term)."""
         self.hashes: dict[int, bytes] = {}
+        """The state hash at each applied index."""
         self.acknowledged: dict[int, int] = {}
+        """The log index of each acknowledged command."""
         self.refused: set[int] = set()
         self.highest_acknowledged = 0
         self.confirmed_terms: int = 0
+        """How many leadership confirmations were checked."""
         self.members = Membership(0, {})
+        """The newest applied member list."""
         self.recoveries: set[int] = set()
-        """Indexes of the applied entries that report a possible loss."""
+        """Indexes of the recovery entries, with which a new leader reports a possible loss."""
         self.lost_from: int | None = None
         """The first index of the latest loss of committed entries."""
 
@@ -50,11 +58,14 @@ class ConsensusChecker:
             raise Violation(f"two leaders in term {term}: {previous} and {node_id}")
 
     def is_ready(self, term: int, now_s: float) -> None:
-        """Record when a term's leader became able to commit."""
+        """Record the time at which a term's leader became able to commit. Returns nothing."""
         self.ready_s.setdefault(term, now_s)
 
     def applied(self, node_id: str, index: int, entry: Any) -> None:
-        """Check that the entry applied at an index never changes."""
+        """Record an applied entry. Check that no other was applied at its index.
+
+        If the entry is a member list, also check that it changes at most one voter.
+        """
         previous = self.entries.setdefault(index, entry)
         if previous != entry:
             raise Violation(
@@ -90,7 +101,11 @@ class ConsensusChecker:
     def check_confirmation(
         self, node_id: str, term: int, *, requested_s: float, must_hold: int, applied: int
     ) -> None:
-        """Check that a confirmed leader was current and up to date when the request began."""
+        """Check a node that confirmed its leadership of `term`, for a read sent at `requested_s`.
+
+        No leader of a later term may have been ready by then. `must_hold` is the highest log index
+        that had been acknowledged by then, which the node's `applied` index must have reached.
+        """
         later = [t for t, at in self.ready_s.items() if t > term and at < requested_s]
         if later:
             raise Violation(f"{node_id} confirmed term {term} when term {min(later)} was leading")

@@ -1,7 +1,9 @@
-"""Simulated clients of the real state machine, and their operation history.
+"""Simulated clients of the real state machine, whose history must be linearizable.
 
-A request that may have taken effect is retried only with its idempotency key. Clients know neither
-the injected faults nor the expected responses.
+The clients write and read *registers*: small, independent parts of the state, which `registers.py`
+models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
+("own:2"). A request that may have taken effect is retried only with its idempotency key. Clients
+know neither the injected faults nor the expected responses.
 """
 
 import math
@@ -30,17 +32,17 @@ from tests.sim.node import SimNode
 from tests.store.encoding import encode_entry
 
 NAMESPACE: Final = "s"
-OWNERS: Final = ("e1", "e2", "e3")
-DRAINED: Final = ("d1", "d2")
-PINNED: Final = ("0", "1")
-MOVED: Final = ("2", "3")
+OWNER_EXECUTORS: Final = ("e1", "e2", "e3")
+DRAINED_EXECUTORS: Final = ("d1", "d2")
+PINNED_SHARDS: Final = ("0", "1")
+MOVED_SHARDS: Final = ("2", "3")
 CLIENTS: Final = 4
 REQUEST_TIMEOUT_S: Final = 0.8
 """Request timeout, after which the client tries another node or gives up."""
 OPERATION_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = (0.05, 0.4)
 OPERATIONS_MAX: Final = 300
-"""Limit per key."""
+"""Limit per register, which keeps the linearizability search short."""
 
 
 @dataclass(slots=True)
@@ -55,8 +57,10 @@ class Call:
     called_s: float
     send: Callable[[SimNode, "Call", int], None]
     may_repeat: bool
+    """Whether a retry is safe: the operation is a read or has an idempotency key."""
     tries: int = 0
     refused: int = 0
+    """How many of the tries were definitely rejected."""
     is_over: bool = False
 
 
@@ -69,8 +73,9 @@ class Clients:
         self.rng = random.Random(f"clients {seed}")
         self.history: dict[str, list[Operation]] = {}
         self._calls: list[Call] = []
-        self._hint: str | None = None
+        self._leader_hint: str | None = None
         self._count = 0
+        """Numbers the operations, to make their keys, notes and ids unique."""
         self._is_closed = False
 
     # Setup: create executors and assigned shards, using idempotency keys.
@@ -82,28 +87,28 @@ class Clients:
     def _set_up(self, left: list[c.Command]) -> None:
         if not left:
             for number in range(CLIENTS):
-                self.world.after(self.rng.uniform(*PAUSE_S), self._next, f"c{number}")
+                self.world.after(self.rng.uniform(*PAUSE_S), self._start_operation, f"c{number}")
             return
         entry = c.Once(key=f"set-up {len(left)}", digest="", command=left[0])
-        over: list[bool] = []
+        is_done: list[bool] = []
 
         def on_result(kind: str, _result: Any) -> None:
-            if kind == "done" and not over:
-                over.append(True)
+            if kind == "done" and not is_done:
+                is_done.append(True)
                 self._set_up(left[1:])
 
-        def again() -> None:
-            if not over and not self._is_closed:
-                node = self._node()
+        def submit_until_done() -> None:
+            if not is_done and not self._is_closed:
+                node = self._choose_node()
                 if node is not None:
                     node.submit(encode_entry(entry), on_result)
-                self.world.after(0.3, again)
+                self.world.after(0.3, submit_until_done)
 
-        again()
+        submit_until_done()
 
     # Operations.
 
-    def _next(self, client: str) -> None:
+    def _start_operation(self, client: str) -> None:
         if self._is_closed:
             return
         self._count += 1
@@ -111,7 +116,7 @@ class Clients:
         call = {"pin": self._pin, "drain": self._drain, "own": self._own}[kind](client)
         if len(self.history.get(call.register, ())) < OPERATIONS_MAX:
             self._calls.append(call)
-            self._try(call)
+            self._send_attempt(call)
 
     def _write(
         self, client: str, register: str, name: str, argument: Any, command: c.Command
@@ -129,6 +134,7 @@ class Clients:
 
     def _look_up(self, client: str, register: str, read: Callable[[SimStateMachine], Any]) -> Call:
         def send(node: SimNode, call: Call, attempt: int) -> None:
+            # After a loss of committed entries, the namespace may be gone. The read then times out.
             if (
                 self.cluster.checker.lost_from is None
                 or NAMESPACE in node.machine.registry.state.namespaces
@@ -138,12 +144,12 @@ class Clients:
         return Call(client, register, "read", None, self.world.now, send, may_repeat=True)
 
     def _pin(self, client: str) -> Call:
-        key = self.rng.choice(PINNED)
+        key = self.rng.choice(PINNED_SHARDS)
         register = f"pin:{key}"
         command: c.Command
         match self.rng.choices(("pin", "unpin", "read"), (4, 1, 4))[0]:
             case "pin":
-                executor, note = self.rng.choice(OWNERS), f"note {self._count}"
+                executor, note = self.rng.choice(OWNER_EXECUTORS), f"note {self._count}"
                 command = c.PinShard(namespace=NAMESPACE, key=key, executor=executor, note=note)
                 return self._write(client, register, "pin", (executor, note), command)
             case "unpin":
@@ -153,7 +159,7 @@ class Clients:
                 return self._look_up(client, register, partial(_read_pin, key))
 
     def _drain(self, client: str) -> Call:
-        target = self.rng.choice(DRAINED)
+        target = self.rng.choice(DRAINED_EXECUTORS)
         register = f"drain:{target}"
         command: c.Command
         match self.rng.choices(("drain", "undrain", "read"), (3, 2, 4))[0]:
@@ -176,13 +182,14 @@ class Clients:
                 return self._look_up(client, register, partial(_read_drain, target))
 
     def _own(self, client: str) -> Call:
-        key = self.rng.choice(MOVED)
+        """Build a move, a read, or the release of the owner and epoch that were last read."""
+        key = self.rng.choice(MOVED_SHARDS)
         register = f"own:{key}"
         command: c.Command
         reads = [o for o in self.history.get(register, ())[-8:] if o.name == "read"]
         match self.rng.choices(("move", "release", "read"), (3, 3 if reads else 0, 5))[0]:
             case "move":
-                target = self.rng.choice(OWNERS)
+                target = self.rng.choice(OWNER_EXECUTORS)
                 command = c.MoveShard(
                     namespace=NAMESPACE, key=key, target=target, at_ms=self._count
                 )
@@ -204,27 +211,27 @@ class Clients:
 
     # Retries.
 
-    def _node(self) -> SimNode | None:
+    def _choose_node(self) -> SimNode | None:
         """Choose a node for a request, usually the apparent leader."""
         nodes = self.cluster.nodes
         listening = [
             name for name in self.cluster.names if name in nodes and nodes[name].is_listening
         ]
-        believing = [name for name in listening if nodes[name].raft.engine.is_leader]
-        if self._hint in listening and self.rng.random() < 0.5:
-            return nodes[self._hint]
-        pool = believing if believing and self.rng.random() < 0.8 else listening
+        leaders = [name for name in listening if nodes[name].raft.engine.is_leader]
+        if self._leader_hint in listening and self.rng.random() < 0.5:
+            return nodes[self._leader_hint]
+        pool = leaders if leaders and self.rng.random() < 0.8 else listening
         return nodes[self.rng.choice(pool)] if pool else None
 
-    def _try(self, call: Call) -> None:
+    def _send_attempt(self, call: Call) -> None:
         if call.is_over:
             return
         if self.world.now - call.called_s > OPERATION_TIMEOUT_S or self._is_closed:
             self._give_up(call)
             return
-        node = self._node()
+        node = self._choose_node()
         if node is None:
-            self.world.after(0.1, self._try, call)
+            self.world.after(0.1, self._send_attempt, call)
             return
         call.tries += 1
         self.world.after(REQUEST_TIMEOUT_S, self._on_timeout, call, call.tries)
@@ -235,13 +242,13 @@ class Clients:
             return
         match kind:
             case "done":
-                self._hint = name
+                self._leader_hint = name
                 self._record(call, result)
             case "refused":
-                self._hint = result
+                self._leader_hint = result
                 call.refused += 1  # this attempt can never take effect
                 if attempt == call.tries:
-                    self.world.after(self.rng.uniform(0.02, 0.2), self._try, call)
+                    self.world.after(self.rng.uniform(0.02, 0.2), self._send_attempt, call)
             case _ if attempt == call.tries:
                 self._on_timeout(call, attempt)
 
@@ -249,7 +256,7 @@ class Clients:
         if call.is_over or attempt != call.tries or call.refused == call.tries:
             return
         if call.may_repeat and self.rng.random() < 0.8:
-            self._try(call)
+            self._send_attempt(call)
         else:
             self._give_up(call)
 
@@ -272,7 +279,7 @@ class Clients:
     def _finish(self, call: Call) -> None:
         call.is_over = True
         self._calls.remove(call)
-        self.world.after(self.rng.uniform(*PAUSE_S), self._next, call.client)
+        self.world.after(self.rng.uniform(*PAUSE_S), self._start_operation, call.client)
 
     # Final checks.
 
@@ -308,7 +315,7 @@ class Clients:
             case "drain":
                 return explain(history, registers.drained, "")
             case _:
-                first = registers.Owned(OWNERS[0], None, 0, is_epoch_known=False)
+                first = registers.Owned(OWNER_EXECUTORS[0], None, 0, is_epoch_known=False)
                 return explain(history, registers.owned, first)
 
 
@@ -328,11 +335,14 @@ def _setup_commands() -> list[c.Command]:
                 profile=ExecutorProfile(host=name),
                 at_ms=1,
             )
-            for name in (*OWNERS, *DRAINED)
+            for name in (*OWNER_EXECUTORS, *DRAINED_EXECUTORS)
         ],
         c.AssignShards(
             namespace=NAMESPACE,
-            placements=tuple(Placement(key=key, executor=OWNERS[0]) for key in (*PINNED, *MOVED)),
+            placements=tuple(
+                Placement(key=key, executor=OWNER_EXECUTORS[0])
+                for key in (*PINNED_SHARDS, *MOVED_SHARDS)
+            ),
             cause=Cause.PLACED,
             at_ms=1,
         ),

@@ -1,6 +1,9 @@
-"""A simulated cluster: nodes, clocks, disks, network and ledger.
+"""The cluster of the consensus simulation: nodes, clocks, disks, network and checker.
 
-Defines which state survives a node restart. Independent of the injected faults.
+Starts, kills and pauses nodes, and defines which state survives a restart. `faults.py` decides
+when. A *patch* is one of the fixes that this project applies to its Raft library, and a *journal*
+is a node's log on disk. A node that starts empty is *quarantined*: it may have voted before, so it
+does not vote until it has caught up and is *admitted*.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -35,7 +38,11 @@ class SmallParts(RaftPatch):
 
 
 class SimCluster:
-    """Nodes by name. Without `has_disks` they have no journal and lose their state on exit."""
+    """Nodes by name. Without `has_disks` they have no journal and lose their state on exit.
+
+    The first `founders` of the `size` machines form the cluster; by default, all do. `skew` is the
+    maximum error of a clock's rate, and `stray_ratio` the fraction of duplicated messages.
+    """
 
     def __init__(
         self,
@@ -61,6 +68,7 @@ class SimCluster:
         """The members in each node's settings. A machine without settings does not start."""
         self.checker.members = Membership(0, {name: f"{name}:1" for name in self.peers})
         self.bootstrap = False
+        """Whether nodes start with `--bootstrap`."""
         self.nodes: dict[str, SimNode] = {}
         self.disks = {name: SimDisk(name) for name in self.names} if has_disks else {}
         rng = self.world.rng
@@ -68,11 +76,11 @@ class SimCluster:
             name: 1.0 + rng.uniform(-skew, skew) for name in self.names
         }
         self._offsets_s = {name: rng.uniform(0.0, 1e5) for name in self.names}
-        self._broken: set[str] = set()
+        self._broken_disks: set[str] = set()
         self._patches = patches
-        self._parts = (batch_bytes, chunk_bytes)
+        self._part_sizes = (batch_bytes, chunk_bytes)
         self._compaction_entries = compaction_entries
-        self._runs_by_key = dict.fromkeys(self.names, 0)
+        self._boot_counts = dict.fromkeys(self.names, 0)
 
     def config(self, name: str) -> ConsensusConfig:
         """Return a node's configuration. Its addresses are unused."""
@@ -94,17 +102,17 @@ class SimCluster:
         patches = [
             patch(disk) if disk and patch is DurableLog else patch() for patch in self._patches
         ]
-        return [*patches, SmallParts(*self._parts)]
+        return [*patches, SmallParts(*self._part_sizes)]
 
     def boot(self, name: str) -> None:
         """Start a new process, with the node's disk if it has one."""
         if name not in self.nodes and name in self.peers:
-            self._broken.discard(name)
+            self._broken_disks.discard(name)
             if name in self.disks:
                 self.disks[name].fault = None
-            self._runs_by_key[name] += 1
+            self._boot_counts[name] += 1
             try:
-                node = SimNode(self, name, self._runs_by_key[name])
+                node = SimNode(self, name, self._boot_counts[name])
             except JournalRefused as refusal:
                 if REMOVED not in str(refusal):
                     raise
@@ -146,11 +154,11 @@ class SimCluster:
 
     def breaks_disk(self, name: str) -> None:
         """Record that the node's next disk commit is expected to be fatal."""
-        self._broken.add(name)
+        self._broken_disks.add(name)
 
     def has_broken_disk(self, name: str) -> bool:
         """Whether an injected disk fault explains a fatal error on this node."""
-        return name in self._broken
+        return name in self._broken_disks
 
     def pause(self, name: str) -> None:
         """Pause the process."""

@@ -1,7 +1,9 @@
-"""One seed of the consensus simulation: a workload under faults, then a recovery phase.
+"""One seed of the consensus simulation: a workload under faults, then a calm phase without them.
 
-During recovery every node must catch up. No acknowledged write may be missing, and the clients'
-history must be linearizable.
+The workload has two parts: bursts of numbered commands, which show what the log kept, and clients
+of the real state machine. In the calm phase every node must catch up. No acknowledged write may be
+missing, and the clients' history must be linearizable. A *patch* is one of the fixes that this
+project applies to its Raft library; a run can omit some to show that they are needed.
 """
 
 import random
@@ -17,6 +19,7 @@ from tests.sim.faults import Event, Injector, draw
 
 FAULTS_S = 14.0
 CALM_S = 12.0
+"""The time that the nodes get to catch up after the faults."""
 REST_S = 1.0
 BOOT_S = 1.0
 
@@ -33,11 +36,13 @@ class Outcome:
     terms: int
     committed: int
     confirmed: int
+    """The leadership confirmations for linearizable reads."""
     losses: int
     """How often a node lost all its state, including its disk."""
     operations: int
     """The length of the clients' history."""
     recoveries: int
+    """How often a new leader reported that committed entries may be lost."""
     changes: int
     """Committed member lists."""
 
@@ -56,7 +61,8 @@ class SimConfig:
     """The maximum number of commands that a client sends at once."""
     has_crashes: bool
     is_reckless: bool
-    """Without disks, all nodes but one may lose their state. Only what none holds may be lost."""
+    """Whether, without disks, all nodes but one may lose their state at once. Committed entries may
+    then be lost, but only if no surviving node has them."""
     has_disks: bool
     skew: float
     """The maximum error of a node's clock rate."""
@@ -71,10 +77,11 @@ def draw_config(seed: int) -> SimConfig:
     rng = random.Random(f"mix {seed}")
     # With five nodes a false majority does not need all the other nodes, so stray messages expose
     # more bugs.
-    strays = {3: (0.0, 0.0, 0.02), 5: (0.0, 0.15, 0.15)}
+    stray_ratios_by_size = {3: (0.0, 0.0, 0.02), 5: (0.0, 0.15, 0.15)}
     config = SimConfig(
         delay_s=rng.choice([(0.0002, 0.002), (0.001, 0.02), (0.001, 0.02), (0.001, 0.15)]),
-        batch_bytes=rng.choice([800, 800, 1600, 65_536]),  # above the largest entry: `bounded`
+        # All exceed the largest entry, as in production, so that PySyncObj never splits an entry.
+        batch_bytes=rng.choice([800, 800, 1600, 65_536]),
         chunk_bytes=rng.choice([64, 256, 2048]),
         compaction_entries=rng.choice([10, 40, 40, 150, 100_000]),
         size=(size := rng.choice([3] * 7 + [5] * 3)),
@@ -84,7 +91,7 @@ def draw_config(seed: int) -> SimConfig:
         is_reckless=rng.random() < 0.4,
         has_disks=rng.random() < 0.5,
         skew=rng.choice([0.0, 0.01, 0.01, 0.1]),
-        stray_ratio=rng.choice(strays[size]),
+        stray_ratio=rng.choice(stray_ratios_by_size[size]),
     )
     if config.has_disks and rng.random() < 0.6:
         return replace(config, size=5, founders=rng.choice([1, 3, 3, 5]), fault_every_s=(0.1, 0.6))
@@ -132,7 +139,7 @@ class Scenario:
         )
 
     def run(self) -> Outcome:
-        """Run the fault and recovery phases, stopping at the first violation."""
+        """Run the fault and calm phases, stopping at the first violation."""
         failure = None
         try:
             self._run()
@@ -160,7 +167,7 @@ class Scenario:
         self.network.start(cluster.names)
         for event in self.script:
             world.at(event.at_s, self.injector.inject, event)
-        world.at(BOOT_S, self._bursts)
+        world.at(BOOT_S, self._send_bursts)
         world.at(BOOT_S, self.clients.start)
         world.run_until(BOOT_S + FAULTS_S)
         self.have_faults_ended = True
@@ -168,16 +175,16 @@ class Scenario:
         world.run_until(world.now + REST_S)  # lets a partitioned leader step down
         self.clients.close()
         self._settle()
-        self._last_command()
+        self._commit_last_command()
         self._settle()
-        self._judge()
+        self._check_final_state()
 
     def _settle(self) -> None:
         self.world.run_until(self.world.now + CALM_S, self.cluster.is_settled)
         if not self.cluster.is_settled():
             raise Violation(f"not caught up after {CALM_S} s of calm: {self._positions()}")
 
-    def _judge(self) -> None:
+    def _check_final_state(self) -> None:
         nodes = [self.cluster.nodes[name] for name in self.cluster.members]
         for node in nodes:
             self.cluster.checker.check_final_commands(node.node_id, set(node.machine.commands))
@@ -189,7 +196,7 @@ class Scenario:
     def _positions(self) -> str:
         return ", ".join(node.position() for node in self.cluster.nodes.values())
 
-    def _last_command(self) -> None:
+    def _commit_last_command(self) -> None:
         leader = next(n for n in self.cluster.nodes.values() if n.raft.is_ready_leader)
         self.command += 1
         leader.propose(self.command)
@@ -198,12 +205,12 @@ class Scenario:
         if self.command not in acknowledged:
             raise Violation("a command in calm is not applied within a second")
 
-    def _bursts(self) -> None:
+    def _send_bursts(self) -> None:
         """Send bursts of numbered commands to nodes that consider themselves leader."""
         if self.have_faults_ended:
             return
         rng = self.world.rng
-        self.world.after(rng.uniform(0.02, 0.4), self._bursts)
+        self.world.after(rng.uniform(0.02, 0.4), self._send_bursts)
         for node in list(self.cluster.nodes.values()):
             if node.is_listening and node.raft.engine.is_leader and rng.random() < 0.7:
                 for _ in range(rng.randint(1, self.config.burst)):

@@ -67,8 +67,11 @@ class SimDisk:
         self.entries: dict[int, Entry] = {}
         self.term_and_vote: tuple[int, str | None] = (0, None)
         self.notes: dict[str, str] = {}
+        """The node's metadata, such as its cluster id."""
         self.chunks: dict[Chunk, bytes] = {}
+        """Snapshot data by (log index of the snapshot, chunk number)."""
         self.snapshot: tuple[int, int] | None = None
+        """The log index and chunk count of the current snapshot."""
 
     def arm(self, fault: Fault, *, keeps: bool = False) -> None:
         """Inject a fault into the next commit. `keeps` applies only to BROKEN."""
@@ -84,7 +87,7 @@ class SimDisk:
             vote=vote,
             notes=dict(self.notes),
             entries=tuple(self.entries[index] for index in indexes),
-            snapshot=self._encoded(),
+            snapshot=self._snapshot_bytes(),
             snapshot_id=self.snapshot,
             stale=tuple(sorted(c for c in self.chunks if not self._is_current(c))),
         )
@@ -93,7 +96,7 @@ class SimDisk:
         index, number = chunk
         return self.snapshot is not None and index == self.snapshot[0] and number < self.snapshot[1]
 
-    def _encoded(self) -> bytes | None:
+    def _snapshot_bytes(self) -> bytes | None:
         if self.snapshot is None:
             return None
         index, count = self.snapshot
@@ -106,18 +109,18 @@ class SimDisk:
         fault, self.fault = self.fault, None
         match fault:
             case None:
-                self._keep(batch)
+                self._store(batch)
             case Fault.CUT_BEFORE:
                 raise PowerCut
             case Fault.CUT_AFTER:
-                self._keep(batch)
+                self._store(batch)
                 raise PowerCut
             case Fault.BROKEN:
                 if self._keeps:
-                    self._keep(batch)
+                    self._store(batch)
                 raise DiskFailed("input/output error")
 
-    def _keep(self, batch: Batch) -> None:
+    def _store(self, batch: Batch) -> None:
         self.commits += 1
         if batch.delete_from is not None:
             for index in [index for index in self.entries if index >= batch.delete_from]:

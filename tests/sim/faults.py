@@ -1,6 +1,7 @@
 """Generates and injects the fault scripts of the consensus simulation.
 
-A script depends only on its seed, not on the run, so removing a line leaves the others unchanged.
+A script is a list of `Event`s, each of which runs the `Injector` method named after its kind. It
+depends only on its seed, not on the run, so removing a line leaves the others unchanged.
 """
 
 import random
@@ -12,30 +13,30 @@ from tests.sim.cluster import SimCluster
 from tests.sim.disk import Fault
 
 SPANS_S: Final = (0.2, 0.6, 1.5, 3.0)
-SEVERE_S: Final = (2.0, 4.0, 8.0)
+LONG_PAUSES_S: Final = (2.0, 4.0, 8.0)
 
 # Relative frequency of each fault kind, for clusters without and with disks.
-COMMON: Final = {
-    "sever": 8,
+COMMON_FAULTS: Final = {
+    "sever": 8,  # break one connection
     "block_pair": 4,
     "block_one_way": 3,
     "isolate": 4,
-    "lose_one_way": 2,
+    "lose_one_way": 2,  # packet loss
     "pause": 4,
     "pause_long": 1,
-    "hand_over": 2,
+    "hand_over": 2,  # transfer leadership
     "compact": 2,
 }
-MEMORY: Final = {"crash": 6, "lose_two": 2}
-MEMBERSHIP: Final = {"change_member": 30}
-DISKS: Final = {
+FAULTS_WITHOUT_DISKS: Final = {"crash": 6, "lose_two": 2}
+MEMBERSHIP_FAULTS: Final = {"change_member": 30}
+FAULTS_WITH_DISKS: Final = {
     "crash": 3,
     "crash_all": 2,
     "power_cut": 4,
     "disk_breaks": 1,
     "disk_full": 1,
-    "replace": 2,
-    "lose_two": 1,
+    "replace": 2,  # restart a node with an empty disk
+    "lose_two": 1,  # restart two nodes empty
 }
 
 
@@ -50,7 +51,8 @@ class Event:
     span_s: float
     """The fault's duration, or the delay until the node restarts."""
     share: float
-    """The message loss ratio. For an interrupted commit, decides whether it is stored."""
+    """A random number from 0 to 1 that each kind uses in its own way: for example, to set the rate
+    of packet loss, or to decide whether an interrupted commit is stored."""
 
     def __str__(self) -> str:
         description = f"{self.kind} {' '.join(self.names)}"
@@ -68,14 +70,18 @@ def draw(
 ) -> tuple[Event, ...]:
     """Generate the fault script of a seed."""
     rng = random.Random(f"faults {seed}")
-    weights = COMMON | (DISKS if has_disks else MEMORY) | (MEMBERSHIP if changes_members else {})
+    weights = (
+        COMMON_FAULTS
+        | (FAULTS_WITH_DISKS if has_disks else FAULTS_WITHOUT_DISKS)
+        | (MEMBERSHIP_FAULTS if changes_members else {})
+    )
     events: list[Event] = []
     at_s = rng.uniform(0.0, 1.0)
     while at_s < end_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         first, other = rng.sample(names, 2)
         pair = kind in ("sever", "block_pair", "block_one_way", "lose_one_way", "lose_two")
-        spans = SEVERE_S if kind == "pause_long" else SPANS_S
+        spans = LONG_PAUSES_S if kind == "pause_long" else SPANS_S
         events.append(
             Event(
                 number=len(events),
@@ -93,8 +99,9 @@ def draw(
 class Injector:
     """Injects a script's faults, skipping those outside the supported fault model.
 
-    It never pauses two nodes at once, and half of the voters always keep their state. In memory
-    with `is_reckless`, only one node has to.
+    It never pauses two nodes at once, and half of the voters always keep their state. With
+    `is_reckless` and no disks, only one node has to. Without `has_crashes`, no node loses its
+    state.
     """
 
     def __init__(self, cluster: SimCluster, *, is_reckless: bool, has_crashes: bool) -> None:
@@ -180,7 +187,10 @@ class Injector:
             node.compact()
 
     def _change_member(self, event: Event) -> None:
-        """Ask every node that believes that it leads. Some new members start only at the end."""
+        """Ask every self-declared leader to remove the node if it is a member, or else to add it.
+
+        One new member in ten starts only when the faults end.
+        """
         cluster, (name,) = self.cluster, event.names
         for node in list(cluster.nodes.values()):
             if not node.is_listening:
@@ -195,7 +205,10 @@ class Injector:
                     cluster.world.after(event.span_s / 4, cluster.boot, name)
 
     def _half_has_state(self, without: str) -> bool:
-        """Whether half of the voters of each list in use are running with their state."""
+        """Whether half of the voters are running with their state, not counting node `without`.
+
+        This must hold for the committed member list and for every newer one.
+        """
         nodes, committed = self.cluster.nodes, self.cluster.checker.members
         with_state = {name for name, node in nodes.items() if node.has_state} - {without}
         lists = [committed, *(nodes[name].raft.quorum.latest for name in nodes)]
@@ -219,28 +232,30 @@ class Injector:
     def _crash(self, event: Event) -> None:
         (name,) = event.names
         if not self.cluster.disks:
-            self._forget(event)
+            self._wipe_and_restart(event)
         elif name in self.cluster.nodes:
-            self._down(name, event.span_s / 2)
+            self._kill_and_restart(name, event.span_s / 2)
 
-    def _down(self, name: str, span_s: float) -> None:
+    def _kill_and_restart(self, name: str, span_s: float) -> None:
         self.crashes += 1
         self.cluster.kill(name)
         self.cluster.world.after(span_s, self.cluster.boot, name)
 
-    def _forget(self, event: Event) -> None:
+    def _wipe_and_restart(self, event: Event) -> None:
         (name,) = event.names
         if self._may_wipe(name):
             self.losses += 1
-            self._down(name, event.span_s / 2)
+            self._kill_and_restart(name, event.span_s / 2)
             self.cluster.provision(name)
             if self.cluster.checker.leaders and not self._half_has_state(name):
                 self._record_majority_loss()
 
     def _record_majority_loss(self) -> None:
+        """Tell the checker the highest committed index and term that a running node still has."""
         checker = self.cluster.checker
         engines = [node.raft.engine for node in self.cluster.nodes.values()]
         held = [
+            # An entry is (payload, index, term).
             entry[1]
             for engine in engines
             for entry in engine.log[:]
@@ -250,16 +265,16 @@ class Injector:
 
     def _lose_two(self, event: Event) -> None:
         for name in event.names:
-            self._forget(replace(event, names=(name,)))
+            self._wipe_and_restart(replace(event, names=(name,)))
 
-    _replace = _forget
+    _replace = _wipe_and_restart
 
     # Disk faults.
 
     def _crash_all(self, event: Event) -> None:
         for name in self.cluster.names:
             if name in self.cluster.nodes:
-                self._down(name, event.span_s / 2)
+                self._kill_and_restart(name, event.span_s / 2)
 
     def _power_cut(self, event: Event) -> None:
         (name,) = event.names

@@ -61,50 +61,58 @@ class _Entry:
 
 
 def explain(operations: Iterable[Operation], model: Model[State], initial: State) -> str | None:
-    """Return None if the history is linearizable, or else the conflict. May raise Undecided."""
+    """Return None if the history is linearizable, or else the conflict. May raise Undecided.
+
+    The search walks the calls and returns in time order. At a call, it tries that operation as the
+    next in the linear order. Reaching the return of an operation that is not yet ordered is a dead
+    end, so it undoes its last choice.
+    """
     known = list(operations)
     head = _build_list(known)
-    left = sum(operation.result is not UNKNOWN for operation in known)
+    # Those that must be ordered.
+    unordered_count = sum(operation.result is not UNKNOWN for operation in known)
     state = initial
-    done = 0
+    ordered_bits = 0  # one bit per ordered operation
     tried: set[tuple[int, State]] = set()
-    ordered: list[tuple[_Entry, State]] = []
-    longest: tuple[int, Operation | None, State] = (-1, None, initial)
+    ordered: list[tuple[_Entry, State]] = []  # each chosen call, with the state before it
+    # For the error message.
+    deepest_dead_end: tuple[int, Operation | None, State] = (-1, None, initial)
     entry = head.after
     steps = 0
-    while left:
+    while unordered_count:
         steps += 1
         if steps > STEPS_MAX:
             raise Undecided(f"{len(known)} operations, {steps} steps")
         if entry is None:  # every remaining call is followed by its return
             raise AssertionError("the list has no end")
-        if entry.operation is not None:
+        if entry.operation is not None:  # a call
             after = model(state, entry.operation)
             bit = 1 << entry.number
             # An operation with an unknown result and no effect need not be linearized.
             is_idle = after == state and entry.operation.result is UNKNOWN
-            if after is not None and not is_idle and (done | bit, after) not in tried:
-                tried.add((done | bit, after))
+            if after is not None and not is_idle and (ordered_bits | bit, after) not in tried:
+                tried.add((ordered_bits | bit, after))
                 ordered.append((entry, state))
-                state, done = after, done | bit
-                left -= entry.operation.result is not UNKNOWN
+                state, ordered_bits = after, ordered_bits | bit
+                unordered_count -= entry.operation.result is not UNKNOWN
                 _unlink(entry)
                 entry = head.after
             else:
                 entry = entry.after
             continue
-        if len(ordered) > longest[0]:
-            longest = (len(ordered), known[entry.number], state)
+        # A return: backtrack.
+        if len(ordered) > deepest_dead_end[0]:
+            deepest_dead_end = (len(ordered), known[entry.number], state)
         if not ordered:
             break
         call, state = ordered.pop()
-        done &= ~(1 << call.number)
-        left += known[call.number].result is not UNKNOWN
+        ordered_bits &= ~(1 << call.number)
+        unordered_count += known[call.number].result is not UNKNOWN
         _relink(call)
         entry = call.after
-    if not left:
+    if not unordered_count:
         return None
-    count, stuck, at = longest
+    count, stuck, at = deepest_dead_end
     return f"after {count} of {len(known)} operations, in state {at!r}, nothing explains {stuck}"
 
 

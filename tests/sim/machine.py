@@ -1,7 +1,8 @@
-"""The simulation's state machine: numbered commands plus the real cluster state.
+"""The consensus simulation's state machine: numbered commands plus the real cluster state.
 
-The sequence of numbers shows what consensus did. The real state gives the responses that clients
-would see.
+A numbered command only appends its number to a list, which shows which writes the log kept and in
+what order. All other entries go to the product's state machine, `registry`, which gives the
+responses that clients would see.
 """
 
 import hashlib
@@ -15,15 +16,15 @@ from coordinator.store.store import StateMachine
 
 
 def numbered(command: int) -> bytes:
-    """Encode a numbered command. Its leading zero distinguishes it from real entries.
+    """Encode a numbered command. Its leading zero byte distinguishes it from real entries.
 
-    Only a few of these payloads fit in a small batch.
+    It is padded to 150 bytes, so that only a few fit in a small batch.
     """
     return command.to_bytes(4) + b"." * 146
 
 
 class SimStateMachine:
-    """A sliced state machine holding the applied numbers, the real state and a hash of both."""
+    """Holds the applied numbers, the real state, and a running hash of all that was applied."""
 
     def __init__(self) -> None:
         self.commands: list[int] = []

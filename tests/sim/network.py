@@ -1,7 +1,8 @@
-"""A seeded, TCP-like network: messages stay in order and are lost only on disconnect.
+"""The network of the consensus simulation. As in TCP, messages stay in order until a disconnect.
 
 Simulates delays, disconnect detection and reconnection for opaque messages. It can also be worse
-than TCP, by duplicating messages or delivering lost ones on the next connection.
+than TCP, by delivering a *stray*: a late copy of a message, possibly on the next connection. A node
+is *listening* if it is alive and not paused.
 """
 
 from dataclasses import dataclass, field
@@ -11,7 +12,7 @@ from tests.sim.world import World
 
 IDLE_TIMEOUT_S = 1.0
 """Idle timeout of a connection, as in the real transport."""
-WATCH_S = 0.1
+IDLE_CHECK_S = 0.1
 NOTICE_S = 0.05
 """Each side detects a broken connection independently within this time."""
 RETRANSMIT_S = 0.2
@@ -65,7 +66,7 @@ class Connection:
 
 
 class Network:
-    """Connects every pair of stations, with random delays within the bounds `delay_s`.
+    """Connects every pair of nodes, with random delays within the bounds `delay_s`.
 
     A fraction `stray_ratio` of messages is duplicated or late, but never across a restart.
     """
@@ -77,18 +78,21 @@ class Network:
         self.delay_s = delay_s
         self.stray_ratio = stray_ratio
         self.losses: dict[tuple[str, str], float] = {}
+        """The packet loss ratio by (sender, receiver)."""
         self.endpoints: dict[str, NetworkNode] = {}
         self.blocked: set[tuple[str, str]] = set()
         self.connections: dict[frozenset[str], Connection] = {}
+        """The newest connection of each pair."""
         self._links: dict[tuple[str, str], Connection] = {}
+        """By (node, peer), the connection that the node considers open."""
 
     def start(self, names: list[str]) -> None:
-        """Start connecting and monitoring the named stations."""
+        """Start connecting and monitoring the named nodes."""
         for name in names:
             for other in names:
                 if name > other:
                     self.world.after(self._jitter(), self._dial, name, other)
-            self.world.after(WATCH_S, self._watch, name)
+            self.world.after(IDLE_CHECK_S, self._close_idle_connections, name)
 
     def _delay(self) -> float:
         return self.world.rng.uniform(*self.delay_s)
@@ -99,6 +103,7 @@ class Network:
     # Connections.
 
     def _dial(self, dialler: str, acceptor: str) -> None:
+        """Connect the pair if it has no connection and can have one. Repeats for the whole run."""
         self.world.after(self._jitter(), self._dial, dialler, acceptor)
         if (dialler, acceptor) in self._links or self._is_cut(dialler, acceptor):
             return
@@ -116,19 +121,19 @@ class Network:
         return (first, other) in self.blocked or (other, first) in self.blocked
 
     def _open(self, connection: Connection, side: str) -> None:
-        peer_node = self.endpoints.get(side)
+        node = self.endpoints.get(side)
         peer = connection.other(side)
-        if connection.is_broken or peer_node is None or not peer_node.is_listening:
-            self._end(connection)
+        if connection.is_broken or node is None or not node.is_listening:
+            self._break(connection)
             return
         previous = self._links.get((side, peer))
         if previous is not None:
             self._close(previous, side)
         connection.open.add(side)
-        connection.ends[side] = peer_node
+        connection.ends[side] = node
         connection.received_at_s[side] = self.world.now
         self._links[side, peer] = connection
-        peer_node.on_open(peer)
+        node.on_open(peer)
 
     def _close(self, connection: Connection, side: str) -> None:
         """Close one side. The peer reads the pending messages, then end of stream."""
@@ -138,19 +143,20 @@ class Network:
         connection.open.discard(side)
         if self._links.get((side, peer)) is connection:
             del self._links[side, peer]
-            peer_node = self.endpoints.get(side)
-            if peer_node is not None and peer_node.is_alive:
-                peer_node.on_close(peer)
+            node = self.endpoints.get(side)
+            if node is not None and node.is_alive:
+                node.on_close(peer)
         self._post(connection, side, None)
 
-    def _end(self, connection: Connection) -> None:
+    def _break(self, connection: Connection) -> None:
         connection.is_broken = True
         for side in connection.sides:
             self.world.after(self.world.rng.uniform(0.0, NOTICE_S), self._notice, connection, side)
 
     def _notice(self, connection: Connection, side: str) -> None:
-        peer_node = self.endpoints.get(side)
-        if peer_node is not None and peer_node.is_alive and not peer_node.is_listening:
+        """Let one side detect a broken connection, or queue that until it resumes."""
+        node = self.endpoints.get(side)
+        if node is not None and node.is_alive and not node.is_listening:
             connection.held.setdefault(connection.other(side), []).append(None)
         else:
             self._close(connection, side)
@@ -159,7 +165,7 @@ class Network:
         """Break a pair's connection and drop its messages in flight."""
         connection = self.connections.get(frozenset((first, other)))
         if connection is not None:
-            self._end(connection)
+            self._break(connection)
 
     def forget(self, name: str) -> None:
         """Close the connections of a process that has exited."""
@@ -170,15 +176,16 @@ class Network:
                 del self._links[side, connection.other(name)]
                 self._post(connection, name, None)
 
-    def _watch(self, name: str) -> None:
-        self.world.after(WATCH_S, self._watch, name)
-        peer_node = self.endpoints.get(name)
-        if peer_node is None or not peer_node.is_listening:
+    def _close_idle_connections(self, name: str) -> None:
+        self.world.after(IDLE_CHECK_S, self._close_idle_connections, name)
+        node = self.endpoints.get(name)
+        if node is None or not node.is_listening:
             return
         for (side, peer), connection in list(self._links.items()):
             if side != name:
                 continue
             sender = self.endpoints.get(peer)
+            # Pings are not sent as messages. One counts as received whenever it could have arrived.
             pings = sender is not None and sender.is_listening and peer in connection.open
             if pings and (peer, name) not in self.blocked and not connection.is_broken:
                 connection.received_at_s[name] = self.world.now
@@ -186,11 +193,11 @@ class Network:
                 self._close(connection, name)
 
     def resumed(self, name: str) -> None:
-        """Deliver a resumed station's buffered messages before it checks idle timeouts."""
+        """Deliver a resumed node's buffered messages before it checks idle timeouts."""
         for (side, peer), connection in list(self._links.items()):
             if side == name:
                 connection.received_at_s[name] = self.world.now
-                self._release(connection, peer)
+                self._deliver_held(connection, peer)
 
     # Messages.
 
@@ -202,12 +209,14 @@ class Network:
                 self._post(connection, sender, frame)
 
     def _post(self, connection: Connection, sender: str, frame: bytes | None) -> None:
+        """Schedule the arrival of a frame, or with None, of the end of the stream."""
         delay_s = self._delay() + self._retransmissions(sender, connection.other(sender))
         arrival_s = max(self.world.now + delay_s, connection.last_s.get(sender, 0.0))
         connection.last_s[sender] = arrival_s
         self.world.at(arrival_s, self._arrive, connection, sender, frame)
 
     def _retransmissions(self, sender: str, receiver: str) -> float:
+        """Draw the delay that packet loss adds to one message."""
         ratio = self.losses.get((sender, receiver))
         if ratio is None:
             return 0.0
@@ -226,14 +235,14 @@ class Network:
             self.world.after(late_s, self._stray, connection, sender, frame)
         if connection.is_broken or receiver not in connection.open:
             return
-        peer_node = self.endpoints.get(receiver)
-        if peer_node is None or not peer_node.is_alive:
+        node = self.endpoints.get(receiver)
+        if node is None or not node.is_alive:
             return
         held = connection.held.setdefault(sender, [])
-        if held or (sender, receiver) in self.blocked or not peer_node.is_listening:
+        if held or (sender, receiver) in self.blocked or not node.is_listening:
             held.append(frame)
         else:
-            self._hand_over(connection, sender, frame)
+            self._deliver(connection, sender, frame)
 
     def _stray(self, previous: Connection, sender: str, frame: bytes) -> None:
         """Deliver a stray message on the current connection between the same two processes."""
@@ -248,7 +257,7 @@ class Network:
         if is_same and self.endpoints[receiver].is_listening:
             self.endpoints[receiver].on_message(sender, frame)
 
-    def _hand_over(self, connection: Connection, sender: str, frame: bytes | None) -> None:
+    def _deliver(self, connection: Connection, sender: str, frame: bytes | None) -> None:
         receiver = connection.other(sender)
         if frame is None:
             self._close(connection, receiver)
@@ -256,16 +265,16 @@ class Network:
             connection.received_at_s[receiver] = self.world.now
             self.endpoints[receiver].on_message(sender, frame)
 
-    def _release(self, connection: Connection, sender: str) -> None:
+    def _deliver_held(self, connection: Connection, sender: str) -> None:
         receiver = connection.other(sender)
-        peer_node = self.endpoints.get(receiver)
+        node = self.endpoints.get(receiver)
         held = connection.held.get(sender, [])
-        if (sender, receiver) in self.blocked or peer_node is None or not peer_node.is_listening:
+        if (sender, receiver) in self.blocked or node is None or not node.is_listening:
             return
         connection.held[sender] = []
         for frame in held:
             if receiver in connection.open and (frame is None or not connection.is_broken):
-                self._hand_over(connection, sender, frame)
+                self._deliver(connection, sender, frame)
 
     # Faults.
 
@@ -285,4 +294,4 @@ class Network:
         self.blocked.discard((sender, receiver))
         connection = self._links.get((receiver, sender))
         if connection is not None:
-            self._release(connection, sender)
+            self._deliver_held(connection, sender)

@@ -1,6 +1,8 @@
-"""A Raft member attached to the simulated network and checked by the ledger.
+"""One node of the consensus simulation: the real `RaftMember` on the simulated network.
 
-Handles steps, client requests and crashes. Independent of the injected faults.
+Runs the member's steps, serves client requests, and reports to the cluster's checker after each
+step. A node that starts empty is *quarantined*: it may have voted before, so it does not vote until
+it has caught up and is *admitted*.
 """
 
 import random
@@ -20,8 +22,9 @@ if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
 
 TICK_S: Final = 0.03
-RECOVERY: Final = numbered(0)
-DEFINITE: Final = (NOT_LEADER, DISCARDED)
+RECOVERY_PAYLOAD: Final = numbered(0)
+"""Command 0, with which a new leader reports that committed entries may have been lost."""
+DEFINITE_REFUSALS: Final = (NOT_LEADER, DISCARDED)
 
 ResultCallback = Callable[[str, Any], None]
 """Response callback: ("done", result), ("refused", leader) or ("unknown", None)."""
@@ -50,7 +53,7 @@ class SimNode:
             clock=clock,
         )
         self.raft.send_early = self._send
-        self.raft.recovery_payload = lambda: RECOVERY
+        self.raft.recovery_payload = lambda: RECOVERY_PAYLOAD
         self._seen_applied = self.raft.engine.applied_index
         cluster.world.after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
 
@@ -142,7 +145,7 @@ class SimNode:
             self._cluster.network.send(self.name, peer, frames)
 
     def _suspend(self) -> None:
-        """Close connections without responding to clients, as the real node does."""
+        """On an unwritable disk, close connections and respond to no client, like a real node."""
         self._pending_callbacks = []
         if not self._is_suspended:
             self._is_suspended = True
@@ -166,7 +169,8 @@ class SimNode:
         first = engine.first_index
         for index in range(max(first, self._seen_applied + 1), applied + 1):
             checker.applied(self.node_id, index, engine.log[index - first])
-            if engine.log[index - first][0][1:] == RECOVERY:
+            # An entry is (data, index, term), and the first byte of its data gives its type.
+            if engine.log[index - first][0][1:] == RECOVERY_PAYLOAD:
                 checker.recoveries.add(index)
         self._seen_applied = applied
         checker.check_state_hash(self.node_id, applied, self.machine.digest)
@@ -179,7 +183,13 @@ class SimNode:
         def answered(result: Any, error: int) -> None:
             # Respond after the step, like the real event loop, so a crash in the step sends no
             # response.
-            kind = "done" if error == SUCCESS else "refused" if error in DEFINITE else "unknown"
+            kind = (
+                "done"
+                if error == SUCCESS
+                else "refused"
+                if error in DEFINITE_REFUSALS
+                else "unknown"
+            )
             self._pending_callbacks.append(lambda: callback(kind, result))
 
         try:
@@ -192,7 +202,7 @@ class SimNode:
             self.kick()
 
     def propose(self, command: int) -> None:
-        """Propose a numbered command and record the response in the ledger."""
+        """Propose a numbered command and record the response in the checker."""
         checker = self._cluster.checker
 
         def on_result(kind: str, result: Any) -> None:
@@ -230,6 +240,7 @@ class SimNode:
     def look_up(self, read: Callable[[SimStateMachine], Any], callback: ResultCallback) -> None:
         """Perform a linearizable read: confirm leadership, then read the local state."""
         checker, world = self._cluster.checker, self._cluster.world
+        # The read must include every log index that was acknowledged before it began.
         requested_s, must_hold = world.now, checker.highest_acknowledged
 
         def answer(term: int) -> None:
@@ -237,6 +248,7 @@ class SimNode:
                 self.node_id,
                 term,
                 requested_s=requested_s,
+                # A loss of committed entries during the read lowers that index.
                 must_hold=min(must_hold, checker.highest_acknowledged),
                 applied=self.raft.engine.applied_index,
             )

@@ -1,6 +1,8 @@
 """Sequential models of pins, drains and moves, for the linearizability checker.
 
-They follow the documented API, not its implementation, and know nothing of nodes, clients or time.
+Each model takes a state and an operation with its observed result. It returns the next state, or
+None if that result is impossible in that state. An `UNKNOWN` result, which the client never
+learned, is always possible. The models follow the documented API, not its implementation.
 """
 
 from typing import Any, Final, NamedTuple
@@ -10,14 +12,18 @@ from tests.sim.linearizable import UNKNOWN, Operation
 
 
 class Pinned(NamedTuple):
-    """A shard's pin; notes are never used twice."""
+    """A shard's pin. Each write has a unique note, so a read shows which write it saw."""
 
     executor: str | None
     note: str
 
 
 class Owned(NamedTuple):
-    """A shard's owner. `is_epoch_known` means that a lookup has already returned its epoch."""
+    """A shard's owner, and the target of its handoff if one is in progress.
+
+    The model cannot predict a new owner's epoch. Until a read has returned it, `is_epoch_known` is
+    False and `epoch` is the previous one, which the new epoch must exceed.
+    """
 
     executor: str
     target: str | None
@@ -28,12 +34,12 @@ class Owned(NamedTuple):
 UNPINNED: Final = Pinned(None, "")
 
 
-def _is(result: Any, expected: Outcome) -> bool:
+def _may_be(result: Any, expected: Outcome) -> bool:
     return result is UNKNOWN or result == expected
 
 
 def pinned(state: Pinned, operation: Operation) -> Pinned | None:
-    """pin(executor, note), unpin(), read()."""
+    """Model a shard's pin, with the operations pin(executor, note), unpin() and read()."""
     match operation.name:
         case "pin":
             return Pinned(*operation.argument)
@@ -44,23 +50,30 @@ def pinned(state: Pinned, operation: Operation) -> Pinned | None:
 
 
 def drained(state: str, operation: Operation) -> str | None:
-    """drain(id), undrain(), read(). A repeated drain keeps the first ID; "" means no drain."""
+    """Model an executor's drain, with the operations drain(id), undrain(executor) and read().
+
+    The state is the drain's id, or "" if there is none. A repeated drain keeps the first id.
+    """
     result = operation.result
     match operation.name:
         case "drain":
             drain_id: str = operation.argument
             expected = Applied(resource=state or drain_id, created=not state)
-            return (state or drain_id) if _is(result, expected) else None
+            return (state or drain_id) if _may_be(result, expected) else None
         case "undrain":
             target: str = operation.argument
             expected = Applied(resource=state or target, count=1 if state else 0)
-            return "" if _is(result, expected) else None
+            return "" if _may_be(result, expected) else None
         case _:
             return state if result in (UNKNOWN, state) else None
 
 
 def owned(state: Owned, operation: Operation) -> Owned | None:
-    """move(target), release(executor, epoch), read(): owner, target and epoch."""
+    """Model a shard's owner, with the operations move(target), release(executor, epoch) and read().
+
+    A move starts a handoff, and the owner's release completes it. A read returns the owner, the
+    target and the epoch.
+    """
     match operation.name:
         case "move":
             return _moved(state, operation)
@@ -87,8 +100,8 @@ def _released(state: Owned, operation: Operation) -> Owned | None:
     # Clients only send epochs that they have read, so an unread epoch cannot match.
     is_current = state.is_epoch_known and (state.executor, state.epoch) == (executor, epoch)
     if not is_current or state.target is None:
-        return state if _is(result, Applied(count=0)) else None
-    if not _is(result, Applied(count=1)):
+        return state if _may_be(result, Applied(count=0)) else None
+    if not _may_be(result, Applied(count=1)):
         return None
     return Owned(state.target, None, state.epoch, is_epoch_known=False)
 

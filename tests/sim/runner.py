@@ -1,6 +1,7 @@
-"""Runs and summarizes the seeds of any scope, optionally in parallel and with a resume file.
+"""Runs many seeds of one simulation (a *scope*, see `scopes.py`) and summarizes their outcomes.
 
-A resume file is valid for one version of the source, which its first line identifies.
+Seeds can run in parallel. A *resume file* stores each outcome as a JSON line, so that a later run
+skips those seeds. It is valid for one version of the source, which its first line identifies.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ from tests.sim.scopes import CONSENSUS, SCOPES, Outcome, Scope
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROGRESS_S: Final = 2.0
-BAR: Final = 24
+BAR_WIDTH: Final = 24
 
 
 class SourceMismatch(Exception):  # noqa: N818 - says what is wrong with the file
@@ -33,6 +34,7 @@ class Request:
 
     seeds: range
     without: tuple[str, ...] = ()
+    """The Raft patches or safety rules to disable."""
     jobs: int = 1
     resume: Path | None = None
     stops_at_failure: bool = False
@@ -48,11 +50,14 @@ class Request:
 def run(request: Request, progress: TextIO | None = None) -> dict[str, object]:
     """Run the requested seeds and summarize them, including those in the resume file."""
     started = time.monotonic()
-    resumed = dict(_read(request)) if request.resume is not None else {}
+    resumed = dict(_read_resume_file(request)) if request.resume is not None else {}
     done = {seed: resumed[seed] for seed in request.seeds if seed in resumed}
     left = [seed for seed in request.seeds if seed not in done]
     bar = ProgressBar(len(request.seeds), len(done), progress)
-    with contextlib.closing(_outcomes(left, request)) as outcomes, _file(request) as file:
+    with (
+        contextlib.closing(_run_seeds(left, request)) as outcomes,
+        _open_resume_file(request) as file,
+    ):
         for outcome, cpu_s in outcomes:
             done[outcome.seed] = (outcome, cpu_s)
             if file is not None:
@@ -75,18 +80,18 @@ class ProgressBar:
 
     def __init__(self, total: int, done: int, out: TextIO | None) -> None:
         self._total = total
-        self._before = done
+        self._resumed_count = done
         self._out = out
         self._is_terminal = out is not None and out.isatty()
         self._started = self._printed_at = time.monotonic()
 
     def text(self, done: int, elapsed_s: float) -> str:
         """Format the bar, the count and the estimated time left."""
-        filled = BAR * done // self._total
-        fresh = done - self._before
+        filled = BAR_WIDTH * done // self._total
+        fresh = done - self._resumed_count
         left_s = elapsed_s / fresh * (self._total - done) if fresh else 0.0
         clock = f"{int(left_s) // 60}:{int(left_s) % 60:02}"
-        return f"[{'#' * filled:{BAR}}] {done} of {self._total} seeds, {clock} left"
+        return f"[{'#' * filled:{BAR_WIDTH}}] {done} of {self._total} seeds, {clock} left"
 
     def update(self, done: int) -> None:
         """Report progress, at a limited rate."""
@@ -146,16 +151,16 @@ def _summary(
     }
 
 
-def _timed(seed: int, request: Request) -> tuple[Outcome, float]:
+def _run_timed(seed: int, request: Request) -> tuple[Outcome, float]:
     started = time.process_time()
     outcome = SCOPES[request.scope].run_seed(seed, request.without, request.only)
     return outcome, round(time.process_time() - started, 4)
 
 
-def _outcomes(
+def _run_seeds(
     seeds: Iterable[int], request: Request
 ) -> Generator[tuple[Outcome, float], None, None]:
-    run_one = partial(_timed, request=request)
+    run_one = partial(_run_timed, request=request)
     if request.jobs == 1:
         # Nodes log every fault, which is only noise over thousands of seeds.
         disabled = logging.root.manager.disable
@@ -199,14 +204,14 @@ def source(scope: Scope) -> dict[str, str]:
     }
 
 
-def _read(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
+def _read_resume_file(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
     path = request.resume
     if path is None or not path.exists():
         return
     lines = path.read_text().splitlines()
     scope = SCOPES[request.scope]
     current = source(scope)
-    head = _row(lines[0]) if lines else None
+    head = _parse_row(lines[0]) if lines else None
     if head is not None and head.get("source") != current["source"]:
         raise SourceMismatch(
             f"{path} holds outcomes of scope {head.get('scope', '?')} and commit "
@@ -215,7 +220,7 @@ def _read(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
             "check that commit out, or begin another file"
         )
     for line in lines[1:]:
-        row = _row(line)  # if the last line is truncated, its seed runs again
+        row = _parse_row(line)  # if the last line is truncated, its seed runs again
         if row is not None and tuple(row.pop("without", ())) == request.without:
             cpu_s = float(row.pop("cpu_s"))
             outcome = scope.outcome(**row)
@@ -226,7 +231,7 @@ def _fields(outcome: Outcome) -> dict[str, Any]:
     return asdict(outcome)  # type: ignore[call-overload, no-any-return] # each is a dataclass
 
 
-def _row(line: str) -> dict[str, Any] | None:
+def _parse_row(line: str) -> dict[str, Any] | None:
     try:
         row = json.loads(line)
     except ValueError:
@@ -235,7 +240,7 @@ def _row(line: str) -> dict[str, Any] | None:
 
 
 @contextlib.contextmanager
-def _file(request: Request) -> Iterator[TextIO | None]:
+def _open_resume_file(request: Request) -> Iterator[TextIO | None]:
     path = request.resume
     if path is None:
         yield None

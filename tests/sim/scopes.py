@@ -1,6 +1,9 @@
-"""The simulation scopes: consensus alone, the whole system, and two variants of the system.
+"""The simulations that `--scope` selects, behind one interface for the runner and the shrinker.
 
-Gives the command line, the runner and the shrinker one interface to all.
+`consensus` runs Raft alone. `system` runs whole nodes with executors, routers and an operator.
+`limits` adds pools and ceilings to that, and `ending` uses an open namespace whose shards end by
+themselves. Each can disable safety measures by name, to show that they are needed: *patches* to the
+Raft library in `consensus`, and ownership *rules* in the others.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -39,6 +42,7 @@ class Scope:
     script: Callable[[int, Sequence[str], Lines], Sequence[Event]]
     """The faults of a seed."""
     outcome: Callable[..., Outcome]
+    """Rebuilds an outcome from its fields in a resume file."""
     counted: tuple[str, ...]
     """Scope-specific outcome fields that the summary totals."""
     sources: tuple[str, ...]
@@ -47,14 +51,16 @@ class Scope:
     """The patches or rules that can be disabled."""
 
 
-def _composed(without: Sequence[str]) -> list[Any]:
+def _patches_without(without: Sequence[str]) -> list[Any]:
     return [patch for patch in PATCHES if patch.name not in without]
 
 
 CONSENSUS: Final = Scope(
     name="consensus",
     run_seed=consensus.run_seed,
-    script=lambda seed, without, only: consensus.Scenario(seed, _composed(without), only).script,
+    script=lambda seed, without, only: (
+        consensus.Scenario(seed, _patches_without(without), only).script
+    ),
     outcome=consensus.Outcome,
     counted=("committed", "terms", "confirmed", "losses", "operations", "recoveries", "changes"),
     sources=(

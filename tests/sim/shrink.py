@@ -1,7 +1,7 @@
-"""Minimizes a failing seed's script by removing lines while the run still fails.
+"""Minimizes a failing seed's fault script by removing lines while the run still fails.
 
-Lines are opaque here. Any failure counts, so the minimized script is reported with its own failure
-message.
+Each line is one fault, identified by its number. Any violation counts as a failure, so the
+minimized script is reported with its own message, which may differ from the original one.
 """
 
 import time

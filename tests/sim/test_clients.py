@@ -1,4 +1,8 @@
-"""The linearizability check catches two injected bugs that the log invariants miss."""
+"""The consensus simulation's linearizability check catches bugs that the log invariants miss.
+
+Each test injects one bug, runs seeds of random faults, and expects the history of the simulated
+clients to be rejected.
+"""
 
 import logging
 
@@ -25,8 +29,9 @@ def find_violation(seeds):
 
 def test_read_without_quorum_confirmation_is_detected(monkeypatch):
     def look_up(node, read, callback):
-        has_space = "s" in node.machine.registry.state.namespaces
-        if node.raft.engine.is_leader and has_space:
+        """Serve a read from any node that believes that it leads, without asking a majority."""
+        has_namespace = "s" in node.machine.registry.state.namespaces  # the clients' namespace
+        if node.raft.engine.is_leader and has_namespace:
             callback("done", read(node.machine))
         else:
             callback("refused", node.raft.leader)
@@ -35,10 +40,11 @@ def test_read_without_quorum_confirmation_is_detected(monkeypatch):
     violation = find_violation((12, 44))
     assert violation is not None
     assert "is not linearizable" in violation
-    assert "read(None)" in violation
+    assert "read(None)" in violation  # the offending operation is a read
 
 
 def test_forgotten_idempotency_key_is_detected(monkeypatch):
+    # A retried write is now applied a second time.
     monkeypatch.setattr(ClusterState, "_stored_outcome", lambda _state, _once: None)
     violation = find_violation(range(9, 30))
     assert violation is not None

@@ -1,7 +1,8 @@
 """The consensus simulation passes 200 seeds and is deterministic.
 
-`test_patches` shows why each patch is needed. For more seeds, run `python -m tests.sim --seeds
-0-9999`.
+A seed determines the cluster's parameters and a script of faults. `without` disables *patches*,
+this project's fixes to its Raft library; `test_patches.py` shows why each is needed. For more
+seeds, run `python -m tests.sim --seeds 0-9999`.
 """
 
 import json
@@ -28,15 +29,15 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
     failure = summary["first_failure"]
     assert failure is None, f"{failure}; repeat: {repeat_command(failure['seed'], ())}"
     assert summary["seeds"] == 200
-    # Check that the scripts really cause crashes, partitions, elections, commits and reads.
+    # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
     assert summary["crashes"] > 400
-    assert summary["losses"] > 115
-    assert summary["recoveries"] > 15
-    assert summary["changes"] > 400
+    assert summary["losses"] > 115  # nodes that lost all their state
+    assert summary["recoveries"] > 15  # elections that reported a possible loss of entries
+    assert summary["changes"] > 400  # membership changes
     assert summary["partitions"] > 800
     assert summary["terms"] > 600
     assert summary["committed"] > 60_000
-    assert summary["confirmed"] > 8000
+    assert summary["confirmed"] > 8000  # leadership confirmations for reads
     assert summary["operations"] > 20_000
 
 
@@ -47,6 +48,8 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
     ("without", "expected"), [((), None), (("ack-term",), "two leaders in term")]
 )
 def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, expected):
+    # Five nodes, with 15 % of the messages duplicated up to 1 s later. Without the `ack-term`
+    # patch, a duplicated vote counts twice.
     config = replace(consensus.draw_config(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
     monkeypatch.setattr(consensus, "draw_config", lambda _seed: config)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
@@ -55,7 +58,7 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, exp
 
 
 def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
-    assert run_seed(7244).violation is None
+    assert run_seed(7244).violation is None  # a seed that duplicates snapshot chunks
 
 
 @pytest.mark.parametrize("seed", [3, 12])
@@ -77,5 +80,6 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
 
 def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
     assert run_seed(1202).violation is None
+    # Show that the seed still reaches this case: it fails if nodes keep the received snapshot.
     monkeypatch.setattr(SnapshotStore, "discard_incoming", lambda _store: None)
     assert "replaces the committed entry" in run_seed(1202).violation

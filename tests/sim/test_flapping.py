@@ -1,7 +1,8 @@
-"""A node with an unreliable link does not disrupt a healthy majority.
+"""Simulated Raft leadership under an unreliable link, clock drift and a long pause.
 
 In the classic case, the leader and one follower are partitioned but both reach the third node.
-Without pre-vote, that follower repeatedly deposes the leader.
+Without pre-vote, in which a node first asks whether it could win, that follower repeatedly deposes
+the leader. Pre-vote is one of the *patches* that this project applies to its Raft library.
 """
 
 import pytest
@@ -10,8 +11,8 @@ from coordinator.consensus.node import PATCHES
 from tests.sim.cluster import SimCluster
 
 
-def settled(*without, skew=0.0):
-    """Start a cluster without the named patches, and run until it has a leader."""
+def start_cluster(*without, skew=0.0):
+    """Start three nodes without the named patches. Return the cluster, leader and followers."""
     cluster = SimCluster(
         "flapping",
         patches=[patch for patch in PATCHES if patch.name not in without],
@@ -35,40 +36,40 @@ def leadership_and_term(cluster, leader):
     return cluster.nodes[leader].raft.is_ready_leader, max(cluster.checker.leaders)
 
 
-@pytest.mark.parametrize(("without", "stays"), [((), True), (("pre-vote",), False)])
-@pytest.mark.parametrize("cut", ["from everyone", "from the leader", "its leader's voice"])
-def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, stays, cut):
-    cluster, leader, (flapping, third) = settled(*without)
+@pytest.mark.parametrize(("without", "keeps_leader"), [((), True), (("pre-vote",), False)])
+@pytest.mark.parametrize("cut", ["from everyone", "from the leader", "one way, from the leader"])
+def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, keeps_leader, cut):
+    cluster, leader, (flapping, third) = start_cluster(*without)
     before = leadership_and_term(cluster, leader)
     pairs = [(leader, flapping)]
-    if cut != "its leader's voice":
+    if cut != "one way, from the leader":
         pairs += [(flapping, leader)]
     if cut == "from everyone":
         pairs += [(flapping, third), (third, flapping)]
     for _ in range(10):
         for pair in pairs:
             cluster.network.block(*pair)
-        cluster.world.run_until(cluster.world.now + 1.7)
+        cluster.world.run_until(cluster.world.now + 1.7)  # longer than an election timeout
         for pair in pairs:
             cluster.network.unblock(*pair)
         cluster.world.run_until(cluster.world.now + 0.4)
-    assert (leadership_and_term(cluster, leader) == before) is stays
+    assert (leadership_and_term(cluster, leader) == before) is keeps_leader
 
 
 def test_a_cluster_whose_clocks_differ_by_a_tenth_keeps_its_leader():
-    cluster, leader, _ = settled(skew=0.1)
+    cluster, leader, _ = start_cluster(skew=0.1)
     before = leadership_and_term(cluster, leader)
     cluster.world.run_until(cluster.world.now + 60.0)
     assert leadership_and_term(cluster, leader) == before
 
 
 def test_paused_leader_acknowledges_nothing_on_resume():
-    cluster, leader, _ = settled()
+    cluster, leader, _ = start_cluster()
     node = cluster.nodes[leader]
     responses = []
     cluster.pause(leader)
     cluster.world.run_until(cluster.world.now + 20.0)
-    node.propose(7)
+    node.propose(7)  # a write and a read reach the leader, which has been replaced meanwhile
     node.look_up(lambda machine: list(machine.commands), lambda *result: responses.append(result))
     cluster.resume(leader)
     cluster.world.run_until(cluster.world.now + 2.0)

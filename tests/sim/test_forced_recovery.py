@@ -1,7 +1,11 @@
-"""After two of three nodes are lost, the survivor forms a new cluster that new nodes join.
+"""After two of three nodes lose their disks, an operator forces the survivor into a new cluster.
 
-These tests use simulated disks and time. `tests/consensus` and `tests/system` cover the real
-journal and real processes.
+`force_new_cluster` converts the survivor's *journal* (its log on disk, with metadata called
+*notes*) to a new cluster id. An empty node may not vote until it is *admitted*, which normally
+needs replies from all other members. A forced survivor instead *adopts* the empty nodes.
+
+These tests use simulated disks and time, and commands that are just numbers. `tests/consensus` and
+`tests/system` cover the real journal and real processes.
 """
 
 import random
@@ -21,7 +25,7 @@ from tests.store.encoding import encode_entry
 OLD, NEW = "old", "new"
 
 
-def settled(seed, entries=20, compaction=100_000):
+def start_cluster(seed, entries=20, compaction=100_000):
     """Start a cluster with disks, and commit some entries."""
     cluster = SimCluster(
         f"survivor {seed}",
@@ -59,6 +63,7 @@ def resource_of(outcome):
 
 
 def force(cluster, name, former_id=OLD, cluster_id=NEW):
+    """Force a new cluster on a stopped node. Return the new id, or None if already forced."""
     command = ForceNewCluster(
         cluster_id=cluster_id, former_id=former_id, epoch_base=1 << 40, at_ms=1
     )
@@ -74,25 +79,24 @@ def force(cluster, name, former_id=OLD, cluster_id=NEW):
 
 
 def lose_two(cluster, survivor):
-    """Kill all nodes and wipe two disks."""
+    """Kill all nodes and wipe two disks. Return the wiped nodes and the survivor's commands."""
     lost = [name for name in cluster.names if name != survivor]
-    held = cluster.nodes[survivor].machine.commands[:]
+    survivor_commands = cluster.nodes[survivor].machine.commands[:]
     for name in list(cluster.nodes):
         cluster.kill(name)
     for name in lost:
         cluster.disks[name].wipe()
-    cluster.checker = (
-        ConsensusChecker()
-    )  # the new cluster may lack writes that only the lost nodes had
-    return lost, held
+    # Start a new record, because the new cluster may lack writes that only the lost nodes had.
+    cluster.checker = ConsensusChecker()
+    return lost, survivor_commands
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     rng = random.Random(seed)
-    cluster = settled(seed, compaction=rng.choice([10, 100_000]))
+    cluster = start_cluster(seed, compaction=rng.choice([10, 100_000]))
     survivor = rng.choice(cluster.names)
-    lost, held = lose_two(cluster, survivor)
+    lost, survivor_commands = lose_two(cluster, survivor)
     assert force(cluster, survivor) == NEW
     names = [survivor, *lost]
     for name in names:
@@ -109,14 +113,15 @@ def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     run_until_true(cluster, lambda: 99 in cluster.checker.acknowledged)
     run_until_true(cluster, cluster.is_settled)
     for node in cluster.nodes.values():
-        assert node.machine.commands == [*held, 99]
+        assert node.machine.commands == [*survivor_commands, 99]
         assert node.machine.registry.state.cluster_id == NEW
-        assert node.machine.registry.state.next_epoch == 1 << 40
+        assert node.machine.registry.state.next_epoch == 1 << 40  # the epoch base that `force` set
+        # No node is marked as the only survivor any more.
         assert node.raft.engine.log.notes.get("sole", "") == ""
 
 
 def test_new_members_form_no_cluster_without_the_survivor():
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lost, _ = lose_two(cluster, "n2")
     for name in lost:
         cluster.boot(name)
@@ -125,7 +130,7 @@ def test_new_members_form_no_cluster_without_the_survivor():
 
 
 def test_a_survivor_that_was_not_forced_waits_for_the_lost_ones():
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lose_two(cluster, "n2")
     for name in cluster.names:
         cluster.boot(name)
@@ -135,12 +140,13 @@ def test_a_survivor_that_was_not_forced_waits_for_the_lost_ones():
 
 
 def test_each_member_name_is_adopted_only_once():
-    """An earlier process of that name may have been admitted and voted without a trace."""
-    cluster = settled(1)
+    """A second empty process under an adopted name is not admitted: the first may have voted."""
+    cluster = start_cluster(1)
     (first, _), _ = lose_two(cluster, "n2")
     force(cluster, "n2")
     cluster.boot("n2")
     cluster.boot(first)
+    # Until n2 has stored the adoption.
     run_until_true(cluster, lambda: cluster.disks["n2"].notes["adopted"] != "{}")
     cluster.kill(first)
     cluster.disks[first].wipe()
@@ -158,31 +164,34 @@ def test_each_member_name_is_adopted_only_once():
 
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_forcing_can_be_retried_after_a_power_cut_at_any_point(fault):
-    done = 0
+    # Cut the power at the first disk commit, then at the second, and so on until forcing finishes.
+    commits_before_cut = 0
     while True:
-        cluster = settled(1, entries=3)
-        _, held = lose_two(cluster, "n1")
+        cluster = start_cluster(1, entries=3)
+        _, survivor_commands = lose_two(cluster, "n1")
         disk = cluster.disks["n1"]
         before = disk.commits
-        disk.commit = failing_at(disk, disk.commit, before + done, fault)
+        disk.commit = commit_failing_at(disk, disk.commit, before + commits_before_cut, fault)
         try:
             force(cluster, "n1")
         except PowerCut:
-            del disk.commit
+            del disk.commit  # restore the normal method
             force(cluster, "n1")
         else:
             break
-        done += 1
+        commits_before_cut += 1
         for name in cluster.names:
             cluster.boot(name)
         run_until_true(cluster, cluster.is_settled)
         for node in cluster.nodes.values():
-            assert node.machine.commands == held
+            assert node.machine.commands == survivor_commands
             assert node.machine.registry.state.cluster_id == NEW
-    assert done > 3
+    assert commits_before_cut > 3  # the loop did interrupt several commits
 
 
-def failing_at(disk, commit, number, fault):
+def commit_failing_at(disk, commit, number, fault):
+    """Wrap `commit` so that the fault strikes once the disk has made `number` commits."""
+
     def commit_or_fail(batch):
         if disk.commits == number:
             disk.arm(fault)
@@ -192,7 +201,7 @@ def failing_at(disk, commit, number, fault):
 
 
 def test_forcing_is_idempotent_across_restarts():
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lose_two(cluster, "n1")
     assert force(cluster, "n1") == NEW
     before = cluster.disks["n1"].load()
@@ -204,11 +213,12 @@ def test_forcing_is_idempotent_across_restarts():
     ("notes", "former_id", "reason"),
     [
         ({}, "ancient", "belongs to cluster old, not ancient"),
+        # The admission on record is not for this journal.
         ({"admitted": "another"}, OLD, "never caught up"),
     ],
 )
 def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, reason):
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lose_two(cluster, "n1")
     disk = cluster.disks["n1"]
     disk.notes.update(notes)
@@ -219,14 +229,14 @@ def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, reason)
 
 
 def test_empty_journal_is_rejected():
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lose_two(cluster, "n1")
     with pytest.raises(ConsensusError, match="belongs to no cluster yet"):
         force(cluster, "n2")
 
 
 def test_forcing_fails_on_an_unwritable_disk():
-    cluster = settled(1)
+    cluster = start_cluster(1)
     lose_two(cluster, "n1")
     cluster.disks["n1"].is_full = True
     with pytest.raises(ConsensusError, match="no space left"):

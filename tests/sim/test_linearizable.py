@@ -1,4 +1,9 @@
-"""The linearizability checker accepts exactly the linearizable histories."""
+"""The linearizability checker accepts exactly the linearizable histories.
+
+`explain(history, model, initial_state)` returns None for a linearizable history, and otherwise
+describes the conflict. The model here is one register that starts at 0. An `UNKNOWN` result means
+that the client got no response, so the operation may take effect at any later time, or never.
+"""
 
 import itertools
 import random
@@ -10,7 +15,7 @@ from tests.sim.linearizable import UNKNOWN, Operation, Undecided, explain
 
 
 def register(state, operation):
-    """The sequential model of a register with write, swap and read."""
+    """Model a register: return the next state, or None if the operation's result is impossible."""
     match operation.name:
         case "write":
             return operation.argument
@@ -33,6 +38,7 @@ def history(*rows):
     ]
 
 
+# Each row is (operation, argument, call time, return time, result).
 GOOD = {
     "nothing": [],
     "one after the other": [
@@ -41,7 +47,7 @@ GOOD = {
         ("write", 2, 4, 5, "ok"),
         ("read", None, 6, 7, 2),
     ],
-    "a read beside a write sees either": [
+    "a read during a write sees the old or the new value": [
         ("write", 1, 0, 10, "ok"),
         ("read", None, 1, 2, 0),
         ("read", None, 3, 4, 1),
@@ -60,7 +66,10 @@ GOOD = {
         ("swap", (0, 2), 3, 4, False),
         ("read", None, 5, 6, 1),
     ],
-    "touching ends overlap": [("write", 1, 0, 5, "ok"), ("read", None, 5, 6, 0)],
+    "a return and a call at the same time are concurrent": [
+        ("write", 1, 0, 5, "ok"),
+        ("read", None, 5, 6, 0),
+    ],
 }
 BAD = {
     "a lost write": [("write", 1, 0, 1, "ok"), ("read", None, 2, 3, 0)],
@@ -69,7 +78,7 @@ BAD = {
         ("read", None, 1, 2, 1),
         ("read", None, 3, 4, 0),
     ],
-    "a value out of the air": [("read", None, 0, 1, 7)],
+    "a value that was never written": [("read", None, 0, 1, 7)],
     "two winners of one swap": [
         ("swap", (0, 1), 0, 5, True),
         ("swap", (0, 2), 0, 5, True),
@@ -104,7 +113,7 @@ def test_non_linearizable_history_is_rejected(rows):
     assert "nothing explains" in violation
 
 
-def by_trying_all(operations, initial):
+def is_linearizable_by_brute_force(operations, initial):
     """Brute-force reference: try every order with every subset of the unknown operations."""
     completed = [operation for operation in operations if operation.result is not UNKNOWN]
     unknown = [operation for operation in operations if operation.result is UNKNOWN]
@@ -152,14 +161,17 @@ def test_checker_agrees_with_brute_force():
     verdicts = {True: 0, False: 0}
     for _ in range(600):
         operations = random_history(rng)
-        expected = by_trying_all(operations, 0)
+        expected = is_linearizable_by_brute_force(operations, 0)
         assert (explain(operations, register, 0) is None) == expected, operations
         verdicts[expected] += 1
-    assert min(verdicts.values()) > 100
+    assert min(verdicts.values()) > 100  # both verdicts were common
 
 
 def long_history(rng, count, unknown):
-    """Generate a valid history in which each operation takes effect at its midpoint."""
+    """Generate a linearizable history that spans `count / 2` seconds.
+
+    `unknown` is the fraction of operations without a response.
+    """
     moments = sorted((rng.uniform(0, count / 2), number) for number in range(count))
     state, operations = 0, []
     for at, number in moments:
@@ -176,13 +188,14 @@ def long_history(rng, count, unknown):
     return operations
 
 
-def test_three_hundred_operations_are_decided():
+def test_three_hundred_operations_are_judged_within_the_step_limit():
     rng = random.Random(2)
     operations = long_history(rng, 300, 0.02)
     assert explain(operations, register, 0) is None
     reads = [o for o in operations if o.name == "read" and o.result is not UNKNOWN]
-    forged = Operation("liar", "read", None, 148.0, reads[0].result, 149.0)
-    assert explain([*operations, forged], register, 0) is not None
+    # Near the end of the 150 s, read the value that the very first read returned.
+    stale_read = Operation("liar", "read", None, 148.0, reads[0].result, 149.0)
+    assert explain([*operations, stale_read], register, 0) is not None
 
 
 def test_search_raises_undecided_at_the_step_limit(monkeypatch):

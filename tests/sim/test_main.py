@@ -1,4 +1,9 @@
-"""The command line of the simulator."""
+"""The command line of the simulator, `python -m tests.sim`.
+
+It runs one script of faults per seed and prints a summary. `--without` disables fixes to the Raft
+library (*patches*), `--shrink` minimizes a failing script, `--only` selects lines of a script, and
+`--resume` saves outcomes in a file so that a later run skips those seeds.
+"""
 
 import io
 import json
@@ -13,9 +18,9 @@ from tests.sim.scopes import CONSENSUS
 
 pytestmark = pytest.mark.long
 
-BROKEN = ["--without", "prefix-match,reset-order", "--without", "snapshot-cap"]
-FAILS = 3
-"""A seed that fails without these three."""
+WITHOUT_THREE_PATCHES = ["--without", "prefix-match,reset-order", "--without", "snapshot-cap"]
+BAD_SEED = 3
+"""A seed that fails without those three patches."""
 
 
 def test_summary_is_one_line_with_stable_keys(capsys):
@@ -40,20 +45,21 @@ def test_summary_is_one_line_with_stable_keys(capsys):
 
 
 def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
-    arguments = ["--seeds", f"{FAILS}-{FAILS}", "--json"]
-    assert main([*arguments, *BROKEN, "--shrink", "4"]) == 1
+    arguments = ["--seeds", f"{BAD_SEED}-{BAD_SEED}", "--json"]
+    assert main([*arguments, *WITHOUT_THREE_PATCHES, "--shrink", "4"]) == 1
     output = capsys.readouterr()
     summary = json.loads(output.out)
     assert summary["failed"] == 1
-    assert summary["first_failure"]["seed"] == FAILS
+    assert summary["first_failure"]["seed"] == BAD_SEED
     assert summary["without"] == ["prefix-match", "reset-order", "snapshot-cap"]
-    assert f"repeat: python -m tests.sim --scope consensus --seeds {FAILS}-{FAILS} --without" in (
-        output.err
+    assert (
+        f"repeat: python -m tests.sim --scope consensus --seeds {BAD_SEED}-{BAD_SEED} --without"
+        in (output.err)
     )
-    assert f"seed {FAILS} shrunk from" in output.err
-    # The minimized command reproduces the same failure.
+    assert f"seed {BAD_SEED} shrunk from" in output.err
+    # The minimized command fails too, and in the same way each time.
     _, _, only = summary["first_failure"]["repeat"].partition(" --only ")
-    repeated = [*arguments, *BROKEN, "--only", only, "--shrink", "0"]
+    repeated = [*arguments, *WITHOUT_THREE_PATCHES, "--only", only, "--shrink", "0"]
     assert main(repeated) == 1
     rerun = json.loads(capsys.readouterr().out)["first_failure"]
     assert main(repeated) == 1
@@ -73,6 +79,7 @@ def test_resume_skips_saved_outcomes(tmp_path, capsys):
     assert second["committed"] > first["committed"]
     main(["--seeds", "0-2", "--json", "--resume", str(resume_file)])
     assert json.loads(capsys.readouterr().out)["committed"] == second["committed"]
+    # The truncated line and seed 2 were added.
     assert len(resume_file.read_text().splitlines()) == 5
     main(["--seeds", "0-0", "--json", "--resume", str(resume_file), "--without", "once"])
     assert len(resume_file.read_text().splitlines()) == 6  # outcomes are saved per set of patches
@@ -85,6 +92,7 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
     output = capsys.readouterr().err
     assert "commit c0ffee" in output
     assert "begin another file" in output
+    # The source hash is stable, and depends on which files it covers.
     current = runner.source(CONSENSUS)
     assert current == runner.source(CONSENSUS)
     elsewhere = replace(CONSENSUS, sources=("tests/sim/world.py",))
@@ -93,16 +101,17 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
 
 def test_two_jobs_give_the_same_summary_as_one(capsys):
     main(["--seeds", "0-1", "--json"])
-    summary_1 = json.loads(capsys.readouterr().out)
+    one_job = json.loads(capsys.readouterr().out)
     main(["--seeds", "0-1", "--json", "--jobs", "2"])
-    two = json.loads(capsys.readouterr().out)
-    for summary in (summary_1, two):
+    two_jobs = json.loads(capsys.readouterr().out)
+    for summary in (one_job, two_jobs):
         del summary["seconds"], summary["cpu_s_per_seed"]
-    assert summary_1 == two
+    assert one_job == two_jobs
 
 
 def test_progress_bar_shows_count_and_time_left():
-    bar = ProgressBar(100, 40, io.StringIO())
+    bar = ProgressBar(total=100, done=40, out=io.StringIO())
+    # 40 seeds were resumed. Another 30 took 30 s, so the remaining 30 will too.
     assert bar.text(70, 30.0) == "[################        ] 70 of 100 seeds, 0:30 left"
     assert bar.text(40, 0.0).endswith("40 of 100 seeds, 0:00 left")
 
@@ -110,13 +119,13 @@ def test_progress_bar_shows_count_and_time_left():
 def test_invalid_arguments_exit_with_status_two():
     for invalid in (
         ["--scope", "nothing"],
-        ["--scope", "system", "--without", "prefix-match"],
+        ["--scope", "system", "--without", "prefix-match"],  # a patch of another scope
         ["--without", "nothing"],
         ["--seeds", "5-1"],
         ["--seeds", "x"],
         ["--jobs", "0"],
         ["--only", "x"],
-        ["--seeds", "0-1", "--only", "3"],
+        ["--seeds", "0-1", "--only", "3"],  # --only needs a single seed
         ["--shrink", "-1"],
     ):
         with pytest.raises(SystemExit) as raised:

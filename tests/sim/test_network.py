@@ -1,4 +1,11 @@
-"""Like TCP, the simulated network keeps messages in order and loses them only on disconnect."""
+"""Like TCP, the simulated network keeps messages in order and loses them only on disconnect.
+
+Each test starts with two connected nodes. In their `events`, "+a" means that a connection to a
+opened, "-a" that it closed, and bytes are a message. A node that is not *listening* is paused.
+`sever` breaks a connection, `block` partitions one direction, `lose` sets packet loss, and `forget`
+closes the connections of a process that exited. A *stray* is a late copy of a message, which real
+TCP would not deliver.
+"""
 
 import pytest
 
@@ -7,7 +14,7 @@ from tests.sim.world import World
 
 
 class Recorder:
-    """A station that records its events."""
+    """A node that records its events."""
 
     def __init__(self, name):
         self.name = name
@@ -25,7 +32,7 @@ class Recorder:
         self.events.append(frame)
 
 
-def pair(delay_s=(0.001, 0.1)):
+def connected_pair(delay_s=(0.001, 0.1)):
     """Return a world, a network and its connected nodes "a" and "b"."""
     world = World("test")
     network = Network(world, delay_s)
@@ -38,7 +45,7 @@ def pair(delay_s=(0.001, 0.1)):
 
 
 def test_messages_of_one_connection_keep_their_order():
-    world, network, _, b = pair()
+    world, network, _, b = connected_pair()
     for number in range(50):
         network.send("a", "b", [b"%d" % number])
         world.run_until(world.now + 0.005)
@@ -47,7 +54,7 @@ def test_messages_of_one_connection_keep_their_order():
 
 
 def test_broken_connection_drops_messages_in_flight_and_reconnects():
-    world, network, a, b = pair()
+    world, network, a, b = connected_pair()
     network.send("a", "b", [b"lost"])
     network.sever("a", "b")
     world.run_until(world.now + 2)
@@ -58,7 +65,7 @@ def test_broken_connection_drops_messages_in_flight_and_reconnects():
 
 
 def test_a_short_block_delays_and_a_long_one_ends_the_connection():
-    world, network, a, b = pair()
+    world, network, a, b = connected_pair()
     network.block("a", "b")
     network.send("a", "b", [b"late"])
     world.run_until(world.now + 0.5)
@@ -72,7 +79,7 @@ def test_a_short_block_delays_and_a_long_one_ends_the_connection():
 
 
 def test_paused_node_reads_buffered_messages_on_resume():
-    world, network, _, b = pair()
+    world, network, _, b = connected_pair()
     b.is_listening = False
     network.send("a", "b", [b"1", b"2"])
     world.run_until(world.now + 0.5)
@@ -83,7 +90,7 @@ def test_paused_node_reads_buffered_messages_on_resume():
 
 
 def test_killed_nodes_messages_arrive_before_the_disconnect():
-    world, network, _, b = pair()
+    world, network, _, b = connected_pair()
     network.send("a", "b", [b"last"])
     network.forget("a")
     del network.endpoints["a"]
@@ -92,13 +99,13 @@ def test_killed_nodes_messages_arrive_before_the_disconnect():
 
 
 def test_lost_segments_come_late_and_in_order():
-    world, network, _, b = pair((0.001, 0.002))
+    world, network, _, b = connected_pair((0.001, 0.002))
     network.lose("a", "b", 0.6)
     for number in range(20):
         network.send("a", "b", [b"%d" % number])
     world.run_until(world.now + 0.1)
     arrived = len(b.events)
-    assert arrived < 15
+    assert arrived < 15  # many of the 20 still wait for a retransmission
     world.run_until(world.now + 10)
     assert b.events[1:] == [b"%d" % number for number in range(20)]
     network.lose("a", "b", 0.0)
@@ -107,12 +114,13 @@ def test_lost_segments_come_late_and_in_order():
     assert b.events[-1] == b"soon"
 
 
-def test_strays_are_duplicated_and_survive_reconnects():
-    world, network, _, b = pair()
+def test_a_stray_copy_arrives_even_after_a_reconnect():
+    world, network, _, b = connected_pair()
     network.stray_ratio = 1.0
     network.send("a", "b", [b"twice"])
     network.sever("a", "b")
     world.run_until(world.now + 5)
+    # The original was lost with the connection, so this is the copy.
     assert b.events == ["+a", "-a", "+a", b"twice"]
     network.send("a", "b", [b"again"])
     world.run_until(world.now + 5)
@@ -120,18 +128,18 @@ def test_strays_are_duplicated_and_survive_reconnects():
 
 
 def test_strays_do_not_survive_a_restart():
-    world, network, _, b = pair()
+    world, network, _, b = connected_pair()
     network.stray_ratio = 1.0
     network.send("a", "b", [b"former"])
     network.forget("a")
     network.endpoints["a"] = Recorder("a")
     world.run_until(world.now + 5)
-    assert b.events == ["+a", b"former", "-a", "+a"]
+    assert b.events == ["+a", b"former", "-a", "+a"]  # the original, but no copy
 
 
 def test_clock_has_its_own_rate_and_offset():
     world = World("test")
-    fast, slow = world.clock(1.1, 100.0), world.clock(0.9, 0.0)
+    fast, slow = world.clock(rate=1.1, offset_s=100.0), world.clock(rate=0.9, offset_s=0.0)
     before = (fast(), slow())
     world.run_until(10.0)
     assert fast() - before[0] == pytest.approx(11.0, abs=0.001)

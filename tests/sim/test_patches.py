@@ -1,7 +1,9 @@
 """Each patch is necessary, as shown by a seed that fails without it or by a dedicated test.
 
-Seeds are found by running the first 500 without the patch. Patches that the simulation cannot
-observe (ports, connections, limits) have a test that runs with and without them.
+A *patch* is one of the named fixes that this project applies to its Raft library, PySyncObj. A seed
+determines one simulated run with faults; failing ones are found by running the first 500 without
+the patch. Patches that the simulation cannot observe (ports, connections, limits) have a test that
+runs with and without them.
 """
 
 import ast
@@ -15,7 +17,7 @@ from tests.sim.consensus import run_seed
 from tests.sim.runner import repeat_command
 
 TESTS = Path(__file__).resolve().parents[1]
-WITHIN = 500
+SEEDS_TO_SEARCH = 500
 FAILING_SEEDS = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
@@ -26,7 +28,7 @@ FAILING_SEEDS = {
 }
 """Patch -> seeds known to fail without it. Code changes alter what a seed does, so only one of them
 has to fail."""
-DIRECTED = {
+DEDICATED_TESTS = {
     "ack-term": "consensus/patches/test_replication.py::"
     "test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch",
     "pre-vote": "sim/test_flapping.py::"
@@ -50,7 +52,7 @@ DIRECTED = {
 
 
 def test_every_patch_has_a_seed_or_a_dedicated_test():
-    assert sorted([*FAILING_SEEDS, *DIRECTED]) == sorted(patch.name for patch in PATCHES)
+    assert sorted([*FAILING_SEEDS, *DEDICATED_TESTS]) == sorted(patch.name for patch in PATCHES)
 
 
 @pytest.fixture(autouse=True)
@@ -69,20 +71,20 @@ def test_seed_passes_with_the_patch_and_fails_without(patch):
             return
     pytest.fail(
         f"none of {FAILING_SEEDS[patch]} fails without {patch} any more: look for others with "
-        f"python -m tests.sim --seeds 0-{WITHIN - 1} --without {patch}"
+        f"python -m tests.sim --seeds 0-{SEEDS_TO_SEARCH - 1} --without {patch}"
     )
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("patch", FAILING_SEEDS)
-def test_some_seed_of_five_hundred_fails_without(patch):
-    assert any(run_seed(seed, (patch,)).violation is not None for seed in range(WITHIN))
+def test_some_seed_of_five_hundred_fails_without_the_patch(patch):
+    assert any(run_seed(seed, (patch,)).violation is not None for seed in range(SEEDS_TO_SEARCH))
 
 
-@pytest.mark.parametrize("patch", DIRECTED)
-def test_cited_test_exists_and_disables_the_patch(patch):
-    file, _, name = DIRECTED[patch].partition("::")
+@pytest.mark.parametrize("patch", DEDICATED_TESTS)
+def test_dedicated_test_exists_and_mentions_its_patch(patch):
+    file, _, name = DEDICATED_TESTS[patch].partition("::")
     source = (TESTS / file).read_text()
     (definition,) = [
         node

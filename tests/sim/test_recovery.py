@@ -1,4 +1,14 @@
-"""Several nodes lose their state together, or the members change, in virtual time."""
+"""Simulated Raft clusters in which several nodes lose their state together, or the members change.
+
+Commands are just numbers. Every cluster starts by committing command 1, and a leader that is
+elected after a possible loss of entries commits command 0 to report it. A history of `(1, 0)` thus
+means that the write survived and that a recovery was reported.
+
+`founders` is how many of the `size` machines are members at first, and `peers` is the member list
+in a node's settings. A *journal* is a node's log on disk. An empty node is *quarantined*, and does
+not vote, until it has caught up and is *admitted*. `change_member` removes a node if it is a member
+and adds it otherwise.
+"""
 
 import pytest
 
@@ -12,7 +22,7 @@ from tests.sim.test_forced_recovery import OLD, force, run_until_true
 from tests.store.encoding import encode_entry
 
 
-def started(seed=0, **options):
+def start_cluster(seed=0, **options):
     """Start a cluster, commit one entry and let it settle."""
     cluster = SimCluster(
         f"recovery {seed}",
@@ -73,7 +83,7 @@ def add(cluster, name):
 
 
 def test_two_empty_followers_of_five_catch_up_without_an_election():
-    cluster = started(size=5)
+    cluster = start_cluster(size=5)
     terms = dict(cluster.checker.leaders)
     wipe(cluster, followers(cluster)[:2])
     start_all(cluster)
@@ -84,7 +94,7 @@ def test_two_empty_followers_of_five_catch_up_without_an_election():
 @pytest.mark.parametrize("bootstrap", [False, True])
 @pytest.mark.parametrize("seed", range(6))
 def test_two_empty_nodes_of_three_continue_from_the_survivor(seed, bootstrap):
-    cluster = started(seed)
+    cluster = start_cluster(seed)
     cluster.bootstrap = bootstrap
     wipe(cluster, [name for name in cluster.names if name != cluster.names[seed % 3]])
     start_all(cluster)
@@ -92,7 +102,7 @@ def test_two_empty_nodes_of_three_continue_from_the_survivor(seed, bootstrap):
 
 
 def test_recovery_waits_for_every_member_and_uses_the_longest_log():
-    cluster = started(size=5)
+    cluster = start_cluster(size=5)
     first, (behind, ahead, *rest) = leader(cluster).name, followers(cluster)
     cluster.pause(behind)
     wait(cluster, 2)
@@ -105,6 +115,7 @@ def test_recovery_waits_for_every_member_and_uses_the_longest_log():
         cluster.boot(name)
     wait(cluster, 10)
     assert not any(node.raft.engine.is_leader for node in cluster.nodes.values())
+    # The others are paused or quarantined.
     assert cluster.nodes[behind].raft.available() == {behind}
     cluster.resume(ahead)
     start_all(cluster)
@@ -112,17 +123,17 @@ def test_recovery_waits_for_every_member_and_uses_the_longest_log():
 
 
 @pytest.mark.parametrize("size", [2, 4])
-def test_half_of_the_journals_are_enough(size):
-    cluster = started(size=size, has_disks=True)
+def test_a_cluster_recovers_when_half_of_its_journals_are_lost(size):
+    cluster = start_cluster(size=size, has_disks=True)
     wipe(cluster, [leader(cluster).name, *followers(cluster)][: size // 2])
     start_all(cluster)
     assert histories(cluster) == {(1, 0)}
 
 
 def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
-    cluster = started(size=5, founders=3, has_disks=True)
+    cluster = start_cluster(size=5, founders=3, has_disks=True)
     lost = followers(cluster)[0]
-    leader(cluster).change_member("n4")
+    leader(cluster).change_member("n4")  # add n4, which never starts
     with pytest.raises(ChangeRefused, match="being committed"):
         leader(cluster).change_member(lost)
     wipe(cluster, [lost])
@@ -131,13 +142,13 @@ def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
         leader(cluster).change_member("n5")
     cluster.boot(lost)
     run_until_true(cluster, lambda: cluster.nodes[lost].is_admitted)
-    leader(cluster).change_member("n4")
+    leader(cluster).change_member("n4")  # remove it again
     run_until_true(cluster, cluster.is_settled)
     assert cluster.members == ["n1", "n2", "n3"]
 
 
-def test_changes_that_would_stall_are_refused():
-    cluster = started(size=5, founders=3, has_disks=True)
+def test_membership_changes_are_refused_while_a_needed_member_is_down_or_outdated():
+    cluster = start_cluster(size=5, founders=3, has_disks=True)
     down, up = followers(cluster)
     cluster.kill(down)
     wait(cluster, 1)
@@ -149,36 +160,37 @@ def test_changes_that_would_stall_are_refused():
         leader(cluster).change_member(down)
 
 
-def test_a_truncated_change_is_undone():
-    cluster = started(has_disks=True)
+def test_an_uncommitted_removal_is_undone_when_a_new_leader_truncates_it():
+    cluster = start_cluster(has_disks=True)
     old, others = leader(cluster), followers(cluster)
     old.change_member(others[0])
     cluster.pause(old.name)
     wait(cluster, 3)
-    assert len(old.raft.quorum.voters) == 2
+    assert len(old.raft.quorum.voters) == 2  # a change applies as soon as it is appended
     cluster.resume(old.name)
     run_until_true(cluster, cluster.is_settled)
     assert len(old.raft.quorum.voters) == 3
 
 
 def test_members_survive_snapshots_restarts_and_a_lost_journal_with_old_settings():
-    cluster = started(size=5, founders=1, has_disks=True)
+    cluster = start_cluster(size=5, founders=1, has_disks=True)
     for name in cluster.names[1:]:
         add(cluster, name)
     write(cluster, *range(2, 40))
     wait(cluster, 1)
     for name in cluster.names:
+        # A snapshot has replaced the membership entries.
         assert cluster.nodes[name].raft.engine.first_index > 20
         cluster.kill(name)
     cluster.disks["n2"].wipe()
-    assert cluster.peers["n2"] == ["n1", "n2"]
+    assert cluster.peers["n2"] == ["n1", "n2"]  # as when n2 joined
     start_all(cluster)
     assert cluster.members == cluster.names
     assert histories(cluster) == {tuple(range(1, 40))}
 
 
 def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
-    cluster = started(founders=1, has_disks=True)
+    cluster = start_cluster(founders=1, has_disks=True)
     leader(cluster).submit(encode_entry(Bootstrap(cluster_id=OLD, epoch_base=1)), lambda *_: None)
     add(cluster, "n2")
     add(cluster, "n3")
@@ -198,7 +210,7 @@ def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
 
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n3", "n4"]])
 def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peers, caplog):
-    cluster = started(has_disks=True)
+    cluster = start_cluster(has_disks=True)
     for name in cluster.names:
         cluster.kill(name)
     cluster.peers["n1"] = peers
@@ -212,7 +224,7 @@ def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peer
 
 @pytest.mark.parametrize(("founders", "peers"), [(1, ["n1", "n2", "n3"]), (3, ["n1"])])
 def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, peers):
-    cluster = started(founders=founders, has_disks=True)
+    cluster = start_cluster(founders=founders, has_disks=True)
     cluster.kill("n1")
     del cluster.disks["n1"].notes["members"]
     cluster.peers["n1"] = peers
@@ -223,7 +235,7 @@ def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, p
 @pytest.mark.parametrize("has_disks", [False, True])
 @pytest.mark.parametrize("peers", [["n1", "n2"], ["n1", "n2", "n3", "n4"]])
 def test_an_empty_node_with_edited_peers_takes_the_members_from_the_cluster(peers, has_disks):
-    cluster = started(has_disks=has_disks)
+    cluster = start_cluster(has_disks=has_disks)
     cluster.kill("n1")
     cluster.provision("n1")
     cluster.peers["n1"] = peers

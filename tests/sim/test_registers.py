@@ -1,4 +1,10 @@
-"""The register models accept the real state machine's results and reject wrong ones."""
+"""The models behind the linearizability check accept real results and reject impossible ones.
+
+`tests.sim.registers` models three *registers*: a shard's pin, an executor's drain and a shard's
+owner. A model returns the next state, or None if an operation's result is impossible. `Owned` is
+(owner, handoff target, epoch, whether that epoch is the current one), and a read of it returns
+(owner, target, epoch). The last test covers snapshots of the simulation's state machine.
+"""
 
 import random
 from types import SimpleNamespace
@@ -36,22 +42,23 @@ class SingleNode:
         callback("done", read(self.machine))
 
 
-class World:
+class StubWorld:
     now = 0.0
 
     def after(self, *_):
         pass
 
 
-class Cluster:
-    world = World()
+class StubCluster:
+    world = StubWorld()
     checker = SimpleNamespace(lost_from=None)
 
 
 def test_real_state_machine_matches_the_models():
     node = SingleNode()
-    simulated = clients.Clients(Cluster(), 1)
+    simulated = clients.Clients(StubCluster(), 1)
     for number in range(1500):
+        # Send one random operation at a time, bypassing the clients' timers and retries.
         simulated.world.now = float(number)
         call = simulated.rng.choice((simulated._pin, simulated._drain, simulated._own))("c0")
         simulated._count += 1
@@ -61,8 +68,9 @@ def test_real_state_machine_matches_the_models():
     assert simulated.operations == 1500
     names = {operation.name for history in simulated.history.values() for operation in history}
     assert names == {"pin", "unpin", "drain", "undrain", "move", "release", "read"}
-    moved = [o.result for o in simulated.history["own:2"] if o.name == "release"]
-    assert {Applied(count=0), Applied(count=1)} <= set(moved)
+    release_results = [o.result for o in simulated.history["own:2"] if o.name == "release"]
+    # Some releases completed a handoff and some had no effect.
+    assert {Applied(count=0), Applied(count=1)} <= set(release_results)
     for register, history in simulated.history.items():
         assert simulated._explain(register.split(":")[0], history) is None
 
@@ -70,39 +78,49 @@ def test_real_state_machine_matches_the_models():
 @pytest.mark.parametrize(
     ("model", "state", "operation"),
     [
+        # A read returns a pin that does not exist.
         (registers.pinned, UNPINNED, operation_with("read", None, Pinned("e1", "note"))),
+        # A read misses a drain.
         (registers.drained, "d-1", operation_with("read", None, "")),
+        # A second drain replaces the first.
         (
             registers.drained,
             "d-1",
             operation_with("drain", "d-2", Applied(resource="d-2", created=True)),
         ),
+        # An undrain ends a drain that does not exist.
         (registers.drained, "", operation_with("undrain", "d1", Applied(resource="d-1", count=1))),
+        # The owner changes without a move.
         (
             registers.owned,
             Owned("e1", None, 4, True),
             operation_with("read", None, ("e2", None, 5)),
         ),
+        # A new owner has the previous owner's epoch.
         (
             registers.owned,
             Owned("e1", None, 4, False),
             operation_with("read", None, ("e1", None, 4)),
         ),
+        # A valid release has no effect.
         (
             registers.owned,
             Owned("e1", "e2", 4, True),
             operation_with("release", ("e1", 4), Applied(count=0)),
         ),
+        # A release has an effect without a handoff.
         (
             registers.owned,
             Owned("e1", None, 4, True),
             operation_with("release", ("e1", 4), Applied(count=1)),
         ),
+        # A move conflicts although no handoff is in progress.
         (
             registers.owned,
             Owned("e1", None, 4, True),
             operation_with("move", "e2", Refused(Reason.CONFLICT, "")),
         ),
+        # A move is accepted during a handoff to another target.
         (
             registers.owned,
             Owned("e1", "e2", 4, True),
@@ -128,9 +146,9 @@ def test_state_machine_survives_a_snapshot_round_trip():
         try:
             next(reading)
         except StopIteration as done:
-            done.value()
+            done.value()  # install the decoded snapshot
             break
     assert copy.commands == node.machine.commands[:-1]
     assert copy.registry.digest() == node.machine.registry.digest()
     node.machine = copy
-    assert copy.apply(99, numbered(7)) == 99
+    assert copy.apply(99, numbered(7)) == 99  # a numbered command returns its log index

@@ -1,4 +1,8 @@
-"""Minimization of failing scripts."""
+"""The simulator minimizes a failing fault script by dropping the lines that it does not need.
+
+`shorten(lines, fails, may_continue)` does the search on line numbers. `shrink(seed)` applies it to
+a real simulation.
+"""
 
 import pytest
 
@@ -18,7 +22,7 @@ def test_a_few_lines_of_many_are_found_in_few_tries():
         return {11, 90} <= set(numbers)
 
     assert shorten(range(100), fails) == [11, 90]
-    assert len(tries) < 60
+    assert len(tries) < 60  # dropping one line at a time would take at least 100
 
 
 def test_stopping_early_returns_the_shortest_script_so_far():

@@ -9,7 +9,7 @@ READING_S = 2e-5
 
 
 class World:
-    """A heap of calls at virtual times. `now` never goes back."""
+    """A heap of calls at virtual times, shared by one whole simulation. `now` never goes back."""
 
     def __init__(self, seed: str) -> None:
         self.rng = random.Random(seed)

@@ -45,19 +45,19 @@ POLICY: Final = {
     "initial_hold_s": 0.5,
     "balancer": {"interval_s": 1.0, "smoothing_horizon_s": 24.0, "cooldown_s": 3.0},
 }
-OPERATIONS: Final = 400
+FILL_OPERATIONS: Final = 400
 """Cordon and uncordon pairs sent before measuring, enough to fill every ring buffer."""
-AT_ONCE: Final = 8
-SETTLED: Final = 1 / 3
+FILL_WRITERS: Final = 8
+WARM_UP_RATIO: Final = 1 / 3
 """The fraction of the run ignored while allocators and connections warm up."""
-FLAT: Final = (
+GROWTH_LIMITS: Final = (
     ("memory_mb", "MB", 2.0, 10.0),
     ("blocks", "blocks", 20_000.0, 100_000.0),
     ("descriptors", "descriptors", 4.0, 60.0),
 )
-"""Per metric, the hourly growth that is negligible and the growth that counts as a leak. A node's
-memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month. Blocks are Python
-allocations, averaging 100 bytes."""
+"""Rows of (metric, unit, negligible growth per hour, growth per hour that counts as a leak). A
+node's memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month. Blocks are
+Python allocations, averaging 100 bytes."""
 SETTLE_S: Final = 120.0
 JOIN_S: Final = 60.0
 
@@ -109,7 +109,7 @@ class Soak:
             await fleet.start_nodes(POLICY)
             await fleet.start_executors(JOIN_S)
             await fleet.place(JOIN_S)
-            await self._fill()
+            await self._fill_buffers()
             began = time.monotonic()
             churning = asyncio.create_task(self._churn.run())
             for minute in range(int(minutes)):
@@ -131,18 +131,18 @@ class Soak:
         self._check(result, began, until)
         return result
 
-    async def _fill(self) -> None:
+    async def _fill_buffers(self) -> None:
         """Send writes until every bounded buffer is full."""
-        progress(f"{OPERATIONS} operations to fill the ring buffers")
+        progress(f"{FILL_OPERATIONS} operations to fill the ring buffers")
         operator, namespace = self._fleet.operator, self._fleet.namespace
         names = sorted(self._fleet.executors)
 
         async def action(name: str) -> None:
-            for _ in range(OPERATIONS // AT_ONCE):
+            for _ in range(FILL_OPERATIONS // FILL_WRITERS):
                 await operator.cordon_executor(namespace, name, reason="fill")
                 await operator.uncordon_executor(namespace, name, reason="fill")
 
-        await asyncio.gather(*[action(names[n % len(names)]) for n in range(AT_ONCE)])
+        await asyncio.gather(*[action(names[n % len(names)]) for n in range(FILL_WRITERS)])
 
     async def _settle(self, result: Measurements) -> None:
         """Restart stopped processes, then wait until every shard runs and the nodes agree."""
@@ -186,14 +186,15 @@ class Soak:
             if len(seen) == len(names) and len({one.applied_index for one in seen}) == 1:
                 return {one.digest or "" for one in seen}
             await asyncio.sleep(0.2)
-        return {"no common log index", ""}
+        return {"no common log index", ""}  # two values, so that the caller reports a failure
 
     def _check(self, result: Measurements, began: float, until: float) -> None:
-        tenures = self._fleet.tenures()
+        """Check ownership and elections, and resource growth between `began` and `until`."""
+        tenures = self._fleet.tenures()  # the periods in which an executor ran a shard
         result.failures += [f"two owners: {one}" for one in overlaps(tenures)]
         result.failures += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
         result.failures += election_conflicts(self._folder, self._nodes.names)
-        since = began + (until - began) * SETTLED
+        since = began + (until - began) * WARM_UP_RATIO
         for name in self._nodes.names:
             if name != KILLED:
                 self._check_node(result, name, since, until)
@@ -209,7 +210,7 @@ class Soak:
         samples = [sample for sample in recorded if since <= sample.at <= until]
         if not samples:
             result.failures.append(f"{name} recorded no samples")
-        for what, unit, negligible, leak in FLAT:
+        for what, unit, negligible, leak in GROWTH_LIMITS:
             line = trend([(sample.at, float(getattr(sample, what))) for sample in samples])
             result.rows += [
                 Row(f"{name}_{what}", line.mean, unit),

@@ -14,12 +14,12 @@ from coordinator.demo.fleet import Fleet
 from shard_coordinator import ShardCoordinatorError
 from tests.rig.results import progress
 
-BETWEEN_S: Final = (0.3, 2.0)
-AWAY_S: Final = (0.5, 8.0)
+PAUSE_RANGE_S: Final = (0.3, 2.0)
+DOWNTIME_RANGE_S: Final = (0.5, 8.0)
 """Downtimes shorter and longer than a lease. An executor that restarts in time keeps its shards."""
-DRAINED_S: Final = (1.0, 6.0)
+DRAIN_RANGE_S: Final = (1.0, 6.0)
 KILLED: Final = "n3"
-"""The only node that is killed, so the others' memory covers the whole run."""
+"""The only node that is killed, so the other two are measured without a restart."""
 REASON: Final = "soak"
 
 
@@ -33,6 +33,7 @@ class Churn:
         self._fleet = fleet
         self._rng = rng
         self._spare = [key for key in keys if key not in fleet.keys]
+        # Each action with its relative frequency.
         self._acts: list[tuple[Callable[[], Awaitable[None]], int]] = [
             (self._crash, 3),
             (self._restart, 3),
@@ -49,7 +50,7 @@ class Churn:
         """Run actions sequentially."""
         acts, weights = zip(*self._acts, strict=True)
         while True:
-            await asyncio.sleep(self._rng.uniform(*BETWEEN_S))
+            await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))
             (act,) = self._rng.choices(acts, weights)
             name = act.__name__.removeprefix("_")
             try:
@@ -65,24 +66,24 @@ class Churn:
     def _namespace(self) -> str:
         return self._fleet.namespace
 
-    def _executor(self) -> str:
+    def _random_executor(self) -> str:
         return self._rng.choice(sorted(self._fleet.executors))
 
     async def _crash(self) -> None:
-        name = self._executor()
+        name = self._random_executor()
         await self._fleet.processes.kill(name)
-        await asyncio.sleep(self._rng.uniform(*AWAY_S))
+        await asyncio.sleep(self._rng.uniform(*DOWNTIME_RANGE_S))
         await self._fleet.start_executor(name)
 
     async def _restart(self) -> None:
-        name = self._executor()
+        name = self._random_executor()
         await self._fleet.processes.terminate(name)
         await self._fleet.start_executor(name)
 
     async def _drain(self) -> None:
-        operator, name = self._fleet.operator, self._executor()
+        operator, name = self._fleet.operator, self._random_executor()
         await operator.drain_executor(self._namespace, name, reason=REASON)
-        await asyncio.sleep(self._rng.uniform(*DRAINED_S))
+        await asyncio.sleep(self._rng.uniform(*DRAIN_RANGE_S))
         await operator.undrain_executor(self._namespace, name, reason=REASON)
 
     async def _swap_shard(self) -> None:
@@ -96,18 +97,20 @@ class Churn:
 
     async def _pin(self) -> None:
         operator, key = self._fleet.operator, self._rng.choice(self._fleet.keys)
-        await operator.pin_shard(self._namespace, key, self._executor(), reason=REASON)
-        await asyncio.sleep(self._rng.uniform(*BETWEEN_S))
+        await operator.pin_shard(self._namespace, key, self._random_executor(), reason=REASON)
+        await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))
         await operator.unpin_shard(self._namespace, key, reason=REASON)
 
     async def _move(self) -> None:
         key = self._rng.choice(self._fleet.keys)
-        await self._fleet.operator.move_shard(self._namespace, key, self._executor(), reason=REASON)
+        await self._fleet.operator.move_shard(
+            self._namespace, key, self._random_executor(), reason=REASON
+        )
 
     async def _park(self) -> None:
         operator, key = self._fleet.operator, self._rng.choice(self._fleet.keys)
         await operator.drain_shard(self._namespace, key, reason=REASON)
-        await asyncio.sleep(self._rng.uniform(*BETWEEN_S))
+        await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))
         await operator.undrain_shard(self._namespace, key, reason=REASON)
 
     async def _transfer(self) -> None:
@@ -115,6 +118,6 @@ class Churn:
 
     async def _kill_node(self) -> None:
         await self._fleet.nodes.kill(KILLED)
-        await asyncio.sleep(self._rng.uniform(*AWAY_S))
+        await asyncio.sleep(self._rng.uniform(*DOWNTIME_RANGE_S))
         await self._fleet.nodes.start(KILLED)
         await self._fleet.nodes.ready([KILLED], 120.0)

@@ -36,33 +36,33 @@ class Trend:
 def trend(points: Sequence[tuple[float, float]]) -> Trend:
     """Fit time-ordered (seconds, value) pairs. Fewer than four minutes count as flat."""
     minutes = [
-        [figure for _, figure in some]
-        for _, some in groupby(points, key=lambda point: int(point[0] // MINUTE_S))
+        [figure for _, figure in group]
+        for _, group in groupby(points, key=lambda point: int(point[0] // MINUTE_S))
     ]
-    ys = [sum(some) / len(some) for some in minutes]
+    ys = [sum(group) / len(group) for group in minutes]
     xs = [at * MINUTE_S / 3600.0 for at in range(len(ys))]
     mean = sum(ys) / len(ys) if ys else 0.0
     if len(ys) < 4:
         return Trend(mean, 0.0, 0.0)
-    x = sum(xs) / len(xs)
-    width = sum((a - x) ** 2 for a in xs)
-    slope = sum((a - x) * (b - mean) for a, b in zip(xs, ys, strict=True)) / width
-    off = [b - mean - slope * (a - x) for a, b in zip(xs, ys, strict=True)]
-    squares = sum(one**2 for one in off)
-    autocorrelation = _autocorrelation(off, squares)
-    error = sqrt(squares / (len(ys) - 2) / width) * sqrt(
+    x_mean = sum(xs) / len(xs)
+    x_variation = sum((a - x_mean) ** 2 for a in xs)
+    slope = sum((a - x_mean) * (b - mean) for a, b in zip(xs, ys, strict=True)) / x_variation
+    residuals = [b - mean - slope * (a - x_mean) for a, b in zip(xs, ys, strict=True)]
+    squares = sum(one**2 for one in residuals)
+    autocorrelation = _autocorrelation(residuals, squares)
+    error = sqrt(squares / (len(ys) - 2) / x_variation) * sqrt(
         (1.0 + autocorrelation) / (1.0 - autocorrelation)
     )
-    return Trend(mean, slope, _student(len(ys) - 2) * error)
+    return Trend(mean, slope, _student_t(len(ys) - 2) * error)
 
 
-def _autocorrelation(off: Sequence[float], squares: float) -> float:
+def _autocorrelation(residuals: Sequence[float], squares: float) -> float:
     """Return the lag-1 autocorrelation of the residuals, at least 0."""
     if squares <= 0.0:
         return 0.0
-    return min(AUTOCORRELATION_MAX, max(0.0, sum(a * b for a, b in pairwise(off)) / squares))
+    return min(AUTOCORRELATION_MAX, max(0.0, sum(a * b for a, b in pairwise(residuals)) / squares))
 
 
-def _student(freedom: int) -> float:
+def _student_t(freedom: int) -> float:
     """Approximate Student's t for a 95 % interval, within 1 % from ten degrees of freedom."""
     return 1.96 + 2.4 / freedom + 3.0 / freedom**3

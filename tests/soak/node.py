@@ -1,9 +1,10 @@
-"""A node with small buffers that records its resource use.
+"""A node for the soak test, with small buffers, that records its resource use.
 
-`python -m tests.soak.node SAMPLES NODE_OPTIONS...`. Normally a node keeps tens of thousands each of
-events, owner changes and idempotency keys, about 15 MB in total. Under the soak test's churn they
-take hours to fill, adding an expected 3 to 8 MB per hour. Here they hold a few hundred entries, so
-any remaining growth is unbounded. All nodes must use the same sizes, or their states would diverge.
+Run it as `python -m tests.soak.node SAMPLES_FILE NODE_OPTIONS...`. Normally a node keeps tens of
+thousands each of events, owner changes and idempotency keys, about 15 MB in total. Under the soak
+test's churn they take hours to fill, adding an expected 3 to 8 MB per hour. Here they hold a few
+hundred entries and fill early, so any later growth is a leak. All nodes must use the same sizes, or
+their states would diverge.
 """
 
 import asyncio
@@ -46,9 +47,9 @@ def shrink_buffers():
     """Shrink every replicated ring buffer. Call this before creating any state."""
     events.EVENTS_MAX = RING
     ownership_history.HISTORY_MAX = RING
-    namespace.CLOSED_MAX = RING
-    state_machine.ONCE_MAX = RING
-    balance_series.PAST_MAX = 4
+    namespace.CLOSED_MAX = RING  # ended incarnations
+    state_machine.ONCE_MAX = RING  # idempotency keys
+    balance_series.PAST_MAX = 4  # points of the balance history
     namespace.ChangeRing = partial(namespace.ChangeRing, names_max=RING)
 
 

@@ -1,4 +1,4 @@
-"""One-call encoding and decoding with the formats of this version."""
+"""Test helpers that encode and decode log entries and snapshots with this version's codec."""
 
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS, read_snapshot

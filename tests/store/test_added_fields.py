@@ -1,4 +1,9 @@
-"""Added fields need their format only when they differ from their defaults."""
+"""A field added in a newer storage format needs that format only if it is not at its default.
+
+Log entries and snapshots have a format number, and a node writes a format only once all nodes can
+read it. The second argument of `FORMATS.encode` is the newest such format. Added fields are omitted
+at their defaults, so data from a release (the fixtures) encodes to the same bytes as before.
+"""
 
 import pytest
 
@@ -30,15 +35,16 @@ def test_released_snapshot_keeps_its_bytes():
         ("balancer.budget_scope", Policy(balancer=BalancerPolicy(budget_scope=BudgetScope.ALL))),
     ],
 )
-def test_another_value_is_gated_and_stored(path, policy):
+def test_a_non_default_value_needs_format_2_and_survives_a_snapshot(path, policy):
     command = SetPolicy(namespace=NS, policy=policy, expected_version=None)
+    # Without and with an idempotency key.
     for entry in (command, Once(key="k", digest="d", command=command)):
         with pytest.raises(NotReadableYetError, match=f"policy.{path} needs format 2"):
             FORMATS.encode(entry, 1)
         assert FORMATS.decode(FORMATS.encode(entry, 2)) == (2, entry)
-    assert added_fields.limited_to(policy, 1) == Policy()
+    assert added_fields.limited_to(policy, 1) == Policy()  # resets the fields that format 1 lacks
     state = empty()
-    # After the second change the value is only in the event that undo reads.
+    # The second change resets the policy. The value then remains only in the event log, for undo.
     for change in (command, SetPolicy(namespace=NS, policy=Policy(), expected_version=None)):
         applied(state, change)
         assert decode_snapshot(encode_snapshot(state.image())).image() == state.image()

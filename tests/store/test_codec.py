@@ -1,4 +1,11 @@
-"""Entries and snapshots round-trip exactly, and unreadable data raises one error type."""
+"""Log entries and snapshots round-trip exactly, and unreadable data raises `UnknownFormatError`.
+
+An entry is the msgpack of `[format, command name, fields]`; `Once` wraps a command with an
+idempotency key. A snapshot is a sequence of small parts `[tag, body]`. `FORMAT` is the oldest
+format, 1. `MalformedError` is the subclass for data that no version can read, as opposed to data
+from a newer version. `state.image()` copies a state into a comparable value, and `state.view()`
+gives the same content lazily. `fleet(executors, shards)` builds a state with assigned shards.
+"""
 
 import random
 from collections.abc import Iterator
@@ -46,7 +53,8 @@ from tests.core.builders import (
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 packed = msgspec.msgpack.encode
-DEEP = b"\x91" * 100_000 + b"\xc0"
+DEEPLY_NESTED = b"\x91" * 100_000 + b"\xc0"
+"""Arrays nested 100,000 deep, which exceed the decoder's recursion limit."""
 
 
 def populated_state() -> ClusterState:
@@ -81,7 +89,7 @@ def test_an_entry_names_its_format_and_its_command() -> None:
     "payload",
     [
         b"",
-        b"\xc1",
+        b"\xc1",  # a byte that msgpack never uses
         packed([]),
         packed([FORMATS.newest + 1, "DeclareShards", {"namespace": "n", "keys": []}]),
         packed([FORMAT, "Unheard", {}]),
@@ -92,11 +100,12 @@ def test_an_entry_names_its_format_and_its_command() -> None:
         packed([FORMAT, "Once", []]),
         packed([FORMAT, "DeclareShards", {"namespace": b"\xff", "keys": []}]),
         packed([FORMAT, "DeclareShards", {"namespace": "n", "keys": []}]) + b"\x00",
+        # Invalid UTF-8 in a field.
         b"\x93\x01\xadDeclareShards\x82\xa9namespace\xa1\xff\xa4keys\x90",
-        b"\x93\x01\xa1\xff\x80",
-        DEEP,
-        b"\x93\x01\xadDeclareShards" + DEEP,
-        b"\x93\x01\xadDeclareShards\x81\xa1x" + DEEP,
+        b"\x93\x01\xa1\xff\x80",  # invalid UTF-8 in the command name
+        DEEPLY_NESTED,
+        b"\x93\x01\xadDeclareShards" + DEEPLY_NESTED,
+        b"\x93\x01\xadDeclareShards\x81\xa1x" + DEEPLY_NESTED,
     ],
 )
 def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
@@ -104,46 +113,47 @@ def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
         decode_entry(payload)
 
 
-# Formats.
+# Formats. Two imaginary versions differ in one command, ResumeBalancer, which the new version adds
+# in format 2. The second argument of `encode` is the newest format that all nodes can read.
 
 ALL_COMMANDS = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
-OLD = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not c.ResumeBalancer})
-NEW = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {c.ResumeBalancer: FORMAT + 1})
+OLD_CODEC = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not c.ResumeBalancer})
+NEW_CODEC = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {c.ResumeBalancer: FORMAT + 1})
 RESUME = c.ResumeBalancer(namespace=NS)
 
 
 def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
-    assert (OLD.oldest, OLD.newest) == (FORMAT, FORMAT)
-    assert (NEW.oldest, NEW.newest) == (FORMAT, FORMAT + 1)
+    assert (OLD_CODEC.oldest, OLD_CODEC.newest) == (FORMAT, FORMAT)
+    assert (NEW_CODEC.oldest, NEW_CODEC.newest) == (FORMAT, FORMAT + 1)
     assert FORMATS.newest == 3
 
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:
     for entry in (RESUME, c.Once(key="k", digest="d", command=RESUME)):
-        assert NEW.decode(NEW.encode(entry, FORMAT + 1)) == (FORMAT + 1, entry)
+        assert NEW_CODEC.decode(NEW_CODEC.encode(entry, FORMAT + 1)) == (FORMAT + 1, entry)
     for entry in (declare("a"), c.Once(key="k", digest="d", command=declare("a"))):
-        assert NEW.encode(entry, FORMAT + 1) == OLD.encode(entry, FORMAT)
-        assert OLD.decode(NEW.encode(entry, FORMAT + 1)) == (FORMAT, entry)
+        assert NEW_CODEC.encode(entry, FORMAT + 1) == OLD_CODEC.encode(entry, FORMAT)
+        assert OLD_CODEC.decode(NEW_CODEC.encode(entry, FORMAT + 1)) == (FORMAT, entry)
 
 
 def test_a_command_that_some_nodes_cannot_read_is_refused_with_advice() -> None:
     with pytest.raises(NotReadableYetError, match=r"needs format 2.*Upgrade every node first"):
-        NEW.encode(RESUME, FORMAT)
+        NEW_CODEC.encode(RESUME, FORMAT)
     with pytest.raises(NotReadableYetError):
-        NEW.encode(c.Once(key="k", digest="d", command=RESUME), FORMAT)
+        NEW_CODEC.encode(c.Once(key="k", digest="d", command=RESUME), FORMAT)
 
 
 def test_an_older_version_distinguishes_newer_entries_from_invalid_bytes() -> None:
     with pytest.raises(UnknownFormatError) as newer:
-        OLD.decode(NEW.encode(RESUME, FORMAT + 1))
+        OLD_CODEC.decode(NEW_CODEC.encode(RESUME, FORMAT + 1))
     assert not isinstance(newer.value, MalformedError)
     with pytest.raises(MalformedError):
-        OLD.decode(b"junk")
+        OLD_CODEC.decode(b"junk")
     with pytest.raises(MalformedError):  # every version that reads format 1 refuses it alike
-        OLD.decode(packed([FORMAT, "DeclareShards", {"namespace": 1, "keys": []}]))
+        OLD_CODEC.decode(packed([FORMAT, "DeclareShards", {"namespace": 1, "keys": []}]))
 
 
-def test_a_snapshot_names_the_newest_format_that_was_used() -> None:
+def test_a_snapshot_of_a_newer_format_is_read_only_by_a_version_that_knows_it() -> None:
     state = populated_state()
     state.format = FORMATS.newest + 1
     parts = [*encode_snapshot(state.image())]
@@ -152,7 +162,7 @@ def test_a_snapshot_names_the_newest_format_that_was_used() -> None:
         next(reading)
     with pytest.raises(StopIteration) as raised:
         next(reading)
-    assert raised.value.value.image() == state.image()
+    assert raised.value.value.image() == state.image()  # the generator returns the state
     with pytest.raises(UnknownFormatError) as newer:
         decode_snapshot(parts)
     assert not isinstance(newer.value, MalformedError)
@@ -178,7 +188,7 @@ def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:
 
 def test_a_snapshot_round_trips_to_the_same_state_and_bytes() -> None:
     state = populated_state()
-    namespace_of(state).events.forgotten = 7
+    namespace_of(state).events.forgotten = 7  # the id of the newest dropped event
     parts = [*encode_snapshot(state.image())]
     twin = decode_snapshot(parts)
     assert twin.image() == state.image()
@@ -189,6 +199,7 @@ def test_a_snapshot_round_trips_to_the_same_state_and_bytes() -> None:
 
 def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     state = fleet()
+    # Two chunks complete one load checkpoint. The third begins the next, which stays partial.
     chunks = [bytes([number]) * CHUNK_BYTES_MAX for number in range(3)]
     point = BalancePoint(7, 2.0, 1.0, 0.5, 0.3, executors=4, static_hash=3.0)
     for number, (chunk, is_last) in enumerate(zip(chunks, (False, True, False), strict=True)):
@@ -204,6 +215,7 @@ def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     parts = [*encode_snapshot(state.image())]
     assert max(map(len, parts)) < CHUNK_BYTES_MAX + 100
     restored = decode_snapshot(parts).namespaces[NS].saved_loads
+    # The complete checkpoint, the partial one, and the balance history.
     assert restored == SavedLoads(
         LoadCheckpoint(7, tuple(chunks[:2])), LoadCheckpoint(7, tuple(chunks[2:])), past=(point,)
     )
@@ -215,11 +227,12 @@ def test_an_empty_state_has_a_valid_snapshot() -> None:
     )
 
 
-@pytest.mark.parametrize(("tag", "most"), [("shards", 60), ("tenures", 24)])
-def test_a_snapshot_uses_few_bytes_per_shard_and_owner(tag: str, most: int) -> None:
+# "tenures" are the records of the ownership history, here one per shard.
+@pytest.mark.parametrize(("tag", "bytes_max"), [("shards", 60), ("tenures", 24)])
+def test_a_snapshot_uses_few_bytes_per_shard_and_owner(tag: str, bytes_max: int) -> None:
     parts = [*encode_snapshot(fleet(2, 1000).image())]
     bytes_of = [len(part) for part in parts if msgspec.msgpack.decode(part)[0] == tag]
-    assert 0 < sum(bytes_of) / 1000 < most
+    assert 0 < sum(bytes_of) / 1000 < bytes_max
 
 
 def test_no_part_of_a_snapshot_has_more_records_than_a_slice() -> None:
@@ -243,29 +256,29 @@ def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
     assert [*encode_snapshot(state.image())] != before
 
 
-def test_a_snapshot_is_read_one_part_a_step() -> None:
+def test_a_snapshot_is_read_one_part_per_step() -> None:
     parts = [*encode_snapshot(fleet(2, 2 * SLICE_RECORDS).image())]
     parts_read: list[bytes] = []
 
-    def giving() -> Iterator[bytes]:
+    def recording_parts() -> Iterator[bytes]:
         for part in parts:
             parts_read.append(part)
             yield part
 
-    reading = read_snapshot(giving())
+    reading = read_snapshot(recording_parts())
     for number, _ in enumerate(reading, start=1):
         assert len(parts_read) == number
     assert parts_read == parts
 
 
-def test_executors_of_a_restored_state_share_their_name() -> None:
+def test_a_restored_state_keeps_one_string_object_per_executor_name() -> None:
     state = decode_snapshot(encode_snapshot(fleet(2, 100).image()))
     owners = {id(shard.executor) for shard in state.namespaces[NS].shards.values()}
     assert len(owners) == 2
     assert owners == {id(tenure.executor) for tenure in state.namespaces[NS].tenures.kept()}
 
 
-def changed(tag: str, body: Any) -> list[bytes]:
+def snapshot_with(tag: str, body: Any) -> list[bytes]:
     """A snapshot with the body of its first part of this kind replaced."""
     rows = [msgspec.msgpack.decode(part) for part in encode_snapshot(populated_state().image())]
     at = next(number for number, row in enumerate(rows) if row[0] == tag)
@@ -278,19 +291,20 @@ def changed(tag: str, body: Any) -> list[bytes]:
     [
         [],
         [b""],
-        [DEEP],
-        changed("head", {"format": FORMATS.newest + 1}),
-        changed("namespace", {"info": {}}),
-        changed("head", {"next_epoch": "many"}),
-        changed("once", [{"key": "k", "digest": "d", "applied": None, "refused": None}]),
-        changed("head", {"cluster_id": None}),
-        changed("end", {"parts": 3}),
-        changed("shards", 7),
-        [packed(("shards", []))],
-        [*changed("head", {})[:1], packed(("shards", []))],
-        [*changed("head", {})[:1], packed(("surprise", []))],
-        [*changed("head", {})[:1] * 2],
-        [*changed("head", {}), packed(("once", []))],
+        [DEEPLY_NESTED],
+        snapshot_with("head", {"format": FORMATS.newest + 1}),
+        snapshot_with("namespace", {"info": {}}),
+        snapshot_with("head", {"next_epoch": "many"}),
+        # An idempotency key without an outcome.
+        snapshot_with("once", [{"key": "k", "digest": "d", "applied": None, "refused": None}]),
+        snapshot_with("head", {"cluster_id": None}),
+        snapshot_with("end", {"parts": 3}),  # a wrong count of parts
+        snapshot_with("shards", 7),
+        [packed(("shards", []))],  # no header
+        [*snapshot_with("head", {})[:1], packed(("shards", []))],  # shards before any namespace
+        [*snapshot_with("head", {})[:1], packed(("surprise", []))],  # an unknown tag
+        [*snapshot_with("head", {})[:1] * 2],  # two headers
+        [*snapshot_with("head", {}), packed(("once", []))],  # a part after the end
     ],
 )
 def test_invalid_snapshots_raise_one_error_type(

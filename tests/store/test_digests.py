@@ -1,4 +1,14 @@
-"""What digests cover, and the verdicts that nodes reach from them."""
+"""Nodes detect a diverged replica by comparing digests (hashes) of their state.
+
+In each *round*, all nodes hash their state at the same *marker* entry of the log. A digest has two
+hashes: `records` for what ownership depends on, and `history` for events, past owners (`tenures`)
+and the stored outcomes of idempotent requests (`once`). A node whose digest differs from that of a
+majority is *outvoted* and stops serving. If nodes served different records, the cluster then needs
+a *recovery*, which gives it a new id and makes clients start over.
+
+`Comparison("n1")` is what node n1 concludes. `state.image()` copies a state, and `state.view()`
+gives the same content lazily.
+"""
 
 from dataclasses import replace
 
@@ -19,7 +29,7 @@ def digest_of(image):
     return run_to_completion(compute_digest(image))
 
 
-def test_digest_is_of_the_state_at_the_view():
+def test_digest_of_a_view_ignores_later_changes():
     state = fleet()
     expected, view = digest_of(state.image()), state.view()
     applied(state, pin("0", "e1"))
@@ -40,7 +50,7 @@ def test_history_is_hashed_apart_from_records():
     assert digest_of(fewer).records != full.records
 
 
-def test_wording_of_a_stored_refusal_does_not_count():
+def test_digest_covers_the_reason_of_a_stored_refusal_but_not_its_wording():
     def with_refusal(reason, detail):
         return digest_of(replace(fleet().image(), once=(("k", "r", c.Refused(reason, detail)),)))
 
@@ -53,11 +63,14 @@ def test_marker_has_format_1_and_changes_nothing():
     machine.state, machine.on_marker = fleet(), rounds.append
     before = machine.state.image()
     machine.apply(7, FORMATS.encode(digest_marker("label"), 1))
+    # A marker is a ResumeBalancer with an empty namespace name. This ordinary one starts no round.
     machine.apply(8, FORMATS.encode(c.ResumeBalancer(namespace=NS, reason="label"), 1))
+    # A round is named by its log index and label.
     assert (rounds, machine.state.image()) == (["7-label"], before)
 
 
-def compare(comparison, cluster_id="first", outvoted=(), **digests):
+def run_round(comparison, cluster_id="first", outvoted=(), **digests):
+    """Run a round with these digests by node. `outvoted` nodes had already stopped serving."""
     comparison.begin("round", cluster_id)
     reports = {name: Report(digest, name in outvoted) for name, digest in digests.items()}
     comparison.add(reports, VOTERS)
@@ -72,37 +85,38 @@ def compare(comparison, cluster_id="first", outvoted=(), **digests):
         ({"n1": A, "n2": B, "n3": B}, ["n2", "n3"], True),
         ({"n1": A, "n2": B, "n3": C}, ["n2", "n3"], False),
         ({"n1": A, "n2": B}, ["n2"], False),
-        ({"n1": A, "n2": B, "learner": B}, ["learner", "n2"], False),
-        ({"n2": B, "n3": B}, [], False),
+        ({"n1": A, "n2": B, "learner": B}, ["learner", "n2"], False),  # a learner is not a voter
+        ({"n2": B, "n3": B}, [], False),  # n1 has no digest of its own yet
     ],
 )
 def test_only_a_majority_of_voters_outvotes(digests, differing, is_outvoted):
-    comparison = compare(Comparison("n1"), **digests)
+    comparison = run_round(Comparison("n1"), **digests)
     assert (comparison.differing, comparison.is_outvoted) == (differing, is_outvoted)
 
 
 def test_outvoted_node_stays_so_until_it_agrees_with_a_majority():
-    comparison = compare(Comparison("n1"), n1=A, n2=B, n3=B)
-    assert compare(comparison, n1=A, n2=B).is_outvoted
-    assert not compare(comparison, n1=B, n2=B).is_outvoted
+    comparison = run_round(Comparison("n1"), n1=A, n2=B, n3=B)
+    assert run_round(comparison, n1=A, n2=B).is_outvoted
+    assert not run_round(comparison, n1=B, n2=B).is_outvoted
 
 
-def test_a_verdict_outlasts_one_round_without_the_peer():
-    comparison = compare(Comparison("n1"), n1=A, n2=A, n3=B)
-    assert compare(comparison, n1=A, n2=A).differing == ["n3"]
-    assert compare(comparison, n1=A, n2=A).differing == []
+def test_a_differing_peer_is_remembered_for_one_round_without_its_report():
+    comparison = run_round(Comparison("n1"), n1=A, n2=A, n3=B)
+    assert run_round(comparison, n1=A, n2=A).differing == ["n3"]
+    assert run_round(comparison, n1=A, n2=A).differing == []
 
 
 def test_recovery_waits_until_the_differing_node_is_out_of_service_and_happens_once():
     comparison = Comparison("n1")
-    assert not compare(comparison, n1=A, n2=B, n3=C).needs_recovery("first")
-    assert not compare(comparison, n1=A, n2=A, n3=C).needs_recovery("first")
-    assert compare(comparison, outvoted=["n3"], n1=A, n2=A, n3=C).needs_recovery("first")
+    assert not run_round(comparison, n1=A, n2=B, n3=C).needs_recovery("first")  # no majority
+    assert not run_round(comparison, n1=A, n2=A, n3=C).needs_recovery("first")  # n3 still serves
+    assert run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=C).needs_recovery("first")
+    # The recovery changes the cluster id from "first" to "second".
     assert not comparison.needs_recovery("second")
-    assert not compare(comparison, "second", ["n3"], n1=A, n2=A, n3=C).needs_recovery("second")
+    assert not run_round(comparison, "second", ["n3"], n1=A, n2=A, n3=C).needs_recovery("second")
 
 
-def test_another_history_needs_no_recovery():
+def test_a_difference_only_in_history_needs_no_recovery():
     comparison, other = Comparison("n1"), replace(A, history="other")
-    compare(comparison, n1=A, n2=A, n3=other)
-    assert not compare(comparison, outvoted=["n3"], n1=A, n2=A, n3=other).needs_recovery("first")
+    run_round(comparison, n1=A, n2=A, n3=other)
+    assert not run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=other).needs_recovery("first")

@@ -1,4 +1,8 @@
-"""Real nodes write, send and read a large snapshot while entries are being applied."""
+"""Real consensus nodes write, send and read a large snapshot in slices, while writes continue.
+
+The leader takes a snapshot. A follower then restarts empty, so it can catch up only from a
+snapshot.
+"""
 
 import asyncio
 import itertools
@@ -25,7 +29,7 @@ class RecordingMachine(StateMachine):
     def __init__(self):
         super().__init__()
         self.events = []
-        self.rows_max = 0
+        self.shards_per_part_max = 0
 
     def apply(self, index, payload):
         self.events.append("applied")
@@ -37,7 +41,9 @@ class RecordingMachine(StateMachine):
     def _wrote(self, part):
         self.events.append("wrote")
         tag, rows = msgspec.msgpack.decode(part)
-        self.rows_max = max(self.rows_max, len(rows) if tag == "shards" else 0)
+        self.shards_per_part_max = max(
+            self.shards_per_part_max, len(rows) if tag == "shards" else 0
+        )
         return part
 
     def prepare(self, parts):
@@ -53,6 +59,8 @@ class RecordingMachine(StateMachine):
 
 
 class LargeCluster(Cluster):
+    """A cluster whose nodes use `RecordingMachine`."""
+
     async def boot(self, name, **changes):
         self.starts += 1
         machine = RecordingMachine()
@@ -86,7 +94,7 @@ async def fill(leader):
         await commit(leader, DeclareShards(namespace="jobs", keys=keys))
 
 
-async def write(leader, writes):
+async def write_forever(leader, writes):
     for number in itertools.count():
         await commit(leader, DeclareShards(namespace="jobs", keys=(f"more {number}",)))
         writes.append(number)
@@ -94,37 +102,39 @@ async def write(leader, writes):
 
 
 async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
-    created = LargeCluster(compaction_min_entries=60)
+    cluster = LargeCluster(compaction_min_entries=60)
     try:
-        for name in created.addresses:
-            await created.boot(name)
-        leader = await created.elected()
+        for name in cluster.addresses:
+            await cluster.boot(name)
+        leader = await cluster.elected()
         await fill(leader)
         writes = []
-        writing = asyncio.create_task(write(leader, writes))
+        writing = asyncio.create_task(write_forever(leader, writes))
         await until(lambda: leader.status().snapshot_bytes, 30.0)
-        name = created.followers()[0].config.name
-        await created.kill(name)
-        fresh = await created.boot(name)
+        name = cluster.followers()[0].config.name
+        await cluster.kill(name)
+        fresh = await cluster.boot(name)
         await until(lambda: fresh.status().role == "follower", 30.0)
         before = len(writes)
         await until(lambda: len(writes) > before + 5)
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
-        nodes, machines = created.nodes.values(), created.machines.values()
+        nodes, machines = cluster.nodes.values(), cluster.machines.values()
         await until(lambda: len({node.status().applied_index for node in nodes}) == 1)
         assert len({machine.digest() for machine in machines}) == 1
-        _is_in_slices(created.machines[leader.config.name], created.machines[name])
+        assert_snapshot_was_sliced(cluster.machines[leader.config.name], cluster.machines[name])
     finally:
-        await asyncio.gather(*[node.stop() for node in created.nodes.values()])
+        await asyncio.gather(*[node.stop() for node in cluster.nodes.values()])
 
 
-def _is_in_slices(leader, fresh):
-    assert leader.rows_max == SLICE_RECORDS
+def assert_snapshot_was_sliced(leader, fresh):
+    assert leader.shards_per_part_max == SLICE_RECORDS
     written = leader.events
     first = written.index("wrote")
+    # The leader applied an entry before it had written all the slices of its first snapshot.
     assert "applied" in written[first : first + SHARDS // SLICE_RECORDS]
     read = fresh.events
+    # The restarted node took at least one step per slice.
     assert read.index("read to its end") > SHARDS // SLICE_RECORDS
     # The node applies nothing until it has read the whole snapshot.
     assert set(read[: read.index("read to its end")]) == {"read"}

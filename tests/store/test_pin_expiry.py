@@ -1,4 +1,9 @@
-"""Pins expire through commands of format 1, and a renewed pin is never removed."""
+"""`PinExpiry` removes expired pins while the cluster can write only storage format 1.
+
+That format cannot name pins in `ExpireActions`, so each expired pin gets its own `UnpinShard`. That
+command is unconditional, so it must not follow an entry that renews the pin. In both tests, eight
+pins and a cordon expire at the same time.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -14,11 +19,12 @@ from tests.core.builders import AT_MS, applied, cordon, fleet, namespace_of, pin
 EXPIRES_MS = AT_MS + 1_000
 
 
-class Log:
-    """Commits each proposal in the next loop iteration, also on a replica from a snapshot."""
+class FakeLog:
+    """Applies each proposal one loop iteration later, to `state` and to a reloaded copy."""
 
     def __init__(self):
         self.state = fleet(2, 8)
+        # Pin shard 0 last, so that the order of pinning differs from the order of a reloaded state.
         for key in namespace_of(self.state).shards.keys() - {"0"}:
             applied(self.state, replace(pin(key, "e1"), until_ms=EXPIRES_MS))
         applied(self.state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
@@ -27,7 +33,7 @@ class Log:
         self.expiry = PinExpiry(self.propose, lambda: self.state)
 
     async def propose(self, command):
-        FORMATS.encode(command, 1)
+        FORMATS.encode(command, 1)  # raises if the command needs a newer format
         self.expiry.before_proposal(command)
         await asyncio.sleep(0)
         self.reloaded.apply(command)
@@ -39,22 +45,24 @@ class Log:
 
 
 async def test_pins_and_other_actions_expire_alike_on_a_reloaded_replica():
-    log = Log()
+    log = FakeLog()
     await log.expire()
     assert not [*namespace_of(log.state).pinned, *namespace_of(log.state).cordons]
     assert log.state.image() == log.reloaded.image()
 
 
-@pytest.mark.parametrize("head_start", range(-2, 5))
-async def test_a_pin_that_is_renewed_meanwhile_stays(head_start):
-    log = Log()
+@pytest.mark.parametrize("renewal_delay", range(-2, 5))
+async def test_a_pin_that_is_renewed_meanwhile_stays(renewal_delay):
+    log = FakeLog()
 
     async def after(iterations, work):
         for _ in range(iterations):
             await asyncio.sleep(0)
         await work
 
+    # Renew the pin of shard 3 this many loop iterations after the expiry starts, or before it if
+    # the delay is negative.
     await asyncio.gather(
-        after(head_start, log.propose(pin("3", "e1"))), after(-head_start, log.expire())
+        after(renewal_delay, log.propose(pin("3", "e1"))), after(-renewal_delay, log.expire())
     )
     assert [*namespace_of(log.state).pinned] == ["3"]

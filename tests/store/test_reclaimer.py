@@ -1,4 +1,7 @@
-"""Namespaces are freed in bounded slices, without affecting remaining readers."""
+"""`Reclaimer` frees the memory of a discarded namespace in slices, to avoid a long pause.
+
+Each `work()` does one slice, and the reclaimer is truthy while work remains.
+"""
 
 import sys
 from itertools import pairwise
@@ -9,16 +12,19 @@ from tests.core.builders import fleet, namespace_of
 
 def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
     state = fleet(2, 3 * SLICE_RECORDS)
+    # Watch every 64th shard record. A drop in its reference count shows that it was released.
     sample = [*namespace_of(state).shards.values()][::64]
-    held = [sys.getrefcount(record) for record in sample]
+    initial_counts = [sys.getrefcount(record) for record in sample]
     reclaimer = Reclaimer()
     reclaimer.put(state.namespaces.values())
     del state
-    freed = [0]
+    freed = [0]  # after each slice, how many of the sampled records have been released
     while reclaimer:
         reclaimer.work()
-        now = [sys.getrefcount(record) for record in sample]
-        freed.append(sum(after < before for after, before in zip(now, held, strict=True)))
+        counts = [sys.getrefcount(record) for record in sample]
+        freed.append(
+            sum(after < before for after, before in zip(counts, initial_counts, strict=True))
+        )
     assert max(after - before for before, after in pairwise(freed)) <= SLICE_RECORDS / 64
     assert freed[-1] == len(sample)
 

@@ -17,7 +17,7 @@ from tests.sim.system.config import SimConfig
 from tests.sim.system.loop import Machine
 from tests.sim.system.programs import NAMESPACE, Action
 
-# How likely a seed is to use each action, and how often it then does.
+# Each weight sets both how likely a seed is to use the action, and how often it then does.
 ACTIONS: Final = {
     "drain": 3,
     "undrain": 2,
@@ -51,22 +51,25 @@ class OperatorActions:
         self, keys: Sequence[str], config: SimConfig, machine: Machine, folder: Path
     ) -> None:
         self.may_lengthen_lease = True
-        """False if state may be lost. A recovery does not wait for a lease that only the lost
-        entries allowed, which is a documented limit."""
+        """False if the script can lose state. If the entry that lengthened the lease were lost, the
+        recovery would wait only for the shorter lease. That is a documented limit."""
         self._keys = keys
         self._config = config
         self._machine = machine
         self._backup = folder / "backup"
-        self._marked: dict[str, None] = {}
-        """The shards that may be pinned or parked."""
+        self._pinned_or_parked: dict[str, None] = {}
         self._has_restored = False
 
     def of(self, event: Event) -> Action:
-        """Return a script line's action, on one of its executors or a shard chosen by `share`."""
+        """Return the action for a script line.
+
+        The line's two names are the executor to act on and the target of a move or pin. Its
+        `share`, a number from 0 to 1, selects the shard.
+        """
         name, target = event.names or ("", "")
         key, span_s = self._keys[int(event.share * len(self._keys))], event.span_s
         if event.kind in ("pin", "brief_pin", "park"):
-            self._marked[key] = None
+            self._pinned_or_parked[key] = None
         actions: dict[str, Action] = {
             "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=REASON, force=True),
             "undrain": lambda o: o.undrain_executor(NAMESPACE, name),
@@ -110,10 +113,10 @@ class OperatorActions:
                 await operator.move_shard(NAMESPACE, key, event.names[1], reason=REASON)
 
     async def _import(self, operator: Operator, event: Event) -> None:
-        """Import some shards in random order, with preferred owners and pins of one expiry."""
+        """Import some shards in random order, with preferred owners. Most get pins that expire."""
         rng = random.Random(event.share)
         keys = rng.sample(self._keys, rng.randint(1, len(self._keys)))
-        self._marked |= dict.fromkeys(keys)
+        self._pinned_or_parked |= dict.fromkeys(keys)
         until_ms = self._machine.wall_ms() + int(1000 * (1.0 + event.span_s))
         records = []
         for key in keys:
@@ -133,9 +136,9 @@ class OperatorActions:
             await self._restore(operator)
 
     def reverting(self, executors: Sequence[str]) -> list[list[Action]]:
-        """Return the steps that revert every action."""
+        """Return the steps that revert every action. The actions of one step run concurrently."""
 
-        def each(verbs: Sequence[str], names: Sequence[str]) -> list[Action]:
+        def actions_for(verbs: Sequence[str], names: Sequence[str]) -> list[Action]:
             return [
                 lambda o, verb=verb, name=name: getattr(o, verb)(NAMESPACE, name)
                 for name in names
@@ -145,6 +148,7 @@ class OperatorActions:
         verbs = ("undrain_executor", "uncordon_executor", "undrain_host", "uncordon_host")
         return [
             [self._finish_restore],
-            each(verbs, executors) + each(("unpin_shard", "undrain_shard"), list(self._marked)),
+            actions_for(verbs, executors)
+            + actions_for(("unpin_shard", "undrain_shard"), list(self._pinned_or_parked)),
             [lambda o: o.change_policy(NAMESPACE, self._config.policy)],
         ]

@@ -1,4 +1,8 @@
-"""Checks the leader's stray-shard alarms, which are valid only if a stop outlasted its lease."""
+"""Checks that the leader raises no false alarm about a shard running outside its owner.
+
+The leader records such an alarm when an executor reports a shard that it does not own. In the
+simulation, that is justified only if the shard's stop outlasted its lease.
+"""
 
 from collections.abc import Container, Iterable
 
@@ -13,7 +17,11 @@ STOP_DELAYING_FAULTS = ("hang", "slow", "block")
 def false_alarm(
     namespace: NamespaceState, faults: Iterable[str], late_stops: Container[str]
 ) -> str | None:
-    """Return an alarm that neither a fault nor a slow save of its shard explains, if any."""
+    """Return an alarm that neither a fault nor a slow stop explains, if any.
+
+    `faults` are the kinds in the script. `late_stops` are the shards that were started while their
+    previous owner was still stopping them.
+    """
     if any(fault in STOP_DELAYING_FAULTS for fault in faults):
         return None
     alarms = (

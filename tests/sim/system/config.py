@@ -1,6 +1,8 @@
 """The random parameters of a system simulation: sizes, timing, policy and fault severity.
 
 They come from a separate generator, so disabling a rule does not change them.
+
+Fields that end in `_leases` are durations in multiples of `lease_s`. Pairs are ranges.
 """
 
 import random
@@ -21,7 +23,9 @@ class SimConfig:
     """The random parameters of one seed."""
 
     delay_s: tuple[float, float]
+    """The network delay of one message."""
     batch_bytes: int
+    """The size of a Raft append. This and the next two are often small, so a short run has many."""
     chunk_bytes: int
     compaction_entries: int
     fault_every_s: tuple[float, float]
@@ -29,12 +33,14 @@ class SimConfig:
     skew: float
     """The maximum error of a machine's clock rate, up to the drift that leases tolerate."""
     stray_ratio: float
+    """The fraction of POST requests that are sent a second time, later."""
     executors: int
     shards: int
     lease_s: float
     has_warmup: bool
     release_timeout_leases: float
     has_locks: bool
+    """Whether executors use lock files, which prove that an earlier process has exited."""
     poison_threshold: int
     mass_failure_ratio: float
     nodes: int
@@ -43,14 +49,15 @@ class SimConfig:
     idle_ttl_s: float | None
     """The idle timeout of an open namespace, or None for a fixed namespace."""
     save_leases: float
-    """The longest time that a stop needs to save its counter, in leases."""
+    """The longest time that a stop needs to save its shard's state (see `counters.py`)."""
     concurrent_callbacks: int
     aim: str | None
-    """The operation in whose middle the node faults are injected; see `script.AIMS`."""
+    """If set, node faults wait until this operation is in progress; see `script.AIMS`."""
     quiet_s: float
     """The time without faults after the start, in which shards get their first owners."""
     faults_s: float
-    """Includes `quiet_s` and several leases, because a fault has effects in the next lease."""
+    """The length of the fault phase, including `quiet_s`. It spans several leases, because a fault
+    has effects in the next lease."""
     watches_siblings: bool = False
     """With `has_locks`, whether executors report each other's crashes."""
     has_reads: bool = True
@@ -99,6 +106,7 @@ class SimConfig:
         placement, startup and one save of every shard. In an open namespace, it also covers the
         last lookups, a request, the idle timeout and a stop.
         """
+        # A script can lengthen the lease by a factor of 1.5.
         leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
         leases += self.save_leases * ceil(self.shards / self.concurrent_callbacks)
         ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + 4.0
@@ -151,6 +159,7 @@ policy = {_inline(config.policy)}
 
 
 def _inline(value: object) -> str:
+    """Format a value as inline TOML."""
     if isinstance(value, list):
         return f"[{', '.join(map(_inline, value))}]"
     if isinstance(value, dict):

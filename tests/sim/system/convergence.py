@@ -1,4 +1,8 @@
-"""Checks that the system converges after the faults end, whichever faults they were."""
+"""Checks that the simulated system converges after the faults end, whichever faults they were.
+
+It has converged when there is one leader, every shard runs on its recorded owner, no handoff is
+open, and all nodes and routers agree. The `_check_*` methods return what is still wrong, or None.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -58,7 +62,7 @@ class ConvergenceChecker:
         if self.leader() is None:
             return "there is not one leader"
         if not all(host.is_admitted for host in self._nodes.values() if host.is_member):
-            return "a node is not admitted"
+            return "a node is not admitted"  # it is down, or may not vote yet
         if (namespace := self.namespace()) is None:
             return "there is no namespace"
         return (
@@ -68,6 +72,7 @@ class ConvergenceChecker:
         )
 
     def _check_retirements(self, namespace: NamespaceState) -> str | None:
+        """In an open namespace, every shard must have ended, except the one that was declared."""
         if self.lookups is None:
             return None
         if not self.lookups.is_done:

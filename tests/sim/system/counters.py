@@ -1,8 +1,12 @@
-"""Gives each shard a counter that a start loads and a stop saves, and checks every lost increment.
+"""Checks that shards lose no state: each has a counter that a start loads and a stop saves.
 
-Unless its process is killed or loses its lease, a stop must end before the key starts again. A stop
-may miss that only by raising, by exceeding the release timeout or waiting for one that does, or
-because the process's time to exit ran out. The operator must then be told.
+A running shard increments its counter in memory, so increments are lost if the shard starts again
+before its stop has saved them. Such a loss is:
+
+- acceptable if the process was killed or lost its lease;
+- acceptable only if the operator is told, when the stop raised, exceeded the release timeout or
+  waited behind one that did, or when the process ran out of time to exit;
+- otherwise a violation.
 """
 
 import asyncio
@@ -22,11 +26,12 @@ from tests.sim.system.loop import WALL_MS, Process
 from tests.sim.system.ownership import ShardRun
 from tests.sim.world import World
 
-REPORTS: Final = ("stop_failed", "handoff_overdue")
+REPORT_EVENT_KINDS: Final = ("stop_failed", "handoff_overdue")
 EXITED: Final = "its process exited"
 WALL_ERROR_S: Final = 0.5
 """How far a node's wall clock may be behind."""
 CLOCK_MARGIN: Final = 0.98
+"""Allows for clock drift when a stop's duration is compared with the release timeout."""
 
 
 @dataclass(eq=False, slots=True)
@@ -63,7 +68,7 @@ class Counters:
         self._killed: set[Process] = set()
         self._lease_lost_s: dict[Process, float] = {}
         self._errors: dict[asyncio.AbstractEventLoop, list[str]] = defaultdict(list)
-        self._broken: str | None = None
+        self._unjustified_loss: str | None = None
         self._to_report: list[tuple[_Run, str]] = []
         """The losses that must be reported to the operator, with their causes."""
 
@@ -103,6 +108,7 @@ class Counters:
             self.saves += 1
 
     def _check_saved(self, run: _Run) -> None:
+        """If the run lost increments, classify the loss as the module docstring describes."""
         process = run.run.process
         if self._saved[run.run.shard.key] == run.value or process in self._killed:
             return
@@ -110,9 +116,9 @@ class Counters:
             return
         if cause := self._cause_of_loss(run):
             self._to_report.append((run, cause))
-        elif self._broken is None:
+        elif self._unjustified_loss is None:
             stop = "had not begun" if run.stop_began_s == inf else "was not given its time"
-            self._broken = f"{run} at {self._world.now:.3f} s: its stop {stop}"
+            self._unjustified_loss = f"{run} at {self._world.now:.3f} s: its stop {stop}"
 
     def _has_lost_lease(self, run: _Run) -> bool:
         process = run.run.process
@@ -122,23 +128,29 @@ class Counters:
         return process.is_alive and self.executors[process].lease_state is LeaseState.LOST
 
     def _cause_of_loss(self, run: _Run) -> str | None:
+        """Return a cause that excuses the loss if it is reported, or None if there is none."""
         process, now = run.run.process, self._world.now
         if run.has_raised:
             return "its stop raised"
         if not process.is_alive:
             return EXITED
         since_s = run.stop_began_s if run.stop_began_s < inf else now
-        earlier = (
+        overlapping_stops = (
             other
             for other in self._runs.values()
             if other.run.process is process and other.stop_ended_s >= since_s
         )
-        longest_s = max(min(now, other.stop_ended_s) - other.stop_began_s for other in earlier)
+        longest_s = max(
+            min(now, other.stop_ended_s) - other.stop_began_s for other in overlapping_stops
+        )
         is_hung = longest_s >= CLOCK_MARGIN * self._release_timeout_s
         return "a stop exceeded the release timeout" if is_hung else None
 
     def broken_promise(self, events: Sequence[Event] | None) -> str | None:
-        """Return the first unjustified or unreported loss. `events` is None if some were lost."""
+        """Describe the first unjustified or unreported loss, if any.
+
+        `events` is the namespace's event log, or None if a fault may have erased part of it.
+        """
         for run in self._latest.values():
             if run.run.is_over:
                 self._check_saved(run)
@@ -147,9 +159,10 @@ class Counters:
             for run, cause in self._to_report
             if not self._is_reported(run, cause, events)
         )
-        return self._broken or next(unreported, None)
+        return self._unjustified_loss or next(unreported, None)
 
     def _is_reported(self, run: _Run, cause: str, events: Sequence[Event] | None) -> bool:
+        """Whether the event log, or the error log of an exited process, names the shard."""
         process, key = run.run.process, run.run.shard.key
         if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
@@ -161,7 +174,7 @@ class Counters:
         return any(
             key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
             for event in events or ()
-            if event.kind in REPORTS
+            if event.kind in REPORT_EVENT_KINDS
             and event.executor == run.run.executor
             and event.at_ms >= since_ms
         )

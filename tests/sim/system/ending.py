@@ -1,4 +1,8 @@
-"""The system simulation with an open namespace in every seed."""
+"""The `ending` scope: the system simulation with an open namespace in every seed.
+
+Lookups create its shards, which end by themselves when they are idle or finished. Setting
+`idle_ttl_s` selects that workload (`lookups.py`).
+"""
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace

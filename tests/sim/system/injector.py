@@ -1,4 +1,9 @@
-"""Carries out the faults and operator actions of a script."""
+"""Carries out the faults and operator actions of a system simulation's script.
+
+A line of kind `x` runs the method `Injector._x`. The line's `names` are the machines that it
+affects, `span_s` is its duration, and `share` is a random number from 0 to 1 that sets its severity
+or variant. To *wipe* a node is to restart it without its state.
+"""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -40,6 +45,7 @@ class FaultTargets:
     replicas: Replicas
     lease_s: float
     aim: str | None
+    """The operation that node faults should interrupt, if any; see `script.AIMS`."""
 
 
 class Injector:
@@ -64,11 +70,11 @@ class Injector:
         if event.kind in ACTIONS:
             self.targets.operator.submit(self.targets.actions.of(event))
         elif self.targets.aim and event.kind in NODES | MEMORY | DISKS:
-            self._aim(event, self.targets.world.now + 2 * self.targets.lease_s)
+            self._inject_during_operation(event, self.targets.world.now + 2 * self.targets.lease_s)
         else:
             getattr(self, f"_{event.kind}")(event)
 
-    def _aim(self, event: Event, deadline_s: float) -> None:
+    def _inject_during_operation(self, event: Event, deadline_s: float) -> None:
         """Inject a node fault once all nodes see the operation in progress, or at the deadline."""
         nodes = [host.node for host in self.targets.nodes.values() if host.node]
         namespaces = [node.store.state.namespaces.get(NAMESPACE) for node in nodes]
@@ -77,7 +83,7 @@ class Injector:
             for namespace in namespaces
         )
         if not is_due and self.targets.world.now < deadline_s:
-            self._later(AIM_INTERVAL_S, lambda: self._aim(event, deadline_s))
+            self._later(AIM_INTERVAL_S, lambda: self._inject_during_operation(event, deadline_s))
         else:
             getattr(self, f"_{event.kind}")(event)
 
@@ -102,6 +108,8 @@ class Injector:
             program.ensure()
 
     def _later(self, span_s: float, call: Callable[[], object]) -> None:
+        """Call a function after a delay, unless the faults have ended by then."""
+
         def unless_over() -> None:
             if not self.is_over:
                 call()
@@ -111,6 +119,7 @@ class Injector:
     # Network faults.
 
     def _sever(self, event: Event) -> None:
+        """Break the connections between two machines."""
         self.targets.network.sever_between(*event.names)
 
     def _cut(self, pairs: list[tuple[str, str]], span_s: float) -> None:
@@ -145,18 +154,21 @@ class Injector:
         self._isolate(event.names[0], event.span_s)
 
     def _lose_one_way(self, event: Event) -> None:
+        """Lose up to half of the packets in one direction."""
         pair = (event.names[0], event.names[1])
         losses = self.targets.network.losses
         losses[pair] = event.share * 0.5
         self._later(event.span_s, lambda: losses.pop(pair, None))
 
     def _slow_one_way(self, event: Event) -> None:
+        """Delay the data in one direction by up to `share` leases."""
         pair = (event.names[0], event.names[1])
         slow = self.targets.network.slow
         slow[pair] = event.share * self.targets.lease_s
         self._later(event.span_s, lambda: slow.pop(pair, None))
 
     def _swallow_answers(self, event: Event) -> None:
+        """In one direction, lose whatever is sent and break its connection."""
         pair = (event.names[0], event.names[1])
         swallowed = self.targets.network.swallowed
         swallowed.add(pair)
@@ -203,7 +215,7 @@ class Injector:
             host.has_state and not host.is_leaving for host in hosts
         )
 
-    def _down(self, name: str, span_s: float) -> None:
+    def _kill_and_restart(self, name: str, span_s: float) -> None:
         host = self.targets.nodes[name]
         if host.is_up:
             self.crashes += 1
@@ -211,8 +223,9 @@ class Injector:
             self._later(span_s / 2, host.boot)
 
     def _forget(self, event: Event) -> None:
+        """Restart one node that has no disk, so that it forgets its state."""
         if self._may_wipe(event.names[0]):
-            self._down(event.names[0], event.span_s)
+            self._kill_and_restart(event.names[0], event.span_s)
 
     def _lose_all(self, event: Event) -> None:
         """Wipe all nodes, so that ownership must be rebuilt from executors' claims."""
@@ -222,18 +235,21 @@ class Injector:
     def _wipe(self, names: list[str], span_s: float) -> None:
         """Restart nodes that have no disks."""
         for name in names:
-            self._down(name, span_s)
+            self._kill_and_restart(name, span_s)
         if 2 * len(names) > len(self.targets.nodes):
             self.targets.replicas.record_loss()
 
     def _forget_two(self, event: Event) -> None:
-        """Restart two nodes empty. With a high `share`, they are followers with `--bootstrap`."""
+        """Wipe two nodes other than the named one.
+
+        With a high `share`, wipe two followers instead, and restart them with `--bootstrap`.
+        """
         if not self._may_wipe(event.names[0]):
             return
-        nodes, has_flag = self.targets.nodes, event.share > 0.7 and self._is_fully_connected()
-        others = self._followers() if has_flag else [n for n in nodes if n != event.names[0]]
+        nodes, uses_bootstrap = self.targets.nodes, event.share > 0.7 and self._is_fully_connected()
+        others = self._followers() if uses_bootstrap else [n for n in nodes if n != event.names[0]]
         for name in others[:2]:
-            nodes[name].bootstrap = has_flag
+            nodes[name].bootstrap = uses_bootstrap
         self._wipe(others[:2], event.span_s)
 
     def _stale_survivor(self, event: Event) -> None:
@@ -250,8 +266,8 @@ class Injector:
 
         self._wipe_others = wipe_others
         self._later(event.span_s, wipe_others)
-        lag = self._pause_node if event.share < 0.5 else self._isolate_node
-        lag(replace(event, names=(name,), span_s=event.span_s + 0.01))
+        make_lag = self._pause_node if event.share < 0.5 else self._isolate_node
+        make_lag(replace(event, names=(name,), span_s=event.span_s + 0.01))
 
     def _is_fully_connected(self) -> bool:
         """Whether all nodes can reach each other, which `--bootstrap` needs to be harmless."""
@@ -268,7 +284,7 @@ class Injector:
             host.machine.wall_off_s -= 600.0
 
     def _old_journals(self, event: Event) -> None:
-        """Copy all journals now. Later, kill all nodes and restart them from the copies."""
+        """Copy all disks now. After `span_s` leases, restart all nodes from the copies."""
         nodes = self.targets.nodes
         copies = {name: deepcopy(host.disk) for name, host in nodes.items()}
 
@@ -278,7 +294,7 @@ class Injector:
             if self.changes.started != finished:
                 return  # the copies belong to other members
             for name, disk in copies.items():
-                self._down(name, event.share * 4 * self.targets.lease_s)
+                self._kill_and_restart(name, event.share * 4 * self.targets.lease_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
             self.targets.replicas.record_rollback()
@@ -294,6 +310,7 @@ class Injector:
         return [host.name for host in hosts if not (host.node and host.node.leader.is_leading)]
 
     def _close_leader_api(self, event: Event) -> None:
+        """Close the leader's API port for `span_s` leases. Raft is unaffected."""
         network = self.targets.network
         for name in sorted(self.targets.nodes.keys() - self._followers()):
             address = self.targets.nodes[name].settings.api_address
@@ -302,6 +319,7 @@ class Injector:
             self._later(event.span_s * self.targets.lease_s, reopen)
 
     def _freeze_follower(self, event: Event) -> None:
+        """Pause a follower for `span_s` leases."""
         followers = self._followers()
         name = followers[int(event.share * len(followers))]
         self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.targets.lease_s))
@@ -316,11 +334,11 @@ class Injector:
             self._later(0.7 * turn * self.targets.lease_s, change)
 
     def _crash(self, event: Event) -> None:
-        self._down(event.names[0], event.span_s)
+        self._kill_and_restart(event.names[0], event.span_s)
 
     def _crash_all(self, event: Event) -> None:
         for name in self.targets.nodes:
-            self._down(name, event.span_s)
+            self._kill_and_restart(name, event.span_s)
 
     def _restart_node(self, event: Event) -> None:
         host = self.targets.nodes[event.names[0]]
@@ -405,6 +423,7 @@ class Injector:
         self._later(event.span_s, lambda: setattr(program, "callback_faults", CallbackFaults()))
 
     def _hang(self, event: Event) -> None:
+        """Make most of an executor's callbacks hang, for 0.5 to 6.5 leases depending on `share`."""
         hang_s = (0.5 + 6.0 * event.share) * self.targets.lease_s
         self._set_callback_faults(event, CallbackFaults(hangs=0.7, hang_s=hang_s))
 
@@ -415,6 +434,7 @@ class Injector:
         self._set_callback_faults(event, CallbackFaults(slow_s=event.share * self.targets.lease_s))
 
     def _block(self, event: Event) -> None:
+        """Make half of an executor's callbacks block its event loop."""
         block_s = (0.2 + 2.5 * event.share) * self.targets.lease_s
         self._set_callback_faults(event, CallbackFaults(blocks=0.5, block_s=block_s))
 

@@ -1,4 +1,4 @@
-"""The system simulation with pools and ceilings, which the operator changes during the faults.
+"""The `limits` scope: the system simulation with pools and ceilings that change during faults.
 
 No assignment may break a limit. After the faults, a shard may lack an owner or stay in the wrong
 place only if no eligible executor has room for it.
@@ -37,14 +37,14 @@ def draw_limits(rng: random.Random, config: SimConfig) -> dict[str, object]:
         {"name": "big", "keys": ["0", "10"], "labels": {"size": "big"}},
         {"name": "default"},
     ]
-    share = ceil(config.shards / config.executors)
+    even_share = ceil(config.shards / config.executors)
     return {
         "pools": [
             pool | {"when_empty": rng.choice(["wait", "anywhere"])}
             for pool in rng.sample(pools, rng.randint(1, 3))
         ],
-        "max_shards_per_executor": share + rng.choice([0, 1, 3]),
-        "max_memory_per_executor": share * rng.choice([30, 50, 100]),
+        "max_shards_per_executor": even_share + rng.choice([0, 1, 3]),
+        "max_memory_per_executor": even_share * rng.choice([30, 50, 100]),
         "default_shard_memory": rng.choice([1, 20]),
     }
 
@@ -53,9 +53,10 @@ class LimitedConvergenceChecker(ConvergenceChecker):
     """Lets shards stay unassigned, but only while a limit requires it."""
 
     def may_wait(self, shard: Shard) -> bool:
-        return shard.fate is None
+        return shard.fate is None  # neither parked nor retired
 
     def unmet_condition(self) -> str | None:
+        # `may_wait` accepts any unassigned shard. `needless_wait` then checks that none could run.
         if unmet := super().unmet_condition():
             return unmet
         leader, namespace = self.leader(), self.namespace()

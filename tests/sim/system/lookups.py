@@ -15,8 +15,9 @@ from tests.sim.system.loop import Process
 from tests.sim.system.programs import NAMESPACE, Program
 
 DECLARED: Final = "declared"
+"""The key of a shard that the operator declares, which therefore never times out."""
 USE_S: Final = 1.5
-"""The longest request."""
+"""The longest time for which a simulated request keeps its shard in use."""
 
 
 class LookupWorkload(Program):
@@ -37,15 +38,15 @@ class LookupWorkload(Program):
                 await asyncio.sleep(rng.uniform(0.0, 2.0))
                 with contextlib.suppress(ShardCoordinatorError):
                     await router.lookup(key, timeout_s=2.0)
-            await _until_done(lambda: router.lookup(key, timeout_s=2.0))
+            await _retry_until_success(lambda: router.lookup(key, timeout_s=2.0))
 
         await asyncio.gather(*map(visit, self.keys))
-        await _until_done(lambda: operator.declare_shards(NAMESPACE, [DECLARED]))
+        await _retry_until_success(lambda: operator.declare_shards(NAMESPACE, [DECLARED]))
         self.is_done = True
-        await asyncio.get_running_loop().create_future()
+        await asyncio.get_running_loop().create_future()  # stay alive until the run ends
 
 
-async def _until_done(request) -> None:
+async def _retry_until_success(request) -> None:
     while True:
         with contextlib.suppress(ShardCoordinatorError):
             await request()

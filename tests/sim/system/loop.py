@@ -1,7 +1,7 @@
-"""Processes on virtual time, each with its own event loop and its machine's clock.
+"""Simulated processes on virtual time, each with its own asyncio loop and its machine's clock.
 
-Schedules callbacks, independently of the network and the programs. As with SIGSTOP, a paused
-process runs nothing, and its timers and input wait until it resumes.
+Every loop iteration and timer is an event in the shared `World` queue, so a run is deterministic.
+As with SIGSTOP, a paused process runs nothing, and its timers and input wait until it resumes.
 """
 
 import asyncio
@@ -19,10 +19,10 @@ TIMER_LATE_S: Final = 2e-5
 """Added to timers so that rounding on a skewed clock cannot make them fire early."""
 WALL_MS: Final = 1_780_000_000_000
 """The wall-clock time at the start of every run."""
-TURNS_AT_ONCE_MAX: Final = 20_000
+ITERATIONS_PER_INSTANT_MAX: Final = 20_000
 """Limit on loop iterations without time advancing. A busy loop would otherwise hang the run."""
 
-ENDINGS_MAX: Final = 20
+CANCEL_ROUNDS_MAX: Final = 20
 """How often a task is cancelled at shutdown, since each `finally` block may await again."""
 
 
@@ -34,6 +34,7 @@ class Machine:
     ) -> None:
         self.world = world
         self.wall_off_s = wall_off_s
+        """The error of this machine's wall clock."""
         self.name = name
         self.rate = rate
         self.offset_s = offset_s
@@ -81,6 +82,7 @@ class Process:
         self.on_exit: list[Callable[[], None]] = []
         """Called once when the process ends."""
         self._waiting: list[tuple[bool, Callable[..., None], tuple[Any, ...]]] = []
+        """The events that arrived during a pause, as (is_io, function, arguments)."""
         self._asleep_since_s: float | None = None
         self.loop = VirtualLoop(self)
 
@@ -139,8 +141,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._machine = process.machine
         self._ready: deque[asyncio.Handle] = deque()
         self._is_scheduled = False
-        self._turned_at = -1.0
-        self._turns = 0
+        self._last_iteration_s = -1.0
+        self._iterations = 0
         self._slept_s = 0.0
         """Time spent suspended, by the machine's clock. Timers do not count it."""
         self._dialled: dict[int, Any] = {}
@@ -167,11 +169,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Schedule a loop iteration if there is work."""
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
-            self._world.at(self._world.now, self._process.receive, self._turn)
+            self._world.at(self._world.now, self._process.receive, self._run_iteration)
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self._is_scheduled = False
-        self._watch_turns()
+        self._detect_busy_loop()
         for _ in range(len(self._ready)):
             handle = self._ready.popleft()
             if not handle.cancelled():
@@ -180,10 +182,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 return
         self.schedule_iteration()
 
-    def _watch_turns(self) -> None:
-        self._turns = self._turns + 1 if self._turned_at == self._world.now else 0
-        self._turned_at = self._world.now
-        if self._turns > TURNS_AT_ONCE_MAX:
+    def _detect_busy_loop(self) -> None:
+        self._iterations = self._iterations + 1 if self._last_iteration_s == self._world.now else 0
+        self._last_iteration_s = self._world.now
+        if self._iterations > ITERATIONS_PER_INSTANT_MAX:
             self._process.on_error("its loop turns without end")
             self._process.kill()
 
@@ -191,14 +193,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Delay every timer by the time that the machine was suspended."""
         self._slept_s += seconds * self._machine.rate
 
-    def _due(self, handle: asyncio.TimerHandle) -> None:
+    def _run_timer(self, handle: asyncio.TimerHandle) -> None:
         if handle.cancelled():
             return
         if handle.when() > self.time():
             self._schedule(handle)  # the machine was suspended after the timer was set
             return
         self._ready.append(handle)
-        self._turn()
+        self._run_iteration()
 
     # The event loop interface.
 
@@ -241,7 +243,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def _fire(self, handle: asyncio.TimerHandle) -> None:
         if not handle.cancelled():
-            self._process.receive(self._due, handle)
+            self._process.receive(self._run_timer, handle)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass  # a cancelled timer is skipped when it is due
@@ -299,7 +301,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def listen(
         self, host: str, port: int, on_connection: Callable[[Any], None]
     ) -> asyncio.AbstractServer:
-        """Listen for a server with its own acceptor. Each `End` acts as an accepted socket."""
+        """Listen on behalf of a server that accepts sockets itself. It gets `network.End`s."""
         return self._process.network.listen(self._process, host, port, on_connection)
 
     async def connect_accepted_socket(  # type: ignore[override]
@@ -340,7 +342,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             for cleanup in cleanups:
                 self.create_task(cleanup)
             self._drain()
-            for _ in range(ENDINGS_MAX):
+            for _ in range(CANCEL_ROUNDS_MAX):
                 if not self.tasks:
                     break
                 for task in list(self.tasks):

@@ -15,7 +15,10 @@ RETRY_S: Final = 0.2
 
 
 class MemberChanges:
-    """The membership changes of one run. The operator repeats each until it is committed."""
+    """The membership changes of one run. The operator repeats each until it is committed.
+
+    `started` and `finished` count the changes, so they differ while one is in progress.
+    """
 
     def __init__(self, nodes: Mapping[str, NodeHost], operator: OperatorProgram) -> None:
         self._nodes, self._operator = nodes, operator
@@ -25,8 +28,9 @@ class MemberChanges:
         self.started = 0
         self.finished = 0
         self._version = 0
+        """The version of the newest committed member list seen so far."""
         for host in self.members:
-            self._list_members(host)
+            self._write_peers_setting(host)
 
     @property
     def members(self) -> list[NodeHost]:
@@ -34,7 +38,10 @@ class MemberChanges:
         return [host for host in self._nodes.values() if host.is_member]
 
     def toggle(self, name: str) -> None:
-        """Remove the node if it is a member, and add it otherwise."""
+        """Remove the node if it is a member, and add it otherwise.
+
+        Does nothing during another change, or if the node is the last member.
+        """
         host = self._nodes[name]
         if self.started == self.finished and self.members != [host]:
             self.started += 1
@@ -42,22 +49,25 @@ class MemberChanges:
             self._operator.submit(lambda operator: change(operator, host))
 
     async def _add(self, operator: Operator, host: NodeHost) -> None:
+        """Add the node, start it empty, and wait until it has become a voter."""
         api, raft = host.settings.api_url, self._addresses[host.name]
-        while not any(host.name in listed.addresses for listed in self._committed()):
+        while not any(
+            host.name in member_list.addresses for member_list in self._committed_lists()
+        ):
             with contextlib.suppress(ShardCoordinatorError):
                 await operator.add_member(host.name, api=api, raft=raft)
             await asyncio.sleep(RETRY_S)
         host.is_member, host.is_being_removed = True, False
         host.disk.wipe()
-        self._list_members(host)
+        self._write_peers_setting(host)
         host.world.after(0.0, host.boot)
-        while not any(host.name in listed.voters for listed in self._committed()):  # noqa: ASYNC110
+        while not any(host.name in member_list.voters for member_list in self._committed_lists()):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S)
         self.finished += 1
 
     async def _remove(self, operator: Operator, host: NodeHost) -> None:
         host.is_being_removed = True
-        while all(host.name in listed.addresses for listed in self._committed()):
+        while all(host.name in member_list.addresses for member_list in self._committed_lists()):
             with contextlib.suppress(ShardCoordinatorError):
                 await operator.remove_member(host.name)
             await asyncio.sleep(RETRY_S)
@@ -65,12 +75,12 @@ class MemberChanges:
         host.world.after(0.0, host.kill)
         self.finished += 1
 
-    def _committed(self) -> list:
+    def _committed_lists(self) -> list:
         """The committed member lists of the running nodes that know the latest change."""
         lists = [host.node.consensus._raft.quorum.committed for host in self.members if host.node]
-        self._version = max([self._version, *(listed.version for listed in lists)])
-        return [listed for listed in lists if listed.version == self._version]
+        self._version = max([self._version, *(member_list.version for member_list in lists)])
+        return [member_list for member_list in lists if member_list.version == self._version]
 
-    def _list_members(self, host: NodeHost) -> None:
+    def _write_peers_setting(self, host: NodeHost) -> None:
         peers = {member.name: self._addresses[member.name] for member in self.members}
         host.settings = replace(host.settings, node=replace(host.settings.node, peers=peers))

@@ -13,10 +13,11 @@ from tests.sim.network import RETRANSMIT_S, RETRANSMITS_MAX
 from tests.sim.system.loop import Machine, Process
 from tests.sim.world import World
 
-SYN_AGAIN_S: Final = 0.3
+SYN_RETRY_S: Final = 0.3
 """The SYN retry interval during a partition. The caller is responsible for timing out."""
 RESET: Final = "reset"
 END: Final = "end"
+"""A connection carries *items*: bytes, END for an orderly close, or RESET for an abort."""
 
 
 class _Listening(asyncio.AbstractServer):
@@ -57,9 +58,10 @@ class End(asyncio.Transport):
         self.is_broken = False
         """Whether data sent by this side is dropped."""
         self.last_s = 0.0
+        """When the last item sent from this side arrives. Later items must not overtake it."""
         self.stuck: deque[Any] = deque()
         """Outgoing data held back by a partition."""
-        self._early: list[Any] = []
+        self._unread: list[Any] = []
         """Data received before a protocol was attached, or while reading was paused."""
         self._is_reading = True
 
@@ -79,11 +81,11 @@ class End(asyncio.Transport):
         """Attach the process's protocol."""
         self.protocol = protocol  # type: ignore[assignment]
         protocol.connection_made(self)
-        self._take_early()
+        self._deliver_unread()
 
-    def _take_early(self) -> None:
-        early, self._early = self._early, []
-        for item in early:
+    def _deliver_unread(self) -> None:
+        unread, self._unread = self._unread, []
+        for item in unread:
             self.take(item)
 
     # Incoming data.
@@ -93,7 +95,7 @@ class End(asyncio.Transport):
         if self.is_over:
             return
         if self.protocol is None or (not self._is_reading and item is not RESET):
-            self._early.append(item)
+            self._unread.append(item)
         elif isinstance(item, bytes):
             self.protocol.data_received(item)
         elif item is END:
@@ -115,7 +117,7 @@ class End(asyncio.Transport):
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
 
-    def _leave(self, item: str) -> None:
+    def _close_with(self, item: str) -> None:
         if not self.is_over:
             self.is_over = True
             self._network.post(self, item)
@@ -123,10 +125,10 @@ class End(asyncio.Transport):
                 self.process.loop.call_soon(self.protocol.connection_lost, None)
 
     def close(self) -> None:
-        self._leave(END)
+        self._close_with(END)
 
     def abort(self) -> None:
-        self._leave(RESET)
+        self._close_with(RESET)
 
     def is_closing(self) -> bool:
         return self.is_over
@@ -146,7 +148,7 @@ class End(asyncio.Transport):
 
     def resume_reading(self) -> None:
         self._is_reading = True
-        self.process.loop.call_soon(self._take_early)
+        self.process.loop.call_soon(self._deliver_unread)
 
     def is_reading(self) -> bool:
         return self._is_reading
@@ -169,6 +171,7 @@ class SimNetwork:
         self.blocked: dict[tuple[str, str], int] = {}
         """(from, to) -> the number of active blocks."""
         self.losses: dict[tuple[str, str], float] = {}
+        """(from, to) -> the packet loss ratio."""
         self.slow: dict[tuple[str, str], float] = {}
         """(from, to) -> the longest additional delay."""
         self.swallowed: set[tuple[str, str]] = set()
@@ -205,7 +208,7 @@ class SimNetwork:
         source, target = process.machine.name, self.hosts[address[0]].name
         is_cut = (source, target) in self.blocked or (target, source) in self.blocked
         if is_cut or address in self.closed_ports:
-            self.world.after(SYN_AGAIN_S, self._send_syn, process, address, future)
+            self.world.after(SYN_RETRY_S, self._send_syn, process, address, future)
         else:
             self.world.after(
                 self._transit_s(source, target), self._on_syn, process, address, future
@@ -219,7 +222,7 @@ class SimNetwork:
         stored = self.listening.get(address)
         if stored is None:
             error = ConnectionRefusedError(111, "connection refused")
-            self.world.after(back_s, process.receive, _settle, future, None, error)
+            self.world.after(back_s, process.receive, _complete_dial, future, None, error)
             return
         server, on_connection = stored
         local, remote = End(self, process, machine), End(self, server.process, process.machine)
@@ -239,7 +242,7 @@ class SimNetwork:
             end.is_over = True
             self.post(end, RESET)
         else:
-            end.process.receive(_settle, future, end, None, is_io=True)
+            end.process.receive(_complete_dial, future, end, None, is_io=True)
 
     # Data in flight.
 
@@ -274,9 +277,9 @@ class SimNetwork:
         elif (source, target) in self.swallowed and isinstance(item, bytes):
             self.sever(end)
         else:
-            self._hand_over(end.other, item)
+            self._deliver(end.other, item)
 
-    def _hand_over(self, end: End, item: Any) -> None:
+    def _deliver(self, end: End, item: Any) -> None:
         if item in (RESET, END):
             self._ends.get(end.process, {}).pop(end, None)
         if not end.process.is_alive or (end.is_over and item not in (RESET, END)):
@@ -337,11 +340,11 @@ class SimNetwork:
             for end in list(ends):
                 for side in (end, end.other):
                     if (side.process.machine.name, side.peer_machine.name) == (source, target):
-                        self._release(side)
+                        self._deliver_stuck(side)
 
-    def _release(self, end: End) -> None:
+    def _deliver_stuck(self, end: End) -> None:
         while end.stuck and not end.is_broken:
-            self._hand_over(end.other, end.stuck.popleft())
+            self._deliver(end.other, end.stuck.popleft())
 
     def heal(self) -> None:
         """Clear all network faults."""
@@ -354,7 +357,7 @@ class SimNetwork:
         self.closed_ports.clear()
 
 
-def _settle(future: "asyncio.Future[Any]", end: End | None, error: Exception | None) -> None:
+def _complete_dial(future: "asyncio.Future[Any]", end: End | None, error: Exception | None) -> None:
     if future.done():
         if end is not None:
             end.abort()

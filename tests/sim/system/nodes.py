@@ -1,6 +1,7 @@
 """Runs the real `Node` on simulated machines, networks and disks.
 
-Defines which state survives a restart. Independent of the injected faults and the workload.
+A `NodeHost` starts, stops and kills the processes of one node, and defines which state survives a
+restart. A node that starts empty does not vote until it has caught up and is *admitted*.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ API_PORT = 7070
 RAFT_PORT = 7071
 TICK_S = 0.05
 PING_S = 0.12
-"""As long as the timeouts allow, because idle iterations are a third of a run's work."""
+"""Ticks and pings are as rare as the timeouts allow, because they are a third of a run's work."""
 POWER_BACK_S = 0.3
 """Restart delay after a power cut."""
 
@@ -67,7 +68,11 @@ class SimPort(Acceptor):
 def consensus_of(
     disk: SimDisk | None, compaction_entries: int, batch_bytes: int, chunk_bytes: int
 ) -> type[ConsensusNode]:
-    """Build production consensus on a simulated disk, with small parts so that there are many."""
+    """Build the production consensus class on a simulated disk.
+
+    The sizes of logs, append batches and snapshot chunks can be small, so that a short run has
+    many.
+    """
     durable: Any = partial(DurableLog, disk)
     small: Any = partial(SmallParts, batch_bytes, chunk_bytes)
     composed = [durable if disk and patch is DurableLog else patch for patch in PATCHES]
@@ -95,7 +100,10 @@ def consensus_of(
 
 
 class NodeHost:
-    """A cluster member: its machine, its disk and its current process."""
+    """A cluster member: its machine, its disk and its current process.
+
+    `make` builds the node class for a disk, and `failed` reports a violation.
+    """
 
     def __init__(
         self,
@@ -161,9 +169,10 @@ class NodeHost:
         process.lost_power = self._lose_power
         process.on_error = lambda message: self._failed(f"{process.name}: {message}")
         process.on_exit.append(self._on_exit)
-        process.receive(lambda: process.start(self._live(process), "life"))
+        process.receive(lambda: process.start(self._run_until_exit(process), "life"))
 
-    async def _live(self, process: Process) -> None:
+    async def _run_until_exit(self, process: Process) -> None:
+        """Run the node. An exit is a violation unless its disk broke or it was removed."""
         try:
             message = await self._run_node(process)
         except StartError as error:
@@ -173,6 +182,7 @@ class NodeHost:
         self._lose_power()
 
     async def _run_node(self, process: Process) -> str:
+        """Start the node, and return the message of the fatal error that ends it."""
         node = self._make(self.disk)(
             self.settings,
             bootstrap=self.bootstrap,
@@ -262,7 +272,7 @@ def transfer(node: Node, to: str) -> None:
     async def hand_over() -> None:
         try:
             await node.consensus.transfer_leadership(to)
-        except Exception:  # noqa: BLE001 - not the leader, or nobody is level: then not
+        except Exception:  # noqa: BLE001 - not the leader, or no follower has caught up
             return
 
     asyncio.get_running_loop().create_task(hand_over())

@@ -30,7 +30,7 @@ class ShardRun:
     is_over: bool = False
     """Whether the last callback has finished."""
     increments: int = 0
-    """One for each loop iteration in which the started shard could act."""
+    """The shard's work, for `counters.py`: one per loop iteration in which it could act."""
 
 
 class OwnershipChecker:
@@ -42,9 +42,10 @@ class OwnershipChecker:
         self.starts = 0
         self.moves = 0
         self.epochs_may_drop = False
-        """Set by faults after which epochs rise only if an executor survives to report them."""
+        """Disables the epoch checks. Set for scripts with old journals or clocks set back, after
+        which epochs keep rising only if an executor survives to report the highest one."""
         self.late_stops: set[str] = set()
-        """The shards that started while a running process had not finished stopping them."""
+        """The shards that were started while another, unpaused process was still stopping them."""
         self.lines: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
         self._runs_by_key: dict[str, dict[ShardRun, None]] = {}
@@ -53,7 +54,7 @@ class OwnershipChecker:
         """The highest epoch at which each shard was started, and by which process."""
         self._fences: dict[str, int] = {}
         """The highest epoch at which any process acted, as a fencing store would record it."""
-        self._owner: dict[str, str] = {}
+        self._last_owners: dict[str, str] = {}
 
     @property
     def digest(self) -> str:
@@ -99,15 +100,15 @@ class OwnershipChecker:
                     f"{process.name} starts {key} under {epoch} while {other.process.name} has "
                     f"{other.shard.lease_left_s:.3f} s of its lease under {other.shard.epoch} left"
                 )
-        highest, where = self._epochs.get(key, (0, process))
-        if epoch < highest or (epoch == highest and where is not process):
+        highest, last_starter = self._epochs.get(key, (0, process))
+        if epoch < highest or (epoch == highest and last_starter is not process):
             self.record_epoch_regression(
-                f"{process.name} starts {key} under {epoch} after {highest} on {where.name}"
+                f"{process.name} starts {key} under {epoch} after {highest} on {last_starter.name}"
             )
         self._epochs[key] = (max(epoch, highest), process)
-        if self._owner.setdefault(key, executor) != executor:
+        if self._last_owners.setdefault(key, executor) != executor:
             self.moves += 1
-            self._owner[key] = executor
+            self._last_owners[key] = executor
         run = next((shard_run for shard_run in runs if shard_run.shard is shard), None)
         if run is None:
             run = ShardRun(process, executor, shard)
@@ -155,7 +156,7 @@ class OwnershipChecker:
             if run.is_over:
                 self.fail(f"{process.name} may act on {shard.key} although its callbacks are over")
             run.increments += run.is_started
-            self._check_alone(run)
+            self._check_no_other_actor(run)
             fence = self._fences.get(shard.key, 0)
             if shard.epoch < fence:
                 self.record_epoch_regression(
@@ -163,7 +164,7 @@ class OwnershipChecker:
                 )
             self._fences[shard.key] = max(fence, shard.epoch)
 
-    def _check_alone(self, run: ShardRun) -> None:
+    def _check_no_other_actor(self, run: ShardRun) -> None:
         for other in self._runs_by_key[run.shard.key]:
             if other is not run and other.process.is_alive and other.shard.may_act():
                 self.fail(

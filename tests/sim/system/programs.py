@@ -1,6 +1,7 @@
 """Simulated user programs on the real client library: executors, routers and an operator.
 
-Defines callback behavior and restarts. Independent of the network and the invariants.
+Each program runs on its own simulated machine and is restarted when it exits, as by a supervisor.
+The executors' callbacks report to the checkers, and can be made to fail, hang or block.
 """
 
 import asyncio
@@ -37,11 +38,13 @@ class SharedContext:
     endpoints: list[str]
     seed: str
     stray_ratio: float
+    """The fraction of POST requests that are sent a second time, later."""
     on_response: Callable[[str, Response], None]
     has_warmup: bool
     leave_timeout_s: float
     counters: Counters
     save_s: float
+    """The longest time that a stop needs to save its shard's counter."""
     concurrent_callbacks: int
     lock_dir: Path | None
     """The directory for executor name locks, or None to disable them."""
@@ -118,6 +121,7 @@ class CallbackFaults:
     hangs: float = 0.0
     hang_s: float = 8.0
     blocks: float = 0.0
+    """The fraction of calls that block the whole event loop. A call that hangs only awaits."""
     block_s: float = 2.0
     slow_s: float = 0.05
 
@@ -131,13 +135,14 @@ class ExecutorProgram(Program):
         super().__init__(context, machine, name)
         self.callback_faults = CallbackFaults()
         self.hangs_until_s = 0.0
+        """When the last hanging callback will return."""
         self.version = "1"
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
         self.memory: dict[str, int] = {}
         self.work: Callable[[Shard, random.Random], Coroutine[Any, Any, None]] | None = None
         """Runs as a task of its own once a shard has started."""
-        self._loads = loads
+        self._shard_loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
 
     def leave(self, back_within_s: float | None = None) -> None:
@@ -164,7 +169,7 @@ class ExecutorProgram(Program):
             await self._stop(process, shard, rng)
 
         async def prepare(_: Shard) -> None:
-            await self._behave(process, rng)
+            await self._simulate_callback(process, rng)
 
         def on_lease(state: LeaseState) -> None:
             if state is LeaseState.LOST:
@@ -189,6 +194,7 @@ class ExecutorProgram(Program):
             transport=self.transport(process),
             rng=rng,
             clock=self.machine.monotonic,
+            # Deterministic incarnation ids.
             mint=lambda: f"{process.name.replace('.', '-')}-{next(incarnations)}",
             **self.options,
         )
@@ -198,7 +204,8 @@ class ExecutorProgram(Program):
         async with executor:
             await executor.leave(back_within_s=await leaving)
 
-    async def _behave(self, process: Process, rng: random.Random) -> None:
+    async def _simulate_callback(self, process: Process, rng: random.Random) -> None:
+        """Take some time, and then block, hang or raise as the current faults demand."""
         faults = self.callback_faults
         await asyncio.sleep(rng.uniform(0.0, faults.slow_s))
         drawn = rng.random()
@@ -217,11 +224,11 @@ class ExecutorProgram(Program):
         run = checker.record_start(process, self.name, shard)
         self.context.counters.load(run)
         try:
-            await self._behave(process, rng)
+            await self._simulate_callback(process, rng)
         except BaseException:
             checker.record_end(run)
             raise
-        shard.set_load(self._loads.get(shard.key, 1.0))
+        shard.set_load(self._shard_loads.get(shard.key, 1.0))
         if shard.key in self.memory:
             shard.set_memory(self.memory[shard.key])
         checker.started(run)
@@ -232,19 +239,19 @@ class ExecutorProgram(Program):
         checker = self.context.checker
         run = checker.run_of(process, shard)
         if run is None:  # only prepared
-            await self._behave(process, rng)
+            await self._simulate_callback(process, rng)
             return
         checker.log(f"{process.name} stops {shard.key}")
         try:
             with self.context.counters.saving(run):
                 await asyncio.sleep(self.context.save_s * rng.uniform(0.5, 1.0))
-                await self._behave(process, rng)
+                await self._simulate_callback(process, rng)
         finally:
             checker.record_end(run)
 
 
 class RouterProgram(Program):
-    """A router whose table is checked by the witness."""
+    """A router whose table is checked by a `TableChecker` after every change."""
 
     router: Router | None = None
 
@@ -292,7 +299,7 @@ class OperatorProgram(Program):
         if operator is None or not self.alive:
             return
 
-        async def give() -> None:
+        async def perform() -> None:
             self.actions += 1
             self._pending += 1
             try:
@@ -302,7 +309,7 @@ class OperatorProgram(Program):
             finally:
                 self._pending -= 1
 
-        self.alive[-1].receive(lambda: self.alive[-1].start(give(), "order"))
+        self.alive[-1].receive(lambda: self.alive[-1].start(perform(), "order"))
 
     def undo(self, steps: Sequence[Sequence[Action]]) -> None:
         """Perform each step's actions concurrently, retrying until they are accepted or refused."""

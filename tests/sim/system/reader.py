@@ -1,4 +1,7 @@
-"""A client that makes linearizable lookups on random nodes, and has each result checked."""
+"""A simulated client that makes linearizable lookups on random nodes.
+
+`Replicas` checks that no result is older than the state at the time of the request.
+"""
 
 import asyncio
 import json

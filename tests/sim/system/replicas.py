@@ -2,6 +2,8 @@
 
 The log orders all writes, so a read is linearizable if it shows a committed state that is no older
 than the newest one that any node had applied when the read began. That needs no search.
+
+A *recovery* gives the cluster a new id after a loss of state. It must not happen without one.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,10 +14,10 @@ from coordinator.node import Node
 from tests.sim.system.programs import NAMESPACE
 
 COMPARE_EVERY: Final = 5
-"""Replicas are compared at every such index, because a digest costs as much as a snapshot."""
+"""Replicas are compared only at every fifth log index, because a digest costs a whole snapshot."""
 
 Position = tuple[int, int]
-"""The number of earlier cluster ids, and the log index."""
+"""(Recoveries so far, log index). Orders states, even if a recovery reuses log indexes."""
 Owner = tuple[str, int]
 """An executor and its epoch."""
 START: Final = (-1, 0)
@@ -46,6 +48,7 @@ class Replicas:
         self._owners: dict[str, tuple[Position, dict[str, Owner]]] = {}
         """By cursor, the last position at which it was current, and the routable shards."""
         self._last_unowned: dict[str, Position] = {}
+        """By shard, the last position at which it had no owner to route to."""
 
     def record_loss(self) -> None:
         """Record that committed entries may be lost. A recovery is justified from now on."""
@@ -87,7 +90,7 @@ class Replicas:
         owners = {
             key: (shard.executor, shard.epoch)
             for key, shard in namespace.shards.items()
-            if shard.executor is not None and shard.fate is None
+            if shard.executor is not None and shard.fate is None  # neither parked nor retired
         }
         cursor = f"{state.cluster_id}:{namespace.revision}"
         if cursor not in self._owners or self._owners[cursor][0] < position:
@@ -113,6 +116,10 @@ class Replicas:
         self._check(start, self._last_unowned.get(key), f"no owner of {key}, which had one")
 
     def _check(self, start: ReadStart, position: Position | None, description: str) -> None:
+        """Fail unless the result was true at a `position` no older than the start of the read.
+
+        None means that it was never true. Reads that span a rollback are not checked.
+        """
         if start.rollbacks == self._rollbacks:
             self.reads += 1
             if position is None or position < start.position:

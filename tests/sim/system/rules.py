@@ -1,6 +1,7 @@
-"""The ownership safety rules that a simulation can disable by name.
+"""The ownership safety rules that a simulation can disable by name, to show that each is needed.
 
-Disabling a rule temporarily replaces one function, so production code needs no switch.
+Disabling a rule temporarily replaces one attribute of the product, so production code needs no
+switch. Each private function here takes the original attribute and returns its unsafe replacement.
 """
 
 import contextlib
@@ -33,13 +34,13 @@ class Rule:
 
     why: str
     owner: Any
-    """A module or a class."""
+    """The module or class whose attribute `name` is replaced."""
     name: str
     without: Callable[[Any], Any]
     """Maps the original attribute to its replacement."""
 
 
-def _superseded_at_once(original: Any) -> Any:
+def _supersede_without_waiting(original: Any) -> Any:
     def supersede(draft: Transaction, record: Executor, command: JoinExecutor) -> None:
         holder = record.predecessor or record.incarnation
         original(draft, record, replace(command, predecessor_dead=holder))
@@ -47,17 +48,17 @@ def _superseded_at_once(original: Any) -> Any:
     return supersede
 
 
-def _unstretched(_: Any) -> Any:
+def _lease_end_without_drift_margin(_: Any) -> Any:
     return lambda _self, received_at, ttl_s: received_at + ttl_s
 
 
-def _little_grace(original: Any) -> Any:
+def _third_of_a_lease_after_election(original: Any) -> Any:
     # Allow time for a heartbeat. Otherwise all executors would count as unresponsive, and the
     # mass-failure guard would mask the missing rule.
     return lambda self, known, ttl_s, now: original(self, known, ttl_s / 3, now)
 
 
-def _unconfirmed(_: Any) -> Any:
+def _confirm_without_quorum(_: Any) -> Any:
     def confirm(
         self: ConsensusNode,
         callback: ConfirmationCallback,
@@ -73,7 +74,7 @@ def _unconfirmed(_: Any) -> Any:
     return confirm
 
 
-def _taken_for_stopped(original: Any) -> Any:
+def _treat_overdue_stops_as_finished(original: Any) -> Any:
     def track(self: SoftState, namespace: Any, now: float) -> None:
         original(self, namespace, now)
         for handoff in self.handoffs.overdue:
@@ -82,15 +83,15 @@ def _taken_for_stopped(original: Any) -> Any:
     return track
 
 
-def _always_renewed(original: Any) -> Any:
+def _renew_every_shard(original: Any) -> Any:
     return lambda *args: original(*args)._replace(not_renewed=())
 
 
-def _answered_while_closing(_: Any) -> Any:
+def _keep_renewing_while_closing(_: Any) -> Any:
     return lambda _self, _executor, _incarnation, by=None: by
 
 
-def _any_set(_: Any) -> Any:
+def _accept_stale_assignments(_: Any) -> Any:
     def arrived(self: Reconciler, assigned: AssignmentSet, _delta: object, now: float) -> Any:
         if self._floor is None:
             return []
@@ -102,7 +103,7 @@ def _any_set(_: Any) -> Any:
     return arrived
 
 
-def _any_epoch(_: Any) -> Any:
+def _accept_acks_of_any_epoch(_: Any) -> Any:
     def in_handoff(draft: Transaction, claim: Claim) -> Shard | None:
         shard = draft.shard(claim.key)
         return shard if shard is not None and shard.state in HANDOFF_STATES else None
@@ -110,7 +111,7 @@ def _any_epoch(_: Any) -> Any:
     return in_handoff
 
 
-def _settled_at_once(_: Any) -> Any:
+def _shorten_lease_at_once(_: Any) -> Any:
     def old_leases_end_at(namespace: Any, _soft: SoftState, now: float) -> float | None:
         info = namespace.info
         return None if info.lease_bound_s <= info.policy.lease_ttl_s else now
@@ -118,7 +119,7 @@ def _settled_at_once(_: Any) -> Any:
     return old_leases_end_at
 
 
-def _closed_at_once(original: Any) -> Any:
+def _close_claim_window_at_once(original: Any) -> Any:
     def window_ends_at(namespace: Any, soft: SoftState, now: float) -> float | None:
         return None if original(namespace, soft, now) is None else now
 
@@ -135,31 +136,31 @@ def _read_without_lock(_: Any) -> Any:
 
 RULES: Final[Mapping[str, Rule]] = {
     "supersession-wait": Rule(
-        "a newer process under a name waits until the older one can act no more",
+        "a new process of an executor waits until the previous one can no longer act",
         executors,
         "_supersede",
-        _superseded_at_once,
+        _supersede_without_waiting,
     ),
     "sibling-lock": Rule(
-        "a sibling reports an exit only if it could take the lock",
+        "an executor reports the exit of another on its host only if it can take that one's lock",
         MachineLock,
         "_probe",
         _read_without_lock,
     ),
     "lock-identity": Rule(
-        "a record proves nothing in a copy of its lock file",
+        "an unlocked copy of a lock file does not prove that its process has exited",
         MachineLock,
         "_checksum",
         lambda _: NameLock._checksum,
     ),
     "lease-stretch": Rule(
-        "the leader waits for the lease by the slowest clock there may be",
+        "the leader waits longer than the lease, in case the executor's clock is slow",
         LeaseTracker,
         "lease_end",
-        _unstretched,
+        _lease_end_without_drift_margin,
     ),
     "lease-margin": Rule(
-        "an executor's lease ends earlier, by the fastest clock there may be",
+        "an executor ends its lease early, in case the leader's clock is fast",
         lease,
         "CLOCK_ERROR",
         lambda _: 0.0,
@@ -168,55 +169,55 @@ RULES: Final[Mapping[str, Rule]] = {
         "a new leader grants everyone a full lease before it takes anything away",
         LeaseTracker,
         "begin_term",
-        _little_grace,
+        _third_of_a_lease_after_election,
     ),
     "quorum-confirmed": Rule(
         "a heartbeat is answered only after a quorum confirmed the leader",
         ConsensusNode,
         "when_confirmed",
-        _unconfirmed,
+        _confirm_without_quorum,
     ),
     "overdue-lease": Rule(
-        "a stop that is not acknowledged is waited for by the shard's own lease",
+        "a shard whose stop is overdue is reassigned only after its own lease has run out",
         SoftState,
         "track_handoffs",
-        _taken_for_stopped,
+        _treat_overdue_stops_as_finished,
     ),
     "not-renewed": Rule(
-        "answers to heartbeats name the shards whose own lease runs out",
+        "heartbeat responses name the shards whose lease is no longer renewed",
         service,
         "_heartbeat_result",
-        _always_renewed,
+        _renew_every_shard,
     ),
     "closing-unanswered": Rule(
-        "an incarnation whose end is proposed is not renewed meanwhile",
+        "an incarnation's lease is not renewed while the entry that ends it is being committed",
         LeaseTracker,
         "close",
-        _answered_while_closing,
+        _keep_renewing_while_closing,
     ),
     "cursor-floor": Rule(
-        "after a lost lease no set from before its restoration is obeyed",
+        "after losing its lease, an executor ignores assignments older than the next renewal",
         Reconciler,
         "_set_arrived",
-        _any_set,
+        _accept_stale_assignments,
     ),
     "ack-epoch": Rule(
         "an acknowledgement counts for the handoff of its epoch only",
         handoffs,
         "_in_handoff",
-        _any_epoch,
+        _accept_acks_of_any_epoch,
     ),
     "lease-bound": Rule(
-        "a shorter lease is reckoned with only after the longer ones have run out",
+        "the leader relies on a shortened lease only after the longer ones have run out",
         deadlines,
         "old_leases_end_at",
-        _settled_at_once,
+        _shorten_lease_at_once,
     ),
     "claim-window": Rule(
-        "after total loss nothing is placed before all leases of before have run out",
+        "after all state is lost, nothing is placed until all earlier leases have run out",
         claim_window,
         "window_ends_at",
-        _closed_at_once,
+        _close_claim_window_at_once,
     ),
     "restart-hold": Rule(
         "after a restart of all nodes, no assignments are delivered for one lease",
@@ -225,7 +226,7 @@ RULES: Final[Mapping[str, Rule]] = {
         lambda _: lambda _self, _namespace, _now: False,
     ),
     "adopted-unknown": Rule(
-        "an incarnation on record that this leader never heard has a lease all the same",
+        "a recorded incarnation gets a lease even if this leader has never heard from it",
         membership,
         "_grant_missing_leases",
         lambda _: lambda _namespace, _soft, _now: None,

@@ -4,6 +4,8 @@ Each seed uses only a few kinds of faults, and so each of them often. A failure 
 kinds within one lease would hardly ever occur if every seed used all kinds.
 
 A script depends only on its seed, not on the run, so removing a line leaves the others unchanged.
+
+Each kind is a method of `injector.Injector` or an operator action in `actions.py`.
 """
 
 import random
@@ -16,14 +18,14 @@ from tests.sim.system.actions import ACTIONS
 from tests.sim.system.config import BOOT_S, SimConfig
 
 SPANS_S: Final = (0.2, 0.6, 1.5, 3.0)
-LEASES: Final = (0.3, 0.8, 1.5, 3.0)
+SPANS_IN_LEASES: Final = (0.3, 0.8, 1.5, 3.0)
 """Durations of executor pauses and partitions, in lease periods."""
 
 BURST_RATIO: Final = 0.25
 """The fraction of lines that follow at once, while the previous one is taking effect."""
 BURST_GAP_S: Final = (0.0, 0.1)
 
-# How likely a seed is to use each kind, and how often it then does.
+# Each weight sets both how likely a seed is to use the kind, and how often it then does.
 EXECUTOR_NETWORK_FAULTS: Final = {"isolate_executor": 5, "hang_polls": 6, "hang_acks": 2}
 NETWORK_FAULTS: Final = EXECUTOR_NETWORK_FAULTS | {
     "sever": 4,
@@ -43,6 +45,7 @@ NODES: Final = {
     "freeze_follower": 1,
     "flap": 1,
 }
+# Faults of nodes without disks, which lose their state at every restart.
 MEMORY: Final = {
     "forget": 4,
     "lose_all": 1,
@@ -50,6 +53,7 @@ MEMORY: Final = {
     "stale_survivor": 4,
     "clocks_back": 0.3,
 }
+# Faults of nodes with disks.
 DISKS: Final = {
     "crash": 3,
     "crash_all": 4,
@@ -61,7 +65,9 @@ DISKS: Final = {
 }
 LOSE_STATE: Final = ("lose_all", "forget_two", "stale_survivor", "clocks_back", "old_journals")
 EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
-"""Other lines of a random script may remove every executor that knows the highest epoch."""
+"""After these faults, epochs keep rising only if an executor that knows the highest one survives.
+A random script cannot guarantee that, so it skips the epoch checks."""
+# Faults of executors, their callbacks and routers.
 PROGRAMS: Final = {
     "pause_executor": 5,
     "suspend_executor": 2,
@@ -81,7 +87,10 @@ LOCKS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
 
 
 class Aim(NamedTuple):
-    """An operation of several commits. Faults at random times would seldom interrupt it."""
+    """An operation of several commits that node faults wait for, to interrupt it.
+
+    Faults at random times would seldom do so.
+    """
 
     is_in_progress: Callable[[NamespaceState], object]
     causes: tuple[str, ...]
@@ -99,8 +108,9 @@ AIMS: Final = {
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
 USUAL_WEIGHT: Final = 6
-STOP_ALL: Final = ("drain", "leave_executor", "deploy_executor")
+STOPS_ALL_SHARDS: Final = ("drain", "leave_executor", "deploy_executor")
 SLOW_SAVE_LEASES: Final = 0.2
+"""Seeds whose stops take longer than this also get one line from `STOPS_ALL_SHARDS`."""
 
 
 def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dict[str, float]:
@@ -144,16 +154,18 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
         node, other = rng.sample(nodes, 2)
         executor, target = rng.sample(executors, 2)
         # The remote end is equally likely to be a node or an executor.
-        far = rng.choice([other, executor])
-        near_names = (node, far) if rng.random() < 0.5 else (far, node)
+        peer = rng.choice([other, executor])
+        link_ends = (node, peer) if rng.random() < 0.5 else (peer, node)
         about_executor = kind in PROGRAMS | LOCKS | ACTIONS | EXECUTOR_NETWORK_FAULTS
-        span_s = rng.choice(LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
+        span_s = (
+            rng.choice(SPANS_IN_LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
+        )
         if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
-            span_s = max(LEASES) * config.lease_s
+            span_s = max(SPANS_IN_LEASES) * config.lease_s
         if about_executor:
             names: tuple[str, ...] = (executor, target)
         elif kind in NETWORK_FAULTS and kind != "isolate_node":
-            names = near_names
+            names = link_ends
         else:
             names = (node,)
         events.append(
@@ -169,6 +181,6 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
         at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else config.fault_every_s))
     if config.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
         at_s = BOOT_S + config.faults_s * rng.uniform(0.5, 0.9)
-        kind, names = rng.choice(STOP_ALL), tuple(rng.sample(executors, 2))
+        kind, names = rng.choice(STOPS_ALL_SHARDS), tuple(rng.sample(executors, 2))
         events.append(Event(len(events), at_s, kind, names, 2 * config.lease_s, 0.0))
     return tuple(sorted(events, key=lambda event: event.at_s))

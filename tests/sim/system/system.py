@@ -47,8 +47,8 @@ from tests.sim.world import World
 
 CHECK_INTERVAL_S: Final = 0.1
 """The interval between convergence checks."""
-EXPECTED: Final = ("callback_failed", "failed to load full dump")
-"""Expected errors: scripted callback failures, and PySyncObj errors that a patch causes."""
+EXPECTED_ERRORS: Final = ("callback_failed", "failed to load full dump")
+"""Harmless log messages: scripted callback failures, and one that our Raft patches provoke."""
 PARK_RETRY_S: Final = dict.fromkeys(FIRST_DELAY_S, 2.0)
 """Shortened like the policy's timeouts, so that a parked shard is retried within a run."""
 STABLE_LEASES: Final = 1.5
@@ -157,6 +157,7 @@ class Scenario:
         self.checker.epochs_may_drop = any(e.kind in EPOCHS_NEED_SURVIVORS for e in self.script)
 
     def _machine(self, name: str) -> Machine:
+        """Create a machine whose clock has a random offset and drift, usually the maximum drift."""
         rng, skew = self.world.rng, self.config.skew
         rate = 1.0 + rng.choice([-1.0, 1.0, rng.uniform(-1.0, 1.0)]) * skew
         return Machine(
@@ -191,6 +192,7 @@ class Scenario:
                 failed=self.checker.fail,
             )
         for name in names[len(names) - config.spares :]:
+            # Spares start as non-members, but only nodes with disks can be added.
             hosts[name].is_member = not config.has_disks
         return hosts
 
@@ -217,7 +219,7 @@ class Scenario:
     # The run.
 
     def run(self) -> Outcome:
-        """Run the fault and recovery phases, stopping at the first violation."""
+        """Run the faults and wait for convergence, stopping at the first violation."""
         terms = 0
         try:
             with _logged_errors(self._record_error), patch.dict(FIRST_DELAY_S, PARK_RETRY_S):
@@ -244,7 +246,7 @@ class Scenario:
             digest=self.checker.digest,
         )
 
-    def _is_broken(self) -> bool:
+    def _has_violation(self) -> bool:
         return self.checker.violation is not None
 
     def _run(self) -> None:
@@ -256,13 +258,13 @@ class Scenario:
             world.at(world.rng.uniform(0.2, BOOT_S), program.ensure)
         for event in self.script:
             world.at(event.at_s, self._inject, event)
-        world.run_until(BOOT_S + self.config.faults_s, self._is_broken)
-        if self._is_broken():
+        world.run_until(BOOT_S + self.config.faults_s, self._has_violation)
+        if self._has_violation():
             return
         self.injector.end()
         self.operator.undo(self.actions.reverting(list(self.executors)))
         self._settle()
-        if not self._is_broken():
+        if not self._has_violation():
             self.convergence.check_final_state(event.kind for event in self.script)
             events = (
                 None if self.replicas.has_lost_state else list(self.convergence.namespace().events)
@@ -273,7 +275,7 @@ class Scenario:
     def _record_error(self, text: str, error: BaseException | None) -> None:
         """Treat a logged exception as a failure, even if the code recovers from it."""
         self.counters.record_error(asyncio.get_running_loop(), text)
-        if error is not None and not text.startswith(EXPECTED):
+        if error is not None and not text.startswith(EXPECTED_ERRORS):
             self.checker.fail(f"{text}: {error!r}")
         elif text.startswith("state_diverged"):  # the nodes' own comparison
             self.checker.fail(text)
@@ -282,15 +284,14 @@ class Scenario:
         """Run until the system converges and stays converged. Fail if that takes too long."""
         world = self.world
         faults_ended_s = world.now
-        if (
-            self.config.concurrent_callbacks < self.config.shards
-        ):  # others may wait for a hung callback
+        # If callbacks can queue behind a hung one, the faults last until that one returns.
+        if self.config.concurrent_callbacks < self.config.shards:
             faults_ended_s = max(
                 faults_ended_s, *(executor.hangs_until_s for executor in self.executors.values())
             )
-        stays_s = STABLE_LEASES * self.config.lease_s
+        stable_for_s = STABLE_LEASES * self.config.lease_s
         settled_at_s: float | None = None
-        while not self._is_broken():
+        while not self._has_violation():
             unmet = self.convergence.unmet_condition()
             if self.injector.changes.started > self.injector.changes.finished:
                 unmet = "a membership change is not finished"
@@ -300,10 +301,10 @@ class Scenario:
                     self.checker.fail(f"not settled after {self.config.bound_s:.1f} s: {unmet}")
             elif settled_at_s is None:
                 settled_at_s = world.now
-            elif world.now >= settled_at_s + stays_s:
+            elif world.now >= settled_at_s + stable_for_s:
                 self.settled_s = max(0.0, settled_at_s - faults_ended_s)
                 return
-            world.run_until(world.now + CHECK_INTERVAL_S, self._is_broken)
+            world.run_until(world.now + CHECK_INTERVAL_S, self._has_violation)
 
     def _inject(self, event: Event) -> None:
         self.checker.log(str(event))

@@ -1,4 +1,8 @@
-"""Real executors keep their shards while the leader's API port is closed."""
+"""Executors keep their shards while the leader's API port is closed and its Raft port works.
+
+The test runs the system simulation with no other fault, and keeps the port closed for four leases.
+A shard that stopped would have to start again, so it counts starts.
+"""
 
 from dataclasses import replace
 
@@ -13,17 +17,18 @@ pytestmark = pytest.mark.long
 
 def test_closing_the_leaders_api_port_stops_no_shard():
     scenario = Scenario(1, only=(), config=replace(MIX, faults_s=8.0 + 4 * MIX.lease_s))
-    starts = []
+    starts_at_closing = []
 
     def close_if_leading(node):
         if node.leader.is_leading:
-            starts.append(scenario.checker.starts)
+            starts_at_closing.append(scenario.checker.starts)
             node._listener._acceptor.close()
-            for slot in list(node._listener._slots):
+            for slot in list(node._listener._slots):  # the open connections
                 slot.abort()
 
     for host in scenario.nodes.values():
         scenario.world.at(BOOT_S + 8.0, lambda node_host=host: node_host.submit(close_if_leading))
     outcome = scenario.run()
     assert outcome.violation is None
-    assert starts == [outcome.starts]
+    # Exactly one leader closed its port, and no shard started after that.
+    assert starts_at_closing == [outcome.starts]

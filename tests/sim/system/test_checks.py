@@ -1,4 +1,10 @@
-"""The checks of reads, replicas, recoveries and saved counters can fail."""
+"""The system simulation's checks of reads, replicas, recoveries and saved state can fail.
+
+Most tests plant a bug and expect the matching violation, which `play(case, seed)` returns. Each
+simulated shard has a counter that its stop saves; an unexcused loss of increments is a violation.
+`line(time, kind, machines)` is one fault or operator action; `test_rules.line` explains its
+arguments.
+"""
 
 import asyncio
 from math import inf
@@ -21,7 +27,8 @@ def test_a_follower_that_answers_without_asking_the_leader_is_detected(monkeypat
             asyncio.get_running_loop().call_soon(callback, True)
         return read
 
-    slow = [line(5.5, "slow_one_way", f"n1 {name}", 6.0, 0.1) for name in ("n2", "n3")]
+    # The leader, n1, reaches its followers slowly while shards move, so their states are stale.
+    slow = [line(5.5, "slow_one_way", f"n1 {name}", span_s=6.0, share=0.1) for name in ("n2", "n3")]
     moves = [line(6.0 + n / 2, "move_many", f"e3 e{1 + n % 2}", share=n / 10) for n in range(8)]
     case = RuleCase([line(5.0, "transfer", "n1"), *slow, *moves], config={"has_reads": True})
     monkeypatch.setattr(ConsensusNode, "when_current", respond_at_once)
@@ -39,6 +46,7 @@ def test_a_replica_that_differs_is_detected_during_the_run():
 
 
 def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
+    # All nodes lose their state, but the checker is not told, so the recovery looks needless.
     monkeypatch.setattr(Replicas, "record_loss", lambda _: None)
     assert "no state was lost" in play(RuleCase([line(5.0, "lose_all", span_s=0.2)]), 1)
 
@@ -49,10 +57,12 @@ def test_more_stops_than_can_run_at_once_lose_nothing(kind):
     scenario = scenario_of(RuleCase([line(7.0, kind, "e1 e2")], config=config), 1)
     outcome = scenario.run()
     assert outcome.violation is None
+    # After the 24 first starts, every start follows a successful save. There were several.
     assert outcome.saves == outcome.starts - 24 >= 4
 
 
 def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
+    # Every callback of e1 raises when it is drained.
     script = [line(6.9, "fail", "e1 e2", share=1.0), line(7.0, "drain", "e1 e2")]
     case = RuleCase(script, config={"faults_s": 7.0})
     assert play(case, 1) is None
@@ -62,5 +72,6 @@ def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
 
 def test_a_restart_before_the_stop_has_had_its_time_is_detected():
     scenario = scenario_of(HUNG_STOPS, 1)
+    # The hung stops exceed the real release timeout. Make the checker believe that there is none.
     scenario.counters._release_timeout_s = inf
     assert "its stop was not given its time" in scenario.run().violation

@@ -1,4 +1,9 @@
-"""Shards end and return safely under faults, and the checks of that can fail."""
+"""In an open namespace, shards end by themselves and are recreated safely under faults.
+
+The simulation's `ending` scope looks up keys whose shards time out or finish. After the faults,
+every shard except a declared one must end. The last two tests plant bugs to show that the checks
+can fail.
+"""
 
 import pytest
 
@@ -10,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_shards_end_and_return(seed):
+def test_shards_end_and_are_recreated_without_a_violation(seed):
     assert run_seed(seed).violation is None
 
 
@@ -19,9 +24,10 @@ def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
         txn.shards[shard.key] = None
 
     monkeypatch.setattr(retirement, "release_for", delete)
+    # A lookup recreates the shard, which starts while its previous run is still active.
     assert any(" starts " in (run_seed(seed).violation or "") for seed in range(5))
 
 
 def test_a_shard_that_never_times_out_is_detected(monkeypatch):
     monkeypatch.setattr(Activity, "close_if_idle", lambda *_: False)
-    assert "remaining shards" in run_seed(0, only=()).violation
+    assert "remaining shards" in run_seed(0, only=()).violation  # no faults

@@ -1,4 +1,8 @@
-"""Pools and ceilings hold under faults, and each of the two checks can fail."""
+"""Pools and ceilings hold in the system simulation, and the checks of that can fail.
+
+The simulation checks that no assignment breaks a limit, and that after the faults no shard waits
+while an executor has room for it. The last two tests plant a bug for each check.
+"""
 
 import pytest
 
@@ -15,10 +19,13 @@ def test_limits_hold(seed):
 
 
 def test_ignored_limits_are_detected(monkeypatch):
+    # Every executor seems able to take every shard.
     monkeypatch.setattr(Room, "obstacle", lambda *_: None)
+    # The violation reads "SHARD was given to EXECUTOR against LIMIT".
     assert any("against" in (run_seed(seed).violation or "") for seed in range(5))
 
 
 def test_needless_waiting_is_detected(monkeypatch):
+    # Placement finds no unassigned shard.
     monkeypatch.setattr(UnassignedShards, "up_to", lambda *_: iter(()))
-    assert "has room" in run_seed(0, only=()).violation
+    assert "has room" in run_seed(0, only=()).violation  # no faults

@@ -1,4 +1,10 @@
-"""The system recovers by itself from each fault, and epochs never go back."""
+"""The simulated system recovers by itself from each node fault, and epochs never go back.
+
+`run` plays a script and asserts that no invariant is violated, which includes the epoch checks. The
+main fault strikes at `FAULT_S`. In a *recovery*, the cluster has lost log entries and rebuilds
+ownership from the executors' claims. A *journal* is a node's log on disk. `line(time, kind,
+machines)` is one fault or operator action; `test_rules.line` explains its arguments.
+"""
 
 import pytest
 
@@ -18,27 +24,32 @@ def run(*script, **config):
 
 
 def times(scenario, verb, since=FAULT_S, until=18.0):
-    """When shards started or stopped in a period."""
+    """Return the times in a period at which a shard "starts" or "stops", as `verb` selects."""
     assert float(scenario.checker.lines[0].split()[0]) < since, "the history was truncated"
     lines = (text.split() for text in scenario.checker.lines)
     return [float(at) for at, *words in lines if verb in words and since < float(at) < until]
 
 
 def state_of(scenario):
-    return scenario.nodes["n1"].past[-1][1].store.state
+    """Return the final state of n1."""
+    _process, node = scenario.nodes["n1"].past[-1]
+    return node.store.state
 
 
 def recoveries(scenario):
+    """Count the recoveries, each of which opens a claim window."""
     events = state_of(scenario).namespaces["jobs"].events
     return sum(event.kind is EventKind.CLAIMS_OPENED for event in events)
 
 
 @pytest.mark.parametrize("down_leases", [0.0, 2.0])
-@pytest.mark.parametrize("lost", ["drain", "crash_executor", "park", "cordon"])
-def test_old_journals_cause_one_recovery(lost, down_leases):
+@pytest.mark.parametrize("lost_change", ["drain", "crash_executor", "park", "cordon"])
+def test_old_journals_cause_one_recovery(lost_change, down_leases):
     lease_s = 4.0  # covers an election and a refused heartbeat
+    # Copy the journals at 6 s. At `FAULT_S`, stop all nodes for `down_leases` leases and restart
+    # them from the copies, which lack the change made at 7 s.
     restore = line(FAULT_S - 6.0, "old_journals", span_s=6.0 / lease_s, share=down_leases / 2)
-    scenario = run(restore, line(7.0, lost, "e1 e2"), has_disks=True, lease_s=lease_s)
+    scenario = run(restore, line(7.0, lost_change, "e1 e2"), has_disks=True, lease_s=lease_s)
     assert recoveries(scenario) == 1
     if not down_leases:
         assert not times(scenario, "stops", until=FAULT_S + 2 * lease_s)
@@ -46,15 +57,19 @@ def test_old_journals_cause_one_recovery(lost, down_leases):
 
 def test_a_restart_from_current_journals_changes_nothing():
     scenario = run(line(FAULT_S, "crash_all", span_s=0.1), has_disks=True)
-    assert (recoveries(scenario), state_of(scenario).format) == (0, 1)
+    assert recoveries(scenario) == 0
+    assert state_of(scenario).format == 1  # no entry needed a newer storage format
     assert not times(scenario, "stops")
 
 
 def test_a_rolling_restart_withholds_no_assignments():
-    restarts = [line(8.0 + 1.5 * n, "restart_node", f"n{n}", 0.1) for n in (1, 2, 3)]
+    restarts = [line(8.0 + 1.5 * n, "restart_node", f"n{n}", span_s=0.1) for n in (1, 2, 3)]
     scenario = run(*restarts, has_disks=True)
     for host in scenario.nodes.values():
-        assert (host.boots, host.past[-1][1].leader.restart.hold_ends) == (2, {})
+        _process, node = host.past[-1]
+        assert host.boots == 2
+        # Only a restart of all nodes at once makes the leader withhold assignments for a lease.
+        assert node.leader.restart.hold_ends == {}
 
 
 def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards():
@@ -67,7 +82,8 @@ def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards
 
 
 def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
-    scenario = run(line(10.0, "flap"), line(FAULT_S, "isolate_executor", "e1 e2", 6.0))
+    scenario = run(line(10.0, "flap"), line(FAULT_S, "isolate_executor", "e1 e2", span_s=6.0))
+    # "flap" changes the leader every 1.4 s. A leader waits 1 % longer than the lease of 2 s.
     term_s, lease_s = 1.4, 2.02
     assert times(scenario, "starts", until=FAULT_S + term_s + lease_s + 0.5)
 
@@ -75,9 +91,10 @@ def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
 @pytest.mark.parametrize(
     ("fault", "nodes"),
     [
-        (line(FAULT_S, "forget_two", "n1", 0.1, share=1.0), 5),
-        (line(FAULT_S, "forget_two", "n1", 0.1), 3),
-        (line(FAULT_S, "forget_two", "n1", 0.1, share=1.0), 3),
+        # Two followers restart empty, with --bootstrap.
+        (line(FAULT_S, "forget_two", "n1", span_s=0.1, share=1.0), 5),
+        (line(FAULT_S, "forget_two", "n1", span_s=0.1), 3),  # all nodes but n1 restart empty
+        (line(FAULT_S, "forget_two", "n1", span_s=0.1, share=1.0), 3),
         (line(FAULT_S, "close_leader_api", span_s=3.0), 3),
         (line(FAULT_S, "freeze_follower", span_s=3.0), 3),
     ],
@@ -90,6 +107,7 @@ def test_node_faults_stop_no_shard_and_lose_no_action(fault, nodes):
 
 
 def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
+    # "change_member" adds a node that is not a member and removes one that is.
     names = ("n2", "n3", "n4", "n5", "n1", "n2")
     changes = [line(FAULT_S + 2.5 * n, "change_member", name) for n, name in enumerate(names)]
     scenario = run(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
@@ -98,6 +116,8 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
 
 
 def test_shrinking_to_one_node_while_a_leadership_probe_waits_for_the_other():
-    slow = line(FAULT_S - 0.5, "slow_one_way", "n2 n1", 2.0, share=0.15)
+    # n2's replies to the leader are slow, so a leadership check for some heartbeat is likely to be
+    # waiting for n2 when n2 is removed.
+    slow = line(FAULT_S - 0.5, "slow_one_way", "n2 n1", span_s=2.0, share=0.15)
     script = [line(8.0, "transfer", "n1"), slow, line(FAULT_S, "change_member", "n2")]
     assert not times(run(*script, has_disks=True, spares=1, executors=8), "stops")

@@ -1,7 +1,9 @@
-"""Each ownership rule is necessary: a short fault script fails without it.
+"""Each ownership safety rule is necessary: a short fault script fails without it.
 
-Each script runs with and without its rule, and with no other faults. Timing-dependent scripts list
-several seeds, of which one must fail.
+`rules.py` describes the rules and disables them. Each script runs in the system simulation with and
+without its rule, and with no other faults. The system has nodes n1 to n3, executors e1 to e3,
+routers r1 and r2, and a lease of 2 s. Timing-dependent scripts list several seeds, of which one
+must fail.
 """
 
 import ast
@@ -61,43 +63,59 @@ class RuleCase:
 
 
 def line(at_s, kind, names="", span_s=1.0, share=0.0):
+    """Build one line of a script: a fault (see `injector.py`) or an operator action (`actions.py`).
+
+    `names` lists machines. Most executor faults and actions affect only the first, so "e1 e2" means
+    e1; the second is the target of a move or pin. "transfer" makes the named node the leader.
+    `span_s` is the duration. `share` selects the shard of an action, or the severity of a fault,
+    such as the delay in leases of "slow" and "slow_one_way".
+    """
     return (at_s, kind, tuple(names.split()), span_s, share)
 
 
 def slow_commits(share):
-    return [line(9.0, "slow_one_way", f"n1 {other}", 20.0, share) for other in ("n2", "n3")]
+    """From 9 s on, delay what the leader, n1, sends to its followers by up to `share` leases."""
+    return [
+        line(9.0, "slow_one_way", f"n1 {other}", span_s=20.0, share=share) for other in ("n2", "n3")
+    ]
 
 
+# e1 is paused beyond its lease. Its clock is slow and the nodes' clocks are fast.
 SKEWED_PAUSE = RuleCase(
-    [line(8.0, "pause_executor", "e1 e2", 6.0)],
+    [line(8.0, "pause_executor", "e1 e2", span_s=6.0)],
     rates={"e1": 0.99, **dict.fromkeys(NODES, 1.01)},
 )
-HUNG_STOPS = RuleCase([line(9.9, "hang", "e1 e2", 1.0, 1.0), line(10.0, "drain", "e1 e2")])
+# e1 is drained while its callbacks hang.
+HUNG_STOPS = RuleCase(
+    [line(9.9, "hang", "e1 e2", span_s=1.0, share=1.0), line(10.0, "drain", "e1 e2")]
+)
 SIBLINGS = {"has_locks": True, "watches_siblings": True}
 CASES = {
-    "sibling-lock": RuleCase([line(8.0, "pause_executor", "e1 e2", 1.5)], config=SIBLINGS),
+    "sibling-lock": RuleCase([line(8.0, "pause_executor", "e1 e2", span_s=1.5)], config=SIBLINGS),
     "lock-identity": RuleCase(
-        [line(8.0, "pause_executor", "e1 e2", 1.5), line(8.01, "replace_lock", "e1 e2")],
+        [line(8.0, "pause_executor", "e1 e2", span_s=1.5), line(8.01, "replace_lock", "e1 e2")],
         config=SIBLINGS,
     ),
     "supersession-wait": RuleCase([line(8.0, "twin_executor", "e1 e2")]),
     "lease-stretch": SKEWED_PAUSE,
     "lease-margin": SKEWED_PAUSE,
+    # The leader changes while e1 is cut off but still has its lease.
     "new-leader-lease": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", 1.8),
+            line(10.0, "isolate_executor", "e1 e2", span_s=1.8),
             line(10.2, "transfer", "n1"),
             line(10.4, "transfer", "n2"),
         ],
         seeds=range(1, 10),
     ),
+    # e1 reaches only n1, which is replaced as leader while it is cut off and paused.
     "quorum-confirmed": RuleCase(
         [
             line(8.0, "transfer", "n1"),
-            line(9.0, "block_pair", "e1 n2", 7.0),
-            line(9.0, "block_pair", "e1 n3", 7.0),
-            line(9.1, "isolate_node", "n1", 7.0),
-            line(9.2, "pause_node", "n1", 4.0),
+            line(9.0, "block_pair", "e1 n2", span_s=7.0),
+            line(9.0, "block_pair", "e1 n3", span_s=7.0),
+            line(9.1, "isolate_node", "n1", span_s=7.0),
+            line(9.2, "pause_node", "n1", span_s=4.0),
         ],
         seeds=(2, 6, *range(20, 40)),
     ),
@@ -113,37 +131,48 @@ CASES = {
                 for turn in range(6)
                 for name in ("e1", "e2")
                 for item in (
-                    line(9.0 + 3 * turn, "slow", f"{name} e3", 3.0, 1.0),
-                    line(10.0 + 3 * turn, "isolate_executor", f"{name} e3", 1.7 + 0.04 * turn),
+                    line(9.0 + 3 * turn, "slow", f"{name} e3", span_s=3.0, share=1.0),
+                    line(
+                        10.0 + 3 * turn, "isolate_executor", f"{name} e3", span_s=1.7 + 0.04 * turn
+                    ),
                 )
             ),
         ],
         seeds=(2, 4, 5, 6, *range(12, 30)),
         config={"faults_s": 28.0},
     ),
+    # One shard moves back and forth, and every acknowledgement is sent again later.
     "ack-epoch": RuleCase(
         [
-            line(7.9, "slow", "e1 e2", 12.0, 0.6),
+            line(7.9, "slow", "e1 e2", span_s=12.0, share=0.6),
             *(
-                line(8.0 + 0.8 * turn, "move", f"e3 {'e1' if turn % 2 else 'e2'}", 1.0, 0.0)
+                line(
+                    8.0 + 0.8 * turn,
+                    "move",
+                    f"e3 {'e1' if turn % 2 else 'e2'}",
+                    span_s=1.0,
+                    share=0.0,
+                )
                 for turn in range(14)
             ),
         ],
         seeds=range(1, 20),
         config={"stray_ratio": 1.0, "release_timeout_leases": 3.0},
     ),
+    # The lease is halved and the leader changes, while e1 is cut off with the longer lease.
     "lease-bound": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", 3.0),
-            line(10.05, "lease", "e2 e3", 1.0, 0.1),
+            line(10.0, "isolate_executor", "e1 e2", span_s=3.0),
+            line(10.05, "lease", "e2 e3", span_s=1.0, share=0.1),
             line(10.2, "transfer", "n1"),
             line(10.3, "transfer", "n2"),
         ],
         seeds=range(1, 5),
     ),
+    # All nodes lose their state while e1 is cut off and still runs its shards.
     "claim-window": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", 6.0),
+            line(10.0, "isolate_executor", "e1 e2", span_s=6.0),
             line(10.1, "lose_all", span_s=0.2),
             # Only new processes arrive. A survivor would delay all joins even without a window.
             line(10.1, "crash_executor", "e2 e1"),
@@ -151,13 +180,17 @@ CASES = {
         ],
         config={"lease_s": 4.0},
     ),
+    # At 12 s, the nodes go back to journals from before e1 was drained.
     "restart-hold": RuleCase(
         [
             line(8.0, "old_journals", span_s=2.0),
             line(8.1, "drain", "e1 e2"),
             # Only a new process of the former owner can reach the restored nodes.
             line(11.5, "crash_executor", "e1 e2"),
-            *(line(11.99, "isolate_executor", name, 3.0) for name in ("e2", "e3", "r1", "r2")),
+            *(
+                line(11.99, "isolate_executor", name, span_s=3.0)
+                for name in ("e2", "e3", "r1", "r2")
+            ),
         ],
         seeds=range(1, 12),
         config={"has_disks": True, "has_locks": True},
@@ -174,7 +207,7 @@ CASES = {
     ),
 }
 """Rule -> the scenario that fails without it."""
-DIRECTED: Mapping[str, str] = {
+UNIT_TESTS: Mapping[str, str] = {
     "cursor-floor": "client/executor/test_reconciler.py::"
     "test_after_a_lost_lease_only_assignments_newer_than_the_renewal_start_shards",
 }
@@ -195,21 +228,22 @@ def scenario_of(case: RuleCase, seed: int) -> Scenario:
 
 
 def play(case: RuleCase, seed: int, without: Sequence[str] = ()) -> str | None:
+    """Run a script without the named rules. Return the violation, or None if there was none."""
     with rules.left_out(without):
         scenario = scenario_of(case, seed)
         scenario.checker.epochs_may_drop = any(e.kind == "old_journals" for e in scenario.script)
         return scenario.run().violation
 
 
-_HELD: dict[tuple[int, int], bool] = {}
+_PASSES_CACHE: dict[tuple[int, int], bool] = {}
 
 
-def _holds(case: RuleCase, seed: int) -> bool:
-    """Run a script with all rules enabled. Some rules share a script."""
+def _passes_with_all_rules(case: RuleCase, seed: int) -> bool:
+    """Run a script with all rules enabled. The result is cached, because rules share scripts."""
     name = (id(case), seed)
-    if name not in _HELD:
-        _HELD[name] = play(case, seed) is None
-    return _HELD[name]
+    if name not in _PASSES_CACHE:
+        _PASSES_CACHE[name] = play(case, seed) is None
+    return _PASSES_CACHE[name]
 
 
 @pytest.fixture(autouse=True)
@@ -221,7 +255,7 @@ def _quiet():
 
 
 def test_every_rule_has_a_scenario_or_a_unit_test():
-    assert sorted([*CASES, *DIRECTED]) == sorted(rules.RULES)
+    assert sorted([*CASES, *UNIT_TESTS]) == sorted(rules.RULES)
 
 
 @pytest.mark.timeout(120)
@@ -230,14 +264,14 @@ def test_fault_script_passes_with_the_rule_and_fails_without(rule):
     case = CASES[rule]
     for seed in case.seeds:
         if play(case, seed, (rule,)) is not None:
-            assert _holds(case, seed), f"seed {seed} fails with all rules"
+            assert _passes_with_all_rules(case, seed), f"seed {seed} fails with all rules"
             return
     pytest.fail(f"none of {list(case.seeds)} sees that {rule} is missing")
 
 
-@pytest.mark.parametrize("rule", DIRECTED)
+@pytest.mark.parametrize("rule", UNIT_TESTS)
 def test_cited_unit_test_exists(rule):
-    file, _, name = DIRECTED[rule].partition("::")
+    file, _, name = UNIT_TESTS[rule].partition("::")
     source = ast.parse((TESTS / file).read_text())
     assert [
         definition
@@ -249,5 +283,6 @@ def test_cited_unit_test_exists(rule):
 @pytest.mark.timeout(120)
 def test_hung_stop_does_not_block_reassignment():
     for_ever = 1e6
-    script = [line(9.9, "hang", "e1 e2", 1.0, for_ever), line(10.0, "drain", "e1 e2")]
-    assert play(RuleCase(script), 2) is None  # the balancer sends the shard back to where it hangs
+    script = [line(9.9, "hang", "e1 e2", span_s=1.0, share=for_ever), line(10.0, "drain", "e1 e2")]
+    # With seed 2, the balancer later sends a shard back to e1, where its old stop still hangs.
+    assert play(RuleCase(script), 2) is None

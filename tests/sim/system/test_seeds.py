@@ -1,7 +1,8 @@
-"""The system simulation passes and is deterministic.
+"""The system simulation passes a sample of seeds and is deterministic.
 
-`test_rules` shows why each rule is needed. For more seeds, run `python -m tests.sim --scope
-system`.
+A seed determines the configuration and a script of faults and operator actions. `test_rules.py`
+shows that the simulation fails without each safety rule. For more seeds, run `python -m tests.sim
+--scope system`.
 """
 
 import json
@@ -27,13 +28,14 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert failure is None, (
         f"{failure}; repeat: {repeat_command(failure['seed'], (), scope='system')}"
     )
-    # Check that the scripts really cause crashes, partitions, moves and operator actions.
+    # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
     assert summary["crashes"] > 15
     assert summary["partitions"] > 8
     assert summary["moves"] > 30
     assert summary["actions"] > 30
     assert summary["responses"] > 1500
     assert summary["terms"] > 10
+    # Checked linearizable lookups, comparisons of replicas, and stops that saved their state.
     assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
 

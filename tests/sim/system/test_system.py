@@ -1,4 +1,8 @@
-"""The effects of single faults on an otherwise healthy system."""
+"""The effects of single faults on an otherwise healthy simulated system.
+
+It has three nodes without disks, three executors and eight shards. A fault's kind names a method in
+`injector.py`. A shard that stopped would have to start again, so no starts also means no stops.
+"""
 
 from dataclasses import replace
 
@@ -12,50 +16,59 @@ from tests.sim.system.test_rules import CALM
 pytestmark = pytest.mark.long
 
 MIX = replace(CALM, lease_s=3.0, skew=0.01, faults_s=10.0)
+"""The configuration: a lease of 3 s and clocks that drift by up to 1 %."""
 END_S = BOOT_S + MIX.faults_s
+"""When the faults end and the system must begin to converge."""
 
 
 def line(kind, at_s, *names, span_s=1.0, share=0.0):
+    """Build one fault. An executor fault affects only the first of its names."""
     return Event(0, at_s, kind, names, span_s, share)
 
 
-def played(*events):
-    """Run only these faults, and count shard starts and moves after the first one."""
+def run_faults(*events):
+    """Run only these faults and assert that no invariant is violated.
+
+    Return the scenario, and the numbers of shard starts and moves since the first fault.
+    """
     scenario = Scenario(1, only=(), config=MIX)
     scenario.script = list(events)
     before = {}
 
-    def note():
+    def record_counts():
         before.update(starts=scenario.checker.starts, moves=scenario.checker.moves)
 
-    scenario.world.at(events[0].at_s - 0.001, note)
+    scenario.world.at(events[0].at_s - 0.001, record_counts)
     outcome = scenario.run()
     assert outcome.violation is None
     return scenario, outcome.starts - before["starts"], outcome.moves - before["moves"]
 
 
 def test_losing_all_nodes_stops_and_moves_no_shard():
-    scenario, starts, moves = played(line("lose_all", END_S - 2.0, span_s=0.4))
-    assert all(host.boots == 2 for host in scenario.nodes.values())
+    scenario, starts, moves = run_faults(line("lose_all", END_S - 2.0, span_s=0.4))
+    assert all(host.boots == 2 for host in scenario.nodes.values())  # every node did restart
     assert (starts, moves) == (0, 0)
 
 
-def test_the_crash_of_a_leader_stops_and_moves_no_shard():
-    _, starts, moves = played(line("forget", END_S - 2.0, "n1"), line("forget", END_S - 0.1, "n2"))
+def test_restarting_single_nodes_empty_stops_and_moves_no_shard():
+    _, starts, moves = run_faults(
+        line("forget", END_S - 2.0, "n1"), line("forget", END_S - 0.1, "n2")
+    )
     assert (starts, moves) == (0, 0)
 
 
 def test_two_processes_with_one_name_never_act_concurrently():
-    scenario, starts, _ = played(line("twin_executor", END_S - 2.0, "e1", "e2"))
+    scenario, starts, _ = run_faults(line("twin_executor", END_S - 2.0, "e1", "e2"))
     assert starts > 0
-    assert len(scenario.executors["e1"].alive) == 1
+    assert len(scenario.executors["e1"].alive) == 1  # one of the two processes has exited
 
 
+# A suspended machine differs from a paused process in that its timers stop too.
 @pytest.mark.parametrize("kind", ["pause_executor", "suspend_executor"])
 @pytest.mark.parametrize("leases", [0.4, 3.0])
 def test_a_paused_executor_keeps_its_shards_for_a_lease_and_no_longer(leases, kind):
     span_s = leases * MIX.lease_s
-    scenario, _, moves = played(
+    scenario, _, moves = run_faults(
         line(kind, BOOT_S + 6.0, "e1", "e2", span_s=span_s),
     )
     assert (moves > 0) == (leases > 1.0)

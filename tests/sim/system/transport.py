@@ -14,10 +14,10 @@ from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.transport import CONNECT_TIMEOUT_S, Response, TransportFailed
 from tests.sim.system.loop import Process
 
-STRAY_S: Final = 4.0
+DUPLICATE_DELAY_MAX_S: Final = 4.0
 """The maximum delay of a duplicate request. Exceeds the longest lease."""
 HUNG_CHECK_S: Final = 0.1
-BODILESS: Final = (204, 304)
+STATUSES_WITHOUT_BODY: Final = (204, 304)
 
 
 @dataclass(slots=True)
@@ -27,7 +27,7 @@ class RequestFaults:
     stray_ratio: float
     """The fraction of POST requests that are sent again later."""
     hung: list[str] = field(default_factory=list)
-    """The path endings whose requests and responses are held back."""
+    """Path suffixes, such as "/acks", whose requests and responses are held back."""
 
     def clear(self) -> None:
         """End all faults, including the duplicates that are not yet sent."""
@@ -82,7 +82,7 @@ class SimTransport:
         self._faults = faults
         self._on_response = on_response
         self._idle: dict[str, ClientConnection] = {}
-        self._strays: set[asyncio.Task[None]] = set()
+        self._duplicates: set[asyncio.Task[None]] = set()
 
     async def request(
         self,
@@ -97,12 +97,12 @@ class SimTransport:
         authority, _, path = url.removeprefix("http://").partition("/")
         request = _encode_request(method, f"/{path}", authority, headers, body)
         if method == "POST" and self._process.world.rng.random() < self._faults.stray_ratio:
-            self._stray(authority, request)
+            self._send_duplicate_later(authority, request)
         route, was_sent = path.partition("?")[0], False
         try:
             async with timeout(timeout_s):
                 await self._wait_while_hung(route)
-                link = await self._link(authority, timeout_s)
+                link = await self._get_connection(authority, timeout_s)
                 was_sent = True
                 response = await self._exchange(link, authority, request)
                 await self._wait_while_hung(route)
@@ -118,7 +118,7 @@ class SimTransport:
         while route.endswith(tuple(self._faults.hung)):  # noqa: ASYNC110 - set from another loop
             await asyncio.sleep(HUNG_CHECK_S)
 
-    async def _link(self, authority: str, timeout_s: float) -> ClientConnection:
+    async def _get_connection(self, authority: str, timeout_s: float) -> ClientConnection:
         idle = self._idle.pop(authority, None)
         if idle is not None and idle.is_open:
             return idle
@@ -140,20 +140,20 @@ class SimTransport:
             self._idle[authority] = link
         return response
 
-    def _stray(self, authority: str, request: bytes) -> None:
+    def _send_duplicate_later(self, authority: str, request: bytes) -> None:
         async def again(delay_s: float) -> None:
             await asyncio.sleep(delay_s)
             if not self._faults.stray_ratio:
                 return
             with contextlib.suppress(OSError, TimeoutError):
-                async with timeout(STRAY_S):
-                    link = await self._link(authority, STRAY_S)
+                async with timeout(DUPLICATE_DELAY_MAX_S):
+                    link = await self._get_connection(authority, DUPLICATE_DELAY_MAX_S)
                     await self._exchange(link, authority, request)
 
-        delay_s = self._process.world.rng.uniform(0.0, STRAY_S)
+        delay_s = self._process.world.rng.uniform(0.0, DUPLICATE_DELAY_MAX_S)
         task = self._process.loop.create_task(again(delay_s))
-        self._strays.add(task)
-        task.add_done_callback(self._strays.discard)
+        self._duplicates.add(task)
+        task.add_done_callback(self._duplicates.discard)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -181,7 +181,7 @@ def _parse_response(received: bytes) -> tuple[Response, bytes] | None:
     status = int(first.split(" ", 2)[1])
     pairs = (line.partition(":") for line in lines)
     headers = {name.lower(): value.strip() for name, _, value in pairs}
-    if status in BODILESS:
+    if status in STATUSES_WITHOUT_BODY:
         return Response(status, headers), rest
     size = int(headers["content-length"])  # small responses are never chunked
     if len(rest) < size:
