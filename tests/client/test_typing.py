@@ -14,7 +14,7 @@ WRONG = {
     "an epoch is not a string": "shard.epoch.upper()",
     "an owner may be missing": "router.owner('orders').address",
     "a misspelt option": "Executor([], namespace='n', name='e', on_begin=print)",
-    "a key is text": "router.owner(7)",
+    "a float is not a key": "router.owner(7.5)",
     "a blocking option typo": "blocking.Executor([], namespace='n', name='e', on_begin=print)",
     "a router without a namespace": "blocking.Router([])",
     "an unknown filter": "blocking.Operator([]).shards('n', by='load')",

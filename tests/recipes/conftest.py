@@ -104,7 +104,10 @@ async def service(servers):
 async def open_page(chromium_path):
     """Opens a URL in a new browser profile, which can reach only this machine."""
     playwright = pytest.importorskip("playwright.async_api", reason="run `make test-recipes`")
-    arguments = [*browsers.ARGUMENTS, "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost"]
+    arguments = [
+        *browsers.CHROMIUM_ARGUMENTS,
+        "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost",
+    ]
     async with playwright.async_playwright() as driver:
         browser = await driver.chromium.launch(executable_path=chromium_path, args=arguments)
 
