@@ -26,6 +26,7 @@ from tests.rig.nodes import running_nodes
 EXECUTORS: Final = 64
 LOADS: Final = {str(key): 0.0051 for key in range(100)}
 REPORT_EVERY: Final = {"Loads in every heartbeat": 1, "Loads in one of five": 5}
+"""By table row: the number of heartbeats per load report."""
 
 
 class Executor(Protocol):

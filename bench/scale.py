@@ -2,8 +2,8 @@
 
 Each round starts a new cluster, declares the shards, starts simulated executors that report a load
 for every shard, fetches the routing table, crashes a tenth of the executors and restarts a
-follower. A round ends early if a running executor loses its lease. Up to the design target that
-fails the run; above it, the caption reports it.
+follower. A round ends early if a running executor loses its lease. That fails the run at up
+to 100,000 shards, the design target. With more shards, it is noted under the table.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""Import rules, source conventions, and agreement between client and server records."""
+"""Checks the product's structure: import rules, source conventions and the wire records.
+
+The client does not import the server, so each defines its own msgspec record for every request and
+response. The last section pairs those records and checks that each side can decode what the other
+sends.
+"""
 
 import ast
 import importlib
@@ -29,7 +34,6 @@ from coordinator.api.schemas import (
 )
 from coordinator.core.model import policy
 from shard_coordinator import protocol, views
-from shard_coordinator import views as outlooks
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("coordinator", "client")
@@ -37,11 +41,11 @@ PACKAGES = ("coordinator", "client")
 MODULES = sorted(path for name in PACKAGES for path in (ROOT / name).rglob("*.py"))
 
 
-def tree(path: Path) -> ast.Module:
+def parse(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path))
 
 
-def where(path: Path, node: ast.AST | None = None) -> str:
+def location(path: Path, node: ast.AST | None = None) -> str:
     line = f":{node.lineno}" if isinstance(node, ast.stmt | ast.expr) else ""
     return f"{path.relative_to(ROOT)}{line}"
 
@@ -62,7 +66,7 @@ def loaded_by(statement: str) -> set[str]:
     return set(json.loads(result.stdout.splitlines()[-1]))
 
 
-WHOLE_CORE = (
+IMPORT_WHOLE_CORE = (
     "import coordinator.core, importlib, pkgutil\n"
     "for one in pkgutil.walk_packages(coordinator.core.__path__, 'coordinator.core.'):\n"
     "    importlib.import_module(one.name)"
@@ -71,11 +75,10 @@ WHOLE_CORE = (
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
     """msgspec itself loads `uuid`. The import contracts keep the core from importing that."""
-    loaded = loaded_by(WHOLE_CORE) - loaded_by("import msgspec")
+    loaded = loaded_by(IMPORT_WHOLE_CORE) - loaded_by("import msgspec")
     third_party = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
-    assert {name for name in third_party if not f"{name}.".startswith("coordinator.core.")} == {
-        "coordinator"
-    }
+    outside = {name for name in third_party if not f"{name}.".startswith("coordinator.core.")}
+    assert outside == {"coordinator"}  # the core's parent package
     for forbidden in ("asyncio", "socket", "random", "logging", "threading", "uuid"):
         assert forbidden not in loaded
 
@@ -109,7 +112,7 @@ def modules_of(source: str) -> list[Path]:
     return [path for path in MODULES if path == base.with_suffix(".py") or base in path.parents]
 
 
-CLIENT_NEEDS = {
+CLIENT_DEPENDENCIES = {
     "aiohttp",
     "msgspec",
     "orjson",
@@ -128,44 +131,44 @@ CLIENT_NEEDS = {
 }
 
 
-def test_importing_the_client_loads_only_what_its_install_brings() -> None:
-    tops = {name.split(".")[0] for name in loaded_by("import shard_coordinator")}
+def test_importing_the_client_loads_only_its_declared_dependencies() -> None:
+    packages = {name.split(".")[0] for name in loaded_by("import shard_coordinator")}
     third_party = {
-        name for name in tops - sys.stdlib_module_names if not name.startswith("_cython_")
+        name for name in packages - sys.stdlib_module_names if not name.startswith("_cython_")
     }
-    assert third_party - {"shard_coordinator"} <= CLIENT_NEEDS
+    assert third_party - {"shard_coordinator"} <= CLIENT_DEPENDENCIES
 
 
-def test_every_module_can_be_imported_by_itself() -> None:
+def test_every_module_can_be_imported() -> None:
     for path in MODULES:
         if path.name != "__main__.py":
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
             assert importlib.import_module(name.removesuffix(".__init__")).__doc__
 
 
-# Form.
+# Source conventions.
 
 
 def test_every_module_has_a_docstring() -> None:
-    assert [where(path) for path in MODULES if not ast.get_docstring(tree(path))] == []
+    assert [location(path) for path in MODULES if not ast.get_docstring(parse(path))] == []
 
 
 def test_the_product_contains_no_assert_statements() -> None:
     asserts = [
-        where(path, node)
+        location(path, node)
         for path in MODULES
-        for node in ast.walk(tree(path))
+        for node in ast.walk(parse(path))
         if isinstance(node, ast.Assert)
     ]
     assert asserts == []
 
 
-def test_core_iterates_no_set_display_or_set_call() -> None:
-    """Replicas would diverge; sets are for membership, or are sorted first."""
+def test_the_core_never_loops_directly_over_a_set() -> None:
+    """A set's order differs between processes, so replicas would diverge. Sort it first."""
     offending = [
-        where(path, node.iter)
+        location(path, node.iter)
         for path in modules_of("coordinator.core")
-        for node in ast.walk(tree(path))
+        for node in ast.walk(parse(path))
         if isinstance(node, ast.For | ast.comprehension) and _is_set(node.iter)
     ]
     assert offending == []
@@ -177,25 +180,25 @@ def _is_set(node: ast.expr) -> bool:
     return isinstance(node, ast.Set | ast.SetComp)
 
 
-# Both ends of the wire.
+# Agreement between the client's and the server's records.
 
 Record = type[msgspec.Struct]
 
 
-def fields(record: Record) -> dict[str, tuple[set[str], bool]]:
-    """Of each field on the wire: the JSON kinds that it may have, and whether it must be there."""
+def wire_fields(record: Record) -> dict[str, tuple[set[str], bool]]:
+    """Map each field's JSON name to its possible JSON types and whether it is required."""
     info = shapes.type_info(record)
     assert isinstance(info, shapes.StructType)
-    return {field.encode_name: (kinds(field.type), field.required) for field in info.fields}
+    return {field.encode_name: (json_types(field.type), field.required) for field in info.fields}
 
 
-def kinds(shape: shapes.Type) -> set[str]:
+def json_types(shape: shapes.Type) -> set[str]:
     """The JSON types that a value of this type can have."""
     match shape:
         case shapes.UnionType():
-            return {kind for member_type in shape.types for kind in kinds(member_type)}
+            return {kind for member_type in shape.types for kind in json_types(member_type)}
         case shapes.Metadata():
-            return kinds(shape.type)
+            return json_types(shape.type)
         case shapes.StrType() | shapes.EnumType() | shapes.LiteralType():
             return {"string"}
         case shapes.IntType() | shapes.FloatType():
@@ -224,6 +227,7 @@ REQUESTS: list[tuple[Record, Record, set[str]]] = [
 ]
 
 RESPONSES: list[tuple[Record, Record]] = [
+    # The client's record and the node's record.
     (protocol.HeartbeatAnswer, data_plane.HeartbeatResponse),
     (protocol.Assignment, data_plane.AssignmentRecord),
     (protocol.AssignmentsAnswer, data_plane.AssignmentsResponse),
@@ -250,28 +254,28 @@ RESPONSES: list[tuple[Record, Record]] = [
     (views.Strike, shards.StrikeView),
     (views.ShardsPage, shards.ShardsResponse),
     (views.DeclareAnswer, shards.DeclareResponse),
-    (outlooks.ExecutorShare, balance.ExecutorShare),
-    (outlooks.DominantShard, balance.DominantShard),
-    (outlooks.PassView, balance.PassView),
-    (outlooks.PauseView, balance.PauseView),
-    (outlooks.HoldView, balance.HoldView),
-    (outlooks.HoldsPage, balance.HoldsResponse),
-    (outlooks.BalanceView, balance.BalanceResponse),
-    (outlooks.PlannedMove, balance.PlannedMove),
-    (outlooks.RejectedMove, plans.RejectedMove),
-    (outlooks.FleetView, plans.FleetView),
-    (outlooks.PlanView, plans.PlanResponse),
-    (outlooks.WhatIfView, plans.WhatIfResponse),
+    (views.ExecutorShare, balance.ExecutorShare),
+    (views.DominantShard, balance.DominantShard),
+    (views.PassView, balance.PassView),
+    (views.PauseView, balance.PauseView),
+    (views.HoldView, balance.HoldView),
+    (views.HoldsPage, balance.HoldsResponse),
+    (views.BalanceView, balance.BalanceResponse),
+    (views.PlannedMove, balance.PlannedMove),
+    (views.RejectedMove, plans.RejectedMove),
+    (views.FleetView, plans.FleetView),
+    (views.PlanView, plans.PlanResponse),
+    (views.WhatIfView, plans.WhatIfResponse),
     (views.ZoneLossView, plans.ZoneLossView),
     (views.PoolView, pools.PoolView),
     (views.PoolsPage, pools.PoolsResponse),
-    (outlooks.CapacityRow, plans.CapacityRow),
-    (outlooks.CapacityView, plans.CapacityResponse),
-    (outlooks.RealisedView, plans.RealisedView),
-    (outlooks.DecisionView, plans.DecisionView),
-    (outlooks.PassRow, plans.PassRow),
-    (outlooks.HistoryView, plans.HistoryResponse),
-    (outlooks.DecisionDetails, plans.DecisionResponse),
+    (views.CapacityRow, plans.CapacityRow),
+    (views.CapacityView, plans.CapacityResponse),
+    (views.RealisedView, plans.RealisedView),
+    (views.DecisionView, plans.DecisionView),
+    (views.PassRow, plans.PassRow),
+    (views.HistoryView, plans.HistoryResponse),
+    (views.DecisionDetails, plans.DecisionResponse),
     (views.AlarmView, namespaces.AlarmView),
     (views.EventView, events.EventView),
     (views.EventsPage, events.EventsResponse),
@@ -279,8 +283,8 @@ RESPONSES: list[tuple[Record, Record]] = [
     (views.EpochFloor, epochs.EpochFloorResponse),
     (views.NodeView, cluster.NodeView),
     (views.ClusterView, cluster.ClusterResponse),
-    (outlooks.DryRunAnswer, actions.DryRunResponse),
-    (outlooks.RoomView, actions.HeadroomView),
+    (views.DryRunAnswer, actions.DryRunResponse),
+    (views.RoomView, actions.HeadroomView),
     (views.CordonView, executors.CordonView),
     (views.ShardThen, shards.PastOwner),
 ]
@@ -292,39 +296,42 @@ RESPONSES: list[tuple[Record, Record]] = [
 def test_nodes_can_decode_every_client_request(
     sent: Record, read: Record, unsent: set[str]
 ) -> None:
-    out, into = fields(sent), fields(read)
-    assert out.keys() == into.keys() - unsent
-    for name, (possible, is_sure) in out.items():
-        accepted, is_needed = into[name]
+    sent_fields, read_fields = wire_fields(sent), wire_fields(read)
+    assert sent_fields.keys() == read_fields.keys() - unsent
+    for name, (possible, is_always_sent) in sent_fields.items():
+        accepted, is_needed = read_fields[name]
         assert possible <= accepted, name
-        assert is_sure or not is_needed, name
-    assert not any(into[name][1] for name in unsent)
+        assert is_always_sent or not is_needed, name
+    for name in unsent:
+        _, is_needed = read_fields[name]
+        assert not is_needed, name
 
 
 @pytest.mark.parametrize(("read", "sent"), RESPONSES, ids=[item[1].__name__ for item in RESPONSES])
 def test_clients_can_decode_every_node_response(read: Record, sent: Record) -> None:
-    into, out = fields(read), fields(sent)
-    leaves_out = sent.__struct_config__.omit_defaults
-    assert into.keys() <= out.keys(), "the client reads a field that no node sends"
-    for name, (accepted, is_needed) in into.items():
-        possible, is_required = out[name]
+    read_fields, sent_fields = wire_fields(read), wire_fields(sent)
+    omits_defaults = sent.__struct_config__.omit_defaults
+    assert read_fields.keys() <= sent_fields.keys(), "the client reads a field that no node sends"
+    for name, (accepted, is_needed) in read_fields.items():
+        possible, is_required = sent_fields[name]
         assert possible <= accepted, name
-        assert not is_needed or is_required or not leaves_out, name
+        # A node sends a field always, unless it has a default and the record omits defaults.
+        assert not is_needed or is_required or not omits_defaults, name
 
 
 def test_every_client_record_is_covered_by_these_tests() -> None:
-    tabled = {item[0] for item in REQUESTS} | {item[0] for item in RESPONSES}
+    paired = {item[0] for item in REQUESTS} | {item[0] for item in RESPONSES}
     known = {
         cls
-        for module in (protocol, views, outlooks)
+        for module in (protocol, views)
         for cls in vars(module).values()
         if isinstance(cls, type)
         and issubclass(cls, msgspec.Struct)
         and cls.__module__ == module.__name__
     }
-    # A policy is sent as the core's own record.
+    # Nodes send policies as the core's dataclasses, not as msgspec records. See the next test.
     policies = {views.Policy, views.BalancerPolicy, views.HandoffPolicy, views.Pool}
-    assert known - tabled == policies
+    assert known - paired == policies
 
 
 @pytest.mark.parametrize(
@@ -339,5 +346,5 @@ def test_every_client_record_is_covered_by_these_tests() -> None:
 def test_a_client_reads_every_field_of_a_policy(read: Record, sent: type) -> None:
     info = shapes.type_info(sent)
     assert isinstance(info, shapes.DataclassType)
-    out = {field.encode_name: kinds(field.type) for field in info.fields}
-    assert {name: possible for name, (possible, _) in fields(read).items()} == out
+    sent_fields = {field.encode_name: json_types(field.type) for field in info.fields}
+    assert {name: possible for name, (possible, _) in wire_fields(read).items()} == sent_fields

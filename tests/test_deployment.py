@@ -1,4 +1,8 @@
-"""The files for deploying are of this product: its ports, paths, settings and exit statuses."""
+"""Checks that the Kubernetes, systemd and container files in configs/ match the product.
+
+Their ports, paths, settings, probes and exit statuses must agree with the code and with each other.
+The files are parsed, not deployed.
+"""
 
 import configparser
 import re
@@ -21,7 +25,7 @@ CONFIGS = ROOT / "configs"
 KUBERNETES = CONFIGS / "kubernetes" / "shard-coordinator.yaml"
 UNIT = CONFIGS / "systemd" / "shard-coordinator.service"
 CONTAINERFILE = (CONFIGS / "container" / "Containerfile").read_text()
-PATHS = {route.path for route in ROUTES if route.method == "GET"}
+GET_PATHS = {route.path for route in ROUTES if route.method == "GET"}
 
 # Kubernetes.
 
@@ -29,11 +33,11 @@ OBJECTS: dict[tuple[str, str], dict[str, Any]] = {
     (item["kind"], item["metadata"]["name"]): item
     for item in yaml.safe_load_all(KUBERNETES.read_text())
 }
-SET = OBJECTS["StatefulSet", "shard-coordinator"]["spec"]
-POD = SET["template"]["spec"]
+STATEFUL_SET = OBJECTS["StatefulSet", "shard-coordinator"]["spec"]
+POD = STATEFUL_SET["template"]["spec"]
 (CONTAINER,) = POD["containers"]
-LABELS = SET["template"]["metadata"]["labels"]
-PODS = [f"shard-coordinator-{number}" for number in range(SET["replicas"])]
+LABELS = STATEFUL_SET["template"]["metadata"]["labels"]
+PODS = [f"shard-coordinator-{number}" for number in range(STATEFUL_SET["replicas"])]
 
 
 def settings_of(pod: str) -> Settings:
@@ -49,7 +53,7 @@ def settings_of(pod: str) -> Settings:
 
 
 @pytest.mark.parametrize("pod", PODS)
-def test_each_pods_settings_are_accepted_and_those_of_a_secure_member(pod: str) -> None:
+def test_each_pods_settings_are_valid_and_enable_a_journal_tls_and_tokens(pod: str) -> None:
     settings = settings_of(pod)
     assert settings.node.name == pod
     assert set(settings.node.peers) == set(PODS)
@@ -84,28 +88,29 @@ def test_ports_are_the_same_in_settings_container_services_and_policy() -> None:
             for port in item["spec"]["ports"]:
                 assert port["port"] == ports[port["targetPort"]]
     rules = OBJECTS["NetworkPolicy", "shard-coordinator"]["spec"]["ingress"]
-    open_to = {port["port"]: "from" in rule for rule in rules for port in rule["ports"]}
-    assert open_to == {raft: True, settings.api_address[1]: False}
+    # A rule with `from` admits only the listed sources. The API is open to all.
+    is_restricted = {port["port"]: "from" in rule for rule in rules for port in rule["ports"]}
+    assert is_restricted == {raft: True, settings.api_address[1]: False}
 
 
 def test_peer_names_resolve_before_pods_are_ready() -> None:
-    headless = OBJECTS["Service", SET["serviceName"]]["spec"]
+    headless = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
     assert headless["clusterIP"] == "None"
     assert headless["publishNotReadyAddresses"] is True
-    assert SET["podManagementPolicy"] == "Parallel"
+    assert STATEFUL_SET["podManagementPolicy"] == "Parallel"
     for pod, address in settings_of(PODS[0]).node.peers.items():
-        assert address == f"{pod}.{SET['serviceName']}:7071"
+        assert address == f"{pod}.{STATEFUL_SET['serviceName']}:7071"
 
 
-def test_all_selectors_match_the_pods_and_one_may_be_disrupted() -> None:
-    assert SET["selector"]["matchLabels"] == LABELS
+def test_all_selectors_match_the_pods_and_only_one_pod_may_be_disrupted() -> None:
+    assert STATEFUL_SET["selector"]["matchLabels"] == LABELS
     for (kind, name), item in OBJECTS.items():
         spec = item.get("spec", {})
         selector = spec.get("selector") or spec.get("podSelector")
         if selector is not None:
             assert selector.get("matchLabels", selector) == LABELS, (kind, name)
     assert OBJECTS["PodDisruptionBudget", "shard-coordinator"]["spec"]["maxUnavailable"] == 1
-    assert SET["replicas"] % 2 == 1
+    assert STATEFUL_SET["replicas"] % 2 == 1
 
 
 def test_probes_use_the_right_endpoints() -> None:
@@ -118,7 +123,7 @@ def test_probes_use_the_right_endpoints() -> None:
         "livenessProbe": "/livez",
         "readinessProbe": "/readyz",
     }
-    assert set(paths.values()) <= PATHS
+    assert set(paths.values()) <= GET_PATHS
     for probe in paths:
         assert CONTAINER[probe]["httpGet"]["scheme"] == "HTTPS"
         assert CONTAINER[probe]["httpGet"]["port"] == "api"
@@ -128,22 +133,23 @@ def test_every_referenced_file_is_mounted_and_the_journal_persists() -> None:
     settings = settings_of(PODS[0])
     mounts = {mount["mountPath"]: mount["name"] for mount in CONTAINER["volumeMounts"]}
     volumes = {volume["name"] for volume in POD["volumes"]}
-    volumes |= {template["metadata"]["name"] for template in SET["volumeClaimTemplates"]}
+    volumes |= {template["metadata"]["name"] for template in STATEFUL_SET["volumeClaimTemplates"]}
     assert set(mounts.values()) == volumes
     security = settings.security
+    config_file = CONTAINER["args"][1]  # follows --config
     for path in (
         security.peer_ca, security.peer_certificate, security.peer_key, security.tokens_file,
-        security.api_certificate, security.api_key, security.api_ca, CONTAINER["args"][1],
+        security.api_certificate, security.api_key, security.api_ca, config_file,
         settings.storage.dir,
     ):  # fmt: skip
         assert any(path.startswith(f"{mount}/") for mount in mounts), path
-    (claim,) = SET["volumeClaimTemplates"]
+    (claim,) = STATEFUL_SET["volumeClaimTemplates"]
     assert settings.storage.dir.startswith(
         next(path for path, name in mounts.items() if name == claim["metadata"]["name"])
     )
 
 
-def test_the_pod_is_unprivileged() -> None:
+def test_the_pod_is_unprivileged_has_no_cpu_limit_and_runs_this_version() -> None:
     assert POD["securityContext"]["runAsNonRoot"] is True
     user = POD["securityContext"]["runAsUser"]
     assert f"USER {user}:{user}" in CONTAINERFILE
@@ -166,18 +172,18 @@ def unit() -> configparser.ConfigParser:
     return parser
 
 
-def test_the_unit_matches_the_processs_notifications_and_signals() -> None:
+def test_the_unit_matches_the_notifications_signals_and_exit_status_of_a_node() -> None:
     service = unit()["Service"]
     assert service["Type"] == "notify"
     assert service["NotifyAccess"] == "main"
     assert service["ExecReload"] == "/bin/sh -c 'kill -HUP ${MAINPID}'"
     assert float(service["WatchdogSec"]) >= 5.0, "longer than any harmless stall"
-    assert service["RestartPreventExitStatus"] == "2", "wrong settings"
+    assert service["RestartPreventExitStatus"] == "2", "the exit status for invalid settings"
     user = (CONFIGS / "systemd" / "shard-coordinator.sysusers").read_text()
     assert f"\nu {service['User']} " in user
 
 
-def arguments_in(text: str) -> Iterator[str]:
+def options_in(text: str) -> Iterator[str]:
     yield from re.findall(r"(?<![\w-])--[a-z-]+(?![\w-])", text)
 
 
@@ -186,7 +192,7 @@ def test_the_units_command_line_is_valid() -> None:
         [sys.executable, "-m", "coordinator", "--help"],
         capture_output=True, text=True, check=True, cwd=ROOT,
     ).stdout  # fmt: skip
-    assert set(arguments_in(unit()["Service"]["ExecStart"])) <= set(arguments_in(result))
+    assert set(options_in(unit()["Service"]["ExecStart"])) <= set(options_in(result))
 
 
 SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""
@@ -200,25 +206,26 @@ def test_systemd_accepts_the_unit_and_rates_it_hardened(tmp_path: Path) -> None:
         [SYSTEMD_ANALYZE, "verify", str(path)], capture_output=True, text=True, check=False
     )
     assert (verified.returncode, verified.stderr) == (0, "")
-    judged = subprocess.run(
+    # The threshold is an exposure of 2.0, on systemd's scale from 0 (hardened) to 10.
+    rated = subprocess.run(
         [SYSTEMD_ANALYZE, "security", "--offline=true", "--threshold=20", str(path)],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert judged.returncode == 0, judged.stdout[-300:]
+    assert rated.returncode == 0, rated.stdout[-300:]
 
 
 # Container.
 
 
-def test_the_image_contains_the_build_and_runs_as_a_numeric_user() -> None:
+def test_the_containerfile_copies_existing_files_and_has_the_right_signal_ports_and_probe() -> None:
     for copied in re.findall(r"^COPY (?!--from)(.+) \S+$", CONTAINERFILE, re.MULTILINE):
         for name in copied.split():
             assert (ROOT / name).exists(), name
     assert "STOPSIGNAL SIGTERM" in CONTAINERFILE
     assert "EXPOSE 7070 7071" in CONTAINERFILE
-    assert set(arguments_in(CONTAINERFILE.partition("HEALTHCHECK")[2])) >= {"--ping"}
+    assert set(options_in(CONTAINERFILE.partition("HEALTHCHECK")[2])) >= {"--ping"}
     versions = re.findall(r"python:(\d+\.\d+)-slim", CONTAINERFILE)
-    assert len(set(versions)) == 1
+    assert len(set(versions)) == 1  # all stages use the same Python
 
 
 def test_deployments_keep_a_journal_in_their_persistent_folder() -> None:
@@ -230,6 +237,7 @@ def test_deployments_keep_a_journal_in_their_persistent_folder() -> None:
 
 
 def test_pods_are_scraped_with_a_token_and_keep_their_labels() -> None:
+    # Scraping by annotation cannot send a token, so a PodMonitor is used instead.
     assert "prometheus.io/" not in KUBERNETES.read_text()
     monitor = yaml.safe_load(KUBERNETES.with_name("pod-monitor.yaml").read_text())["spec"]
     (endpoint,) = monitor["podMetricsEndpoints"]

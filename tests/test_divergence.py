@@ -1,4 +1,14 @@
-"""Real nodes keep equal states while pins expire, and notice and survive states that differ."""
+"""Tests that replicas stay equal while pins expire, and that nodes detect replicas that differ.
+
+In each round of comparison, the nodes hash their state at the same log entry and exchange the
+hashes. A node that differs from a majority is outvoted: it stops serving until an operator empties
+it.
+
+The tests cause real divergence with the `ExpireActions` entry of earlier releases, which does not
+name its pins. A node then expires them in the order of an index, and that order changes when the
+node restarts from a snapshot. Log format 3 names the pins. `FORMATS` is what this version can read,
+and `FORMAT_2` stands for an older version.
+"""
 
 import asyncio
 import contextlib
@@ -35,8 +45,9 @@ class Cluster(Fleet):
         for name, settings in self.settings.items():
             self.settings[name] = replace(settings, storage=StorageSettings(dir=str(folder / name)))
 
-    async def begin(self, third=FORMATS):
-        for name, formats in (("n1", FORMATS), ("n2", FORMATS), ("n3", third)):
+    async def begin(self, n3_formats=FORMATS):
+        """Start the nodes, create the namespace "jobs" and join the executors e1 and e2."""
+        for name, formats in (("n1", FORMATS), ("n2", FORMATS), ("n3", n3_formats)):
             await self.start(name, formats)
         for name in self.nodes:
             await self.is_ready(name)
@@ -54,6 +65,7 @@ class Cluster(Fleet):
         return self.nodes[name].store.state.namespaces["jobs"]
 
     def comparison(self, name):
+        """Return a node's latest round: the hashes in `reports`, and which peers match."""
         return self.nodes[name].store.comparison
 
     async def import_pins(self, count):
@@ -69,14 +81,18 @@ class Cluster(Fleet):
         return until_ms
 
     async def restart_from_snapshot(self, name, formats=FORMATS):
-        consensus, index = self.nodes[name].consensus, self.nodes["n1"].consensus.status()
-        await until(lambda: consensus.status().applied_index >= index.applied_index)
+        consensus = self.nodes[name].consensus
+        index = self.nodes["n1"].consensus.status().applied_index
+        await until(lambda: consensus.status().applied_index >= index)
         consensus.take_snapshot()
-        await until(lambda: consensus.status().snapshot_index >= index.applied_index)
+        await until(lambda: consensus.status().snapshot_index >= index)
         await self.upgrade(name, formats)
 
     async def expire_as_released(self, *reloaded):
-        """Let eight pins expire as a released leader does, after some nodes have restarted."""
+        """Expire eight pins with the entry of earlier releases, which can make replicas differ.
+
+        The nodes in `reloaded` first restart from a snapshot.
+        """
         until_ms = await self.import_pins(8)
         for name in reloaded:
             await self.restart_from_snapshot(name)
@@ -85,7 +101,7 @@ class Cluster(Fleet):
         await self.nodes["n1"].consensus.propose(encode_entry(command))
 
     async def repair(self, name):
-        """Follow the runbook."""
+        """Follow the runbook: restart the node without its journal, so that it catches up."""
         await self.stop(name)
         shutil.rmtree(self.settings[name].storage.dir)
         await self.start(name, FORMATS)
@@ -105,6 +121,7 @@ class Cluster(Fleet):
         await until(lambda: all(is_equal(self.comparison(name)) for name in self.nodes))
 
     async def check(self):
+        """Run `shardctl cluster check`."""
         url = self.settings["n1"].api_url
         return await asyncio.to_thread(run, "--endpoints", url, "cluster", "check")
 
@@ -132,17 +149,21 @@ def set_wall_clock(monkeypatch, at_ms):
     monkeypatch.setattr("tests.clock.StallFreeClock.wall_ms", lambda _self: at_ms)
 
 
-@pytest.mark.parametrize(("third", "pins", "used"), [(FORMATS, 6_000, 3), (FORMAT_2, 1_500, 2)])
+@pytest.mark.parametrize(
+    ("n3_formats", "pins", "expected_format"), [(FORMATS, 6_000, 3), (FORMAT_2, 1_500, 2)]
+)
 async def test_moves_while_pins_expire_keep_the_nodes_equal(
-    cluster, monkeypatch, third, pins, used
+    cluster, monkeypatch, n3_formats, pins, expected_format
 ):
-    await cluster.begin(third)
+    """The pins need several entries to expire. A move is valid only where its pin is gone."""
+    await cluster.begin(n3_formats)
     until_ms = await cluster.import_pins(pins)
-    await cluster.restart_from_snapshot("n3", third)
+    await cluster.restart_from_snapshot("n3", n3_formats)
     await cluster.led_by("n1")
     store, jobs, moves = cluster.nodes["n1"].store, cluster.jobs(), []
 
     def move_after_first_batch():
+        """Move 20 shards whose pins have just expired, while other pins have yet to."""
         if not moves and 0 < len(jobs.pinned) < pins - 20:
             for key in [key for key in jobs.shards if key not in jobs.pinned][-20:]:
                 move = c.MoveShard(namespace="jobs", key=key, target="e2", at_ms=until_ms)
@@ -153,7 +174,7 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
     await until(lambda: not any(cluster.jobs(name).pinned for name in cluster.nodes))
     assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [c.Applied] * 20
     await until(lambda: have_same_state(cluster))
-    assert store.state.format == used
+    assert store.state.format == expected_format
 
 
 @pytest.mark.usefixtures("_frequent_rounds")
@@ -166,9 +187,10 @@ async def test_equal_nodes_raise_no_alarm_and_keep_their_format(cluster, caplog)
     await cluster.agrees()
     leader = await until(cluster.leader)
     store = cluster.nodes[leader].store
-    assert store.state.format == 1
+    assert store.state.format == 1  # comparing needs no newer log format
     nodes = (await cluster.request(leader, "GET", "/v1/cluster")).body["nodes"]
     assert [node["has_same_state"] for node in nodes if node["node"] != leader] == [True, True]
+    # Comparisons continue after the cluster's ID changes.
     await store.execute(c.RecoverCluster(cluster_id="next", epoch_base=1, at_ms=0))
     await cluster.agrees()
     assert "state_diverged" not in caplog.text
@@ -185,6 +207,7 @@ async def test_a_restarted_node_is_compared_before_the_next_interval(cluster, mo
 
 @pytest.mark.usefixtures("_frequent_rounds")
 async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, monkeypatch):
+    # Only four of the eight pins expire, and n3 picks other ones than its peers.
     monkeypatch.setattr(expiry, "EXPIRED_MAX", 4)
     await cluster.begin()
     first_id = cluster.nodes["n1"].store.state.cluster_id
@@ -193,7 +216,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
     assert cluster.jobs("n3").pinned.keys() != cluster.jobs().pinned.keys()
 
     result = await cluster.check()
-    assert result.status == 2
+    assert result.status == 2  # critical
     assert "n1 and n3 have different states" in result.out
     assert "n3 is outvoted" in result.out
     assert [await cluster.status_of(name, "/readyz") for name in ("n2", "n3")] == [200, 503]
@@ -201,10 +224,12 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
     assert b"state_has_diverged 1.0" in metrics
     assert b"state_is_outvoted 1.0" in metrics
 
-    # Clients may have read the wrong records, so the leader makes them start over, once.
+    # Clients may have read wrong records from n3. The leader changes the cluster's ID, once, which
+    # makes them read everything again.
     state = cluster.nodes["n1"].store.state
     await until(lambda: state.cluster_id != first_id)
     second_id = state.cluster_id
+    # A restart does not clear the verdict, because the journal records it.
     await cluster.stop("n3")
     await cluster.start("n3", FORMATS)
     assert cluster.comparison("n3").is_outvoted
@@ -219,7 +244,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
 
 
 @pytest.mark.usefixtures("_frequent_rounds")
-async def test_an_outvoted_leader_resigns_and_serves_nothing_of_its_own(cluster):
+async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster):
     await cluster.begin()
     first_id = cluster.nodes["n1"].store.state.cluster_id
     await cluster.expire_as_released("n2", "n3")  # only the order of the events differs
@@ -229,7 +254,8 @@ async def test_an_outvoted_leader_resigns_and_serves_nothing_of_its_own(cluster)
     events = [(await cluster.request(name, "GET", f"{JOBS}/events")).body for name in ("n1", "n2")]
     assert events[0] == events[1]
 
-    # It is elected when it has the only complete log, but just passes that on.
+    # With n2 gone, only n1's log has the shard "late", so n1 must win the election. It only
+    # replicates its log and transfers leadership, without acting as the leader.
     await cluster.led_by("n2")
     await cluster.stop("n3")
     await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
@@ -244,13 +270,15 @@ async def test_an_outvoted_leader_resigns_and_serves_nothing_of_its_own(cluster)
         await cluster.nodes["n3"].consensus.transfer_leadership("n1")
     await until(lambda: cluster.leader() == "n3")
     assert cluster.nodes["n1"].store.stats.leaderships == terms_led
+    # Only the event history differed, so clients need not read everything again.
     assert cluster.nodes["n3"].store.state.cluster_id == first_id
 
 
 @pytest.mark.usefixtures("_frequent_rounds")
-async def test_without_a_majority_all_nodes_serve_and_the_leader_repairs_them(cluster):
+async def test_three_different_states_all_serve_and_repairs_converge_on_the_leaders(cluster):
     await cluster.begin()
     await until(lambda: have_same_state(cluster))
+    # Corrupt a replicated table differently on each follower, so that no two nodes agree.
     for name in ("n2", "n3"):
         cluster.nodes[name].store.state.former[name] = 1.0
     await until(lambda: all(len(cluster.comparison(name).differing) == 2 for name in cluster.nodes))

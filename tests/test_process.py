@@ -1,4 +1,8 @@
-"""A real node process: systemd notifications and signals."""
+"""Tests a real node process: its systemd notifications, its signals and its log output.
+
+A datagram socket stands in for systemd. SIGHUP reloads the settings file, and SIGTERM stops the
+node.
+"""
 
 import asyncio
 import json
@@ -41,18 +45,24 @@ class NodeProcess:
     process: asyncio.subprocess.Process
     config: Path
     ports: tuple[int, int]
-    manager: socket.socket
+    notify_socket: socket.socket
     messages: list[str] = field(default_factory=list)
     log: bytearray = field(default_factory=bytearray)
 
-    def write(self, level: str, extra: str = "") -> None:
+    @property
+    def api_port(self) -> int:
+        _, api = self.ports
+        return api
+
+    def write_settings(self, level: str, extra: str = "") -> None:
         raft, api = self.ports
         self.config.write_text(SETTINGS.format(raft=raft, api=api, level=level) + extra)
 
     def received(self, prefix: str) -> bool:
+        """Read pending notifications, and return whether any so far starts with `prefix`."""
         while True:
             try:
-                self.messages.append(self.manager.recv(4096).decode())
+                self.messages.append(self.notify_socket.recv(4096).decode())
             except BlockingIOError:
                 return any(message.startswith(prefix) for message in self.messages)
 
@@ -61,16 +71,19 @@ class NodeProcess:
 
 
 @asynccontextmanager
-async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIterator[NodeProcess]:
+async def running(
+    tmp_path: Path, *options: str, log_format: str = "text"
+) -> AsyncIterator[NodeProcess]:
     """Run a node process with a socket for its systemd notifications."""
     raft, api = free_ports(2)
     config = tmp_path / "n1.toml"
-    text = SETTINGS.format(raft=raft, api=api, level="info") + f'format = "{form}"\n'
+    text = SETTINGS.format(raft=raft, api=api, level="info") + f'format = "{log_format}"\n'
     config.write_text(text)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.setblocking(False)
-        manager.bind(str(tmp_path / "notify"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
+        notify_socket.setblocking(False)
+        notify_socket.bind(str(tmp_path / "notify"))
         process = await asyncio.create_subprocess_exec(
+            # The tether script makes the node exit if this test process dies.
             *(sys.executable, "-S", str(TETHER), str(os.getpid())),
             *(sys.executable, "-m", "coordinator", "--config", str(config), *options),
             env={
@@ -80,8 +93,8 @@ async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIte
             },
             stderr=asyncio.subprocess.PIPE,
         )
-        node = NodeProcess(process, config, (raft, api), manager)
-        reading = asyncio.ensure_future(_read(node))
+        node = NodeProcess(process, config, (raft, api), notify_socket)
+        reading = asyncio.ensure_future(_collect_log(node))
         try:
             await until(lambda: node.received("READY=1"))
             yield node
@@ -92,7 +105,7 @@ async def running(tmp_path: Path, *options: str, form: str = "text") -> AsyncIte
             await reading
 
 
-async def _read(node: NodeProcess) -> None:
+async def _collect_log(node: NodeProcess) -> None:
     assert node.process.stderr is not None
     while line := await node.process.stderr.readline():
         node.log += line
@@ -102,7 +115,7 @@ async def test_a_node_notifies_ready_watchdog_reloading_and_stopping(tmp_path: P
     async with running(tmp_path) as node:
         async with (
             aiohttp.ClientSession() as session,
-            session.get(f"http://127.0.0.1:{node.ports[1]}/livez") as response,
+            session.get(f"http://127.0.0.1:{node.api_port}/livez") as response,
         ):
             assert response.status == 200, "a ready node responds"
         await until(lambda: node.received("WATCHDOG=1"))
@@ -115,29 +128,31 @@ async def test_a_node_notifies_ready_watchdog_reloading_and_stopping(tmp_path: P
         assert await node.process.wait() == 0
 
 
-async def test_the_log_level_changes_with_the_settings_and_a_broken_file_changes_nothing(
+async def test_a_reload_applies_the_log_level_and_refuses_an_invalid_file(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as node:
         assert not node.logged("DEBUG")
-        node.write("debug", "[limits]\nconnections = 7\n")
+        # The log level changes at once. Limits change only with a restart.
+        node.write_settings("debug", "[limits]\nconnections = 7\n")
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: node.logged("reloaded log_level=debug"))
         await until(lambda: node.logged("reload_needs_restart sections=limits"))
-        node.write("loud")
+        node.write_settings("loud")  # not a log level
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: node.logged("reload_refused fault="))
         assert node.logged("log.level")
-        node.write("error")
+        # A stop that arrives right after a reload still ends cleanly.
+        node.write_settings("error")
         node.process.send_signal(signal.SIGHUP)
         node.process.send_signal(signal.SIGTERM)
         assert await node.process.wait() == 0
 
 
-async def test_json_lines_name_their_request_and_never_a_secret(tmp_path: Path) -> None:
+async def test_json_log_lines_carry_request_ids_and_never_a_token(tmp_path: Path) -> None:
     secret = "shc_" + "s3cr3t" * 6
-    async with running(tmp_path, "--log-level", "debug", form="json") as node:
-        base = f"http://127.0.0.1:{node.ports[1]}"
+    async with running(tmp_path, "--log-level", "debug", log_format="json") as node:
+        base = f"http://127.0.0.1:{node.api_port}"
         async with aiohttp.ClientSession() as session:
             await until(lambda: node.logged("leader_elected"))
             await session.put(f"{base}/v1/namespaces/orders", json={"kind": "open"})
@@ -157,7 +172,8 @@ async def test_json_lines_name_their_request_and_never_a_secret(tmp_path: Path) 
             url = f"{base}/v1/namespaces/orders/executors/e1/heartbeat"
             async with session.post(url, json=heartbeat, headers=headers) as response:
                 assert response.status == 200
-        reader, writer = await asyncio.open_connection("127.0.0.1", node.ports[1])
+        # A malformed request must not get its token into the log either.
+        reader, writer = await asyncio.open_connection("127.0.0.1", node.api_port)
         writer.write(f"GET /\x01 HTTP/1.1\r\nAuthorization: Bearer {secret}\x00\r\n\r\n".encode())
         assert b"400" in await reader.readline()
         writer.close()
@@ -174,13 +190,13 @@ async def test_json_lines_name_their_request_and_never_a_secret(tmp_path: Path) 
     assert "s3cr3t" not in node.log.decode()
 
 
-async def test_a_level_given_at_the_start_outlives_a_reload(tmp_path: Path) -> None:
+async def test_a_log_level_from_the_command_line_survives_a_reload(tmp_path: Path) -> None:
     async with running(tmp_path, "--log-level", "debug") as node:
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: node.logged("reloaded log_level=debug"))
 
 
-def test_sections_that_differ_are_named() -> None:
+def test_changed_sections_names_the_settings_sections_that_differ() -> None:
     before = parse_settings(SETTINGS.format(raft=7071, api=7070, level="info"), {})
     after = parse_settings(
         SETTINGS.format(raft=7072, api=7070, level="debug") + '[namespaces.a]\nkind = "open"', {}

@@ -1,4 +1,9 @@
-"""Runs the examples of the README and the quickstart against real nodes."""
+"""Runs the examples of the README and docs/quickstart.md against real nodes.
+
+The code is extracted from the pages, by heading or by an HTML comment such as `<!-- tour:`. The
+tour is the quickstart's walk through the HTTP API with curl: two executors join, a shard moves from
+e1 to e2, and the host of e2 is drained.
+"""
 
 import asyncio
 import contextlib
@@ -39,10 +44,10 @@ async def cluster(tmp_path):
 
 
 @pytest.mark.long
-async def test_the_tour_does_what_it_says(cluster):
-    for at, url in enumerate(cluster.urls):
+async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node(cluster):
+    for number, url in enumerate(cluster.urls):
         # Each node in turn serves the whole tour, leader or not.
-        text = tour().replace("/namespaces/tour", f"/namespaces/tour-{at}")
+        text = tour().replace("/namespaces/tour", f"/namespaces/tour-{number}")
         process = await asyncio.create_subprocess_exec(
             *("/bin/bash", "-euo", "pipefail", "-c", text),
             env={**os.environ, "API": url},
@@ -57,10 +62,14 @@ async def test_the_tour_does_what_it_says(cluster):
             response for response in responses if "reason" in response and "status" in response
         ]
         assert problems == []
-        assert [a["executor"] for a in responses if "address" in a] == ["e1", "e2"]
-        (delta,) = [a for a in responses if a.get("kind") == "delta"]
+        # The owner before and after the move.
+        assert [reply["executor"] for reply in responses if "address" in reply] == ["e1", "e2"]
+        (delta,) = [reply for reply in responses if reply.get("kind") == "delta"]
         assert delta["moving"] == {"orders": "e2"}
-        states = [a["assignments"][0]["state"] for a in responses if a.get("assignments")]
+        # e1 is told to run the shard and then to release it. The drain tells e2 to release it.
+        states = [
+            reply["assignments"][0]["state"] for reply in responses if reply.get("assignments")
+        ]
         assert states == ["run", "release", "release"]
         (drain,) = responses[-1]["drains"]
         assert (drain["state"], drain["shards_moved"]) == ("drained", 1)
@@ -74,7 +83,7 @@ def test_the_readme_example_counts_in_one_worker_and_saves():
 
 @pytest.mark.long
 @pytest.mark.timeout(120)
-async def test_the_executors_run_and_one_is_drained(cluster, tmp_path):
+async def test_the_quickstart_executors_run_and_a_drain_moves_a_shard(cluster, tmp_path):
     example = QUICKSTART.split("## Run executors")[1].split("\n## ")[0]
     example = example.replace("http://127.0.0.1:7070", cluster.urls[0])
     for name, source in re.findall(r"as `(\w+\.py)`:\s+```python\n(.*?)```", example, re.DOTALL):
@@ -109,44 +118,49 @@ async def test_the_executors_run_and_one_is_drained(cluster, tmp_path):
     assert 0 <= output.find("a stops acme") < output.find("b starts acme"), output
 
 
-async def log_of(folder, holds, within_s=20):
-    """The lines of the example's store, as soon as they are as wanted."""
+async def wait_for_log_rows(folder, condition, within_s=20):
+    """Return the (shard, event, epoch) rows that the example logs, once they meet the condition."""
     async with asyncio.timeout(within_s):
         while True:
             with contextlib.closing(sqlite3.connect(folder / "jobs.db")) as database:
                 tables = database.execute("SELECT name FROM sqlite_schema").fetchall()
                 if ("log",) in tables:
                     lines = database.execute("SELECT shard, what, epoch FROM log").fetchall()
-                    if holds(lines):
+                    if condition(lines):
                         return lines
             await asyncio.sleep(0.05)
 
 
 @pytest.mark.long
-async def test_the_executor_runs_and_has_its_shards_back_after_a_crash(cluster, tmp_path):
+async def test_the_example_executor_regains_its_shards_after_a_crash_within_its_lease(
+    cluster, tmp_path
+):
     text = QUICKSTART.split("<!-- executor:")[1]
     (program,) = re.findall(r"```python\n(.*?)```", text.split("## ")[0], re.DOTALL)
     program = re.sub(r"NODES = .*", f"NODES = {cluster.urls!r}", program)
     for name in ("jobs.db", "locks"):
         program = program.replace(f'"{name}"', repr(str(tmp_path / name)))
     async with Operator(cluster.urls) as operator, Processes(tmp_path) as processes:
+        # A new namespace assigns nothing for one lease, so start with a short one. The 30 s lease
+        # then outlasts the wait: the restart succeeds only through its lock file.
         policy = {"lease_ttl_s": 30.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.0}
         short = policy | {"lease_ttl_s": 1.0}
         await operator.create_namespace("jobs", kind="fixed", shard_count=6, policy=short)
         await processes.start("a", (sys.executable, "-c", program, "a"))
-        first = await log_of(tmp_path, lambda lines: len(lines) == 6)
+        first_run = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 6)
         await operator.change_policy("jobs", policy)
-        await asyncio.sleep(1.0)  # the lease that it has by now outlasts this test
+        await asyncio.sleep(1.0)  # let it renew with the long lease
         await processes.kill("a")
         await processes.start("a", (sys.executable, "-c", program, "a"))
-        both = await log_of(tmp_path, lambda lines: len(lines) == 12)
+        both_runs = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 12)
         assert await processes.terminate("a") == 0
-    epochs = {shard: epoch for shard, _, epoch in first}
+    # The log has six starts, six more at higher epochs after the crash, and then six stops.
+    epochs = {shard: epoch for shard, _, epoch in first_run}
     assert len(epochs) == 6
-    assert all(event == "started on a" for _, event, _ in both)
-    assert all(epoch > epochs[shard] for shard, _, epoch in both[6:])
-    last = await log_of(tmp_path, lambda lines: len(lines) == 18)
-    assert {event for _, event, _ in last[12:]} == {"stopped on a"}
+    assert all(event == "started on a" for _, event, _ in both_runs)
+    assert all(epoch > epochs[shard] for shard, _, epoch in both_runs[6:])
+    all_rows = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 18)
+    assert {event for _, event, _ in all_rows[12:]} == {"stopped on a"}
 
 
 def test_every_make_target_that_the_readme_names_exists():

@@ -1,6 +1,8 @@
-"""A rolling upgrade of real nodes to a version with one more command.
+"""A rolling upgrade of real in-process nodes to a version with one more command.
 
-The old version lacks `ResumeBalancer`. The new one introduces it with format 2.
+Each log entry has a format number, and a node's `Formats` says which it can read. The leader uses a
+new format only once every node can read it. The tests invent two versions: `OLD` reads format 1
+(`FORMAT`) and lacks `ResumeBalancer`, and `NEW` adds that command in format 2.
 """
 
 import asyncio
@@ -23,7 +25,7 @@ from tests.waiting import until
 ALL_COMMANDS = (*get_args(ClusterCommand), *get_args(NamespaceCommand))
 OLD = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not ResumeBalancer})
 NEW = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {ResumeBalancer: FORMAT + 1})
-RESUME = NEW.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
+NEW_FORMAT_ENTRY = NEW.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
 
 
 class Fleet:
@@ -43,12 +45,13 @@ class Fleet:
         await node.stop()
 
     async def upgrade(self, name, formats=NEW):
-        """As a deploy does it: stop, start, wait until it has caught up."""
+        """Restart a node with these formats, and wait until it has caught up."""
         await self.stop(name)
         await self.start(name, formats)
         await self.is_ready(name)
 
     async def is_ready(self, name):
+        """Wait until the node reports that it is ready."""
         async with api_client(self.nodes[name]) as caller:
             await ready(caller)
 
@@ -61,7 +64,7 @@ class Fleet:
         return leading[0] if len(leading) == 1 else None
 
     async def led_by(self, *names):
-        """The leader, once it is one of these."""
+        """Transfer leadership until one of these nodes leads, and return its name."""
 
         async def leads():
             leader = self.leader()
@@ -88,6 +91,7 @@ async def fleet():
 
 
 def encoded_state(node):
+    """Return a node's whole replicated state, encoded as a snapshot."""
     return b"".join(encode_snapshot(node.store.state.image()))
 
 
@@ -98,14 +102,16 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     assert (await fleet.request("n1", "POST", f"{ns}/balance/pause", {})).status == 200
 
     # Upgrade one node at a time. Old commands keep working.
-    for count, name in enumerate(names):
-        if count:
-            leader = await fleet.led_by(*names[:count])
+    for upgraded_count, name in enumerate(names):
+        if (
+            upgraded_count
+        ):  # even an upgraded leader refuses the new command while an old node remains
+            leader = await fleet.led_by(*names[:upgraded_count])
             response = await fleet.request(leader, "POST", f"{ns}/balance/resume", {})
             assert (response.status, response.reason) == (409, "conflict")
             assert "Upgrade every node first" in response.body["detail"]
-            dry = await fleet.request(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
-            assert dry.status == 409
+            dry_run = await fleet.request(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
+            assert dry_run.status == 409
         await fleet.upgrade(name)
         declared = {"keys": [f"while {name} was upgraded"]}
         assert (await fleet.request(name, "POST", f"{ns}/shards", declared)).status == 201
@@ -113,11 +119,11 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
 
     # The format stays unusable while a node is down: it could return with any version.
     leader = await fleet.led_by(*names)
-    away = next(name for name in names if name != leader)
-    await fleet.stop(away)
+    follower = next(name for name in names if name != leader)
+    await fleet.stop(follower)
     assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 409
-    await fleet.start(away, NEW)
-    await fleet.is_ready(away)
+    await fleet.start(follower, NEW)
+    await fleet.is_ready(follower)
     leader = await fleet.led_by(*names)
     assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 200
     current = (await fleet.request(leader, "GET", "/v1/cluster")).body
@@ -127,18 +133,21 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     # All nodes hold the same bytes, including those that caught up from a snapshot.
     await until(lambda: have_same_state(fleet))
     written = encoded_state(fleet.nodes[leader])
-    assert written[:40] == encoded_state(fleet.nodes[away])[:40]
+    assert written[:40] == encoded_state(fleet.nodes[follower])[:40]
 
     # From now on an old version is refused and logs why.
     caplog.set_level(logging.WARNING)
-    await fleet.stop(away)
-    await fleet.start(away, OLD)
-    expected = f"{away} reads formats 1 to 1, and this cluster uses 2: {away} needs a newer version"
+    await fleet.stop(follower)
+    await fleet.start(follower, OLD)
+    expected = (
+        f"{follower} reads formats 1 to 1, and this cluster uses 2:"
+        f" {follower} needs a newer version"
+    )
     await until(lambda: is_logged(caplog, expected))
     await asyncio.sleep(0.5)
-    assert not fleet.nodes[away].consensus.status().has_quorum
-    assert (await fleet.request(away, "GET", "/readyz")).status == 503
-    await fleet.upgrade(away)
+    assert not fleet.nodes[follower].consensus.status().has_quorum
+    assert (await fleet.request(follower, "GET", "/readyz")).status == 503
+    await fleet.upgrade(follower)
     await until(lambda: have_same_state(fleet))
 
 
@@ -154,7 +163,7 @@ def test_an_old_version_does_not_apply_newer_entries():
     machine = StateMachine(OLD)
     before = machine.state.image()
     with pytest.raises(UnknownEntry, match=r"format 2, this version reads 1 to 1.*newer version"):
-        machine.apply(1, RESUME)
+        machine.apply(1, NEW_FORMAT_ENTRY)
     assert machine.state.image() == before
 
 

@@ -1,4 +1,14 @@
-"""`--check`, start-up and reload judge a file alike, and a refused reload changes nothing."""
+"""Tests how a node validates its certificate, key and token files, and reports their faults.
+
+`--check`, start-up and reload must judge a file alike, and a refused reload must change nothing.
+Each test works in a folder written by `shard-coordinator init`: `n1/` has the node's files, `good/`
+an intact copy, and `other/` the files of an unrelated cluster. `api.*` and `api-ca.pem` secure the
+HTTP API, and `n1.*` and `ca.pem` the Raft port. A running node rereads changed files by itself.
+
+`write`, `copy`, `issue` and `edit_tokens` return a function that makes the change, so that tables
+can list them. `shardctl cluster check` exits with 1 for a warning, and `--check` with 2 for an
+error.
+"""
 
 import asyncio
 import contextlib
@@ -31,6 +41,7 @@ from tests.waiting import until
 
 NODE = Path("n1")
 CONFIG = NODE / "node.toml"
+DAY_S = 86_400
 
 
 @pytest.fixture(scope="module")
@@ -71,19 +82,22 @@ def write(name, text):
 
 
 def copy(*names):
+    """Return a function that overwrites these files with those of the other cluster."""
     return lambda: [shutil.copy(f"other/{name}", NODE) for name in names]
 
 
 def issue(stem, name, usage, days):
+    """Return a function that reissues a certificate. With negative `days`, it has expired."""
     ca = Path("ca/api-ca.pem" if stem == "api" else "ca/ca.pem")
     return lambda: authority.issue(ca, NODE / f"{stem}.pem", [name], usage, days)
 
 
 def edit_tokens(addition):
+    """Return a function that adds this field to every entry of the tokens file."""
     return lambda: edit(NODE / "tokens.toml", '" }', f'", {addition} }}')
 
 
-def restore():
+def restore_good_files():
     shutil.copytree("good", NODE, dirs_exist_ok=True)
 
 
@@ -112,16 +126,18 @@ async def cluster_check(node):
 
 
 @contextlib.asynccontextmanager
-async def leading():
+async def running_leader():
     async with running(settings()) as (node,):
         await until(lambda: node.leader.is_leading)
         yield node
 
 
-def faults(node):
+def reported_faults(node):
     return "; ".join(node.store.stats.config_faults())
 
 
+# Each table maps a case to a function that damages the files, and to the expected message. With
+# these files, a node does not start.
 UNUSABLE = {
     "zero-byte tokens": (write("tokens.toml", ""), "tokens.toml: is empty"),
     "no tokens file": ((NODE / "tokens.toml").unlink, "tokens.toml cannot be read"),
@@ -135,6 +151,7 @@ UNUSABLE = {
     "expired Raft certificate": (issue("n1", "n1", authority.PEER, -1), "has expired"),
     "Raft certificate of n2": (issue("n1", "n2", authority.PEER, 1), "is for n2"),
 }
+# With these, a node starts and votes but reports that it cannot serve clients.
 FAULTY = {
     "no tokens": (write("tokens.toml", "[tokens]\n"), "has no unexpired entry"),
     "expired tokens": (edit_tokens("expires_at = 2020-01-01T00:00:00Z"), "no unexpired entry"),
@@ -144,6 +161,7 @@ FAULTY = {
     "foreign API certificate": (copy("api.key", "api.pem"), "must contain its CA"),
     "foreign API CA": (copy("api-ca.pem"), "must contain its CA"),
 }
+# These are valid at a start, but a reload refuses to drop the CA in use in one step.
 CA_CHANGES = {
     "API": (copy("api-ca.pem", "api.key", "api.pem"), "api-ca.pem lacks the CA"),
     "Raft": (copy("ca.pem", "n1.key", "n1.pem"), "/ca.pem lacks the CA"),
@@ -166,8 +184,9 @@ def test_check_names_the_fault(check, corrupt, message):
 def test_check_reports_all_files_at_once(check):
     for name in ("n1.key", "api.key", "tokens.toml"):
         (NODE / name).unlink()
-    Path("journal").write_text("")
-    lines = check()[1].splitlines()
+    Path("journal").write_text("")  # a file where storage.dir needs a folder
+    _, output = check()
+    lines = output.splitlines()
     for name in ("n1.key", "api.key", "tokens.toml", "storage.dir"):
         assert any(name in line for line in lines)
 
@@ -193,28 +212,28 @@ def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
 async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(corrupt, message, caplog):
     corrupt()
     async with running(settings()) as (node,):
-        assert message in faults(node)
+        assert message in reported_faults(node)
         assert "credentials_unusable" in caplog.text
-        restore()
-        await until(lambda: not faults(node))
+        restore_good_files()
+        await until(lambda: not reported_faults(node))
 
 
 @pytest.mark.long
 async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
-    async with leading() as node:
+    async with running_leader() as node:
         for name, (corrupt, message) in (UNUSABLE | FAULTY | CA_CHANGES).items():
             corrupt()
-            await until(lambda message=message: message in faults(node))
+            await until(lambda message=message: message in reported_faults(node))
             result = await cluster_check(node)  # a new connection, with the old token and CA
             assert result.status == 1, name
             assert "n1: reload refused: " in result.out
             assert message in result.out
-            restore()
-            await until(lambda: not faults(node))
+            restore_good_files()
+            await until(lambda: not reported_faults(node))
         assert (await cluster_check(node)).status == 0
 
 
-async def test_cas_are_replaced_in_two_steps(caplog):
+async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_the_new(caplog):
     async with running(settings()) as (node,):
         for is_old_trusted in (True, False):
             caplog.clear()
@@ -223,25 +242,27 @@ async def test_cas_are_replaced_in_two_steps(caplog):
                 old = read("good", name) if is_old_trusted else ""
                 write(name, old + read("other", name))()
             with caplog.at_level("INFO"):
-                await until(lambda: caplog.text.count("certificates_read") >= 2)
-            await until(lambda: not faults(node))
+                await until(lambda: caplog.text.count("certificates_read") >= 2)  # API and Raft
+            await until(lambda: not reported_faults(node))
 
 
-async def test_a_certificate_for_another_host_can_be_renewed_but_not_by_an_expired_one():
+async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_new_one_has_expired():
     issue("api", "proxy.example", authority.SERVER, 1)()
     async with running(settings()) as (node,):
         issue("api", "proxy.example", authority.SERVER, 30)()
-        await until(lambda: node.store.stats.api_certificate_left_s() > 86_400)
+        await until(lambda: node.store.stats.api_certificate_left_s() > DAY_S)
         issue("api", "proxy.example", authority.SERVER, -1)()
-        await until(lambda: "reload refused: n1/api.pem: certificate has expired" in faults(node))
-        assert node.store.stats.api_certificate_left_s() > 86_400
+        await until(
+            lambda: "reload refused: n1/api.pem: certificate has expired" in reported_faults(node)
+        )
+        assert node.store.stats.api_certificate_left_s() > DAY_S
 
 
 async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
     issue("api", "localhost", authority.SERVER, -1)()
     async with running(settings()) as (node,):
         copy("api-ca.pem", "api.key", "api.pem")()
-        await until(lambda: not faults(node))
+        await until(lambda: not reported_faults(node))
 
 
 async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private_one(monkeypatch):
@@ -249,11 +270,14 @@ async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private
     edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
     async with running(settings()) as (node,):
         copy("api.key", "api.pem")()
-        await until(lambda: "the system's CAs trust the certificate in use" in faults(node))
+        await until(
+            lambda: "the system's CAs trust the certificate in use" in reported_faults(node)
+        )
     assert not validate(settings()).errors
 
 
 async def test_refused_files_are_read_again_although_they_look_unchanged(monkeypatch):
+    # Disable the detection of changed files, so that only the retry timer can notice a repair.
     for module in (credentials, raft_tls):
         monkeypatch.setattr(module, "RETRY_REFUSED_S", 0.05)
         monkeypatch.setattr(module, "file_stamp", lambda _: None)
@@ -262,16 +286,18 @@ async def test_refused_files_are_read_again_although_they_look_unchanged(monkeyp
         for name in ("tokens.toml", "api.pem", "n1.pem"):
             write(name, "")()
         node.reload()
-        await until(lambda: faults(node).count("reload refused") == 3)
-        restore()
-        await until(lambda: not faults(node))
+        await until(lambda: reported_faults(node).count("reload refused") == 3)
+        restore_good_files()
+        await until(lambda: not reported_faults(node))
 
 
 @pytest.mark.long
 async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch):
-    applied = []
-    monkeypatch.setattr("coordinator.process.set_up_logs", lambda level, *_: applied.append(level))
-    async with leading() as node:
+    applied_levels = []
+    monkeypatch.setattr(
+        "coordinator.process.set_up_logs", lambda level, *_: applied_levels.append(level)
+    )
+    async with running_leader() as node:
         reloader = Reloader(node, StartOptions(settings=node.settings, load=settings), Notifier({}))
         for old, new, message in (
             ("[api]", "[apy]", "apy: unknown key"),
@@ -281,16 +307,16 @@ async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch
             edit(CONFIG, old, new)
             await reloader.reload()
             result = await cluster_check(node)
-            assert (result.status, applied) == (1, [])
+            assert (result.status, applied_levels) == (1, [])
             assert message in result.out
-            restore()
+            restore_good_files()
         await reloader.reload()
-        assert ((await cluster_check(node)).status, applied) == (0, ["info"])
+        assert ((await cluster_check(node)).status, applied_levels) == (0, ["info"])
 
 
 @pytest.mark.long
 async def test_check_compares_the_settings_with_the_journal_of_a_running_node(check):
-    async with leading():
+    async with running_leader():
         assert check() == (0, "")
         edit(CONFIG, "peers = {", 'peers = { n2 = "localhost:1",')
         status, output = check()
@@ -306,6 +332,7 @@ async def test_check_compares_the_settings_with_the_journal_of_a_running_node(ch
 async def test_cluster_check_says_why_a_node_gave_no_status():
     issue("api", "localhost", authority.SERVER, -1)()
     async with running(settings()) as (node,):
+        # A scripted node "a" responds, and lists the real n1 as its peer.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
         async with serving(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
             arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
@@ -315,13 +342,15 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
     assert "certificate has expired" in result.out
 
 
-async def test_cluster_check_names_a_node_with_other_tokens():
+async def test_cluster_check_names_a_node_whose_tokens_file_differs():
     async with running(settings()) as (node,):
         before = node.store.stats.tokens_id()
         edit(NODE / "tokens.toml", "\nrouter =", "\n# router =")
         await until(lambda: node.store.stats.tokens_id() != before)
+        # `tokens_id` identifies the loaded tokens. "old" is a version that does not report one.
         ids = {"a": before, "b": node.store.stats.tokens_id(), "c": before, "old": None}
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_ports(1)[0]}"} for name in ids]
+    # One scripted endpoint answers as each node in turn, like a load balancer.
     views = [ok({"node": n, "leader": "a", "nodes": nodes, "tokens_id": ids[n]}) for n in ids]
     async with serving(*views) as balancer:
         result = await asyncio.to_thread(run, "--endpoints", balancer.url, "cluster", "check")
@@ -334,17 +363,17 @@ async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
         "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
         "token": read("clients/executor.token").strip(),
     }
-    async with leading() as node, Operator([node.settings.api_url], **access) as client:
+    async with running_leader() as node, Operator([node.settings.api_url], **access) as client:
         edit(NODE / "tokens.toml", "\nexecutor =", "\n# executor =")
         await until(lambda: "tokens_removed file=n1/tokens.toml labels=executor" in caplog.text)
-        assert not faults(node)
+        assert not reported_faults(node)
         with pytest.raises(errors.Unauthenticated):
             await client.cluster()
         result = await cluster_check(node)
         assert result.status == 1
         assert "n1: rejects clients that still use 'executor', which was removed" in result.out
-        restore()
-        await until(lambda: not faults(node))
+        restore_good_files()
+        await until(lambda: not reported_faults(node))
 
 
 @pytest.mark.long
@@ -354,8 +383,10 @@ async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatc
         "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
         "token_file": shutil.copy("clients/operator.token", NODE / "token"),
     }
-    async with leading() as node, Operator([node.settings.api_url], **access) as operator:
+    async with running_leader() as node, Operator([node.settings.api_url], **access) as operator:
         await operator.create_namespace("before")
+        # The file becomes empty, an unfilled template, a truncated token, and then a token of the
+        # wrong role.
         for number, text in enumerate(("", "<no value>", "shc_cut", read("clients/router.token"))):
             write("token", text)()
             assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"

@@ -1,4 +1,9 @@
-"""When watchdog pings are sent and when they are withheld."""
+"""Tests `Watchdog`, which pings systemd, updates its status line and measures event loop lag.
+
+systemd restarts a node that sends no ping for `WATCHDOG_S`. Pings must stop when consensus stalls,
+which shows in `stepped_age_s`: the time since its loop last ran. They must not depend on other
+nodes. `STATUS` is the consensus status of a healthy single node.
+"""
 
 import asyncio
 import time
@@ -38,7 +43,7 @@ def make_watchdog(notifier: FakeNotifier, **changes: object) -> Watchdog:
     return Watchdog(NodeStats(), cast("Notifier", notifier), lambda: status, "n1")
 
 
-def feeds(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
+def tick_and_count_pings(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
     for number in range(round(seconds / TICK_S)):
         watchdog.notify(100.0 + number * TICK_S)
     return notifier.messages.count("alive")
@@ -46,35 +51,41 @@ def feeds(watchdog: Watchdog, notifier: FakeNotifier, seconds: float) -> int:
 
 def test_the_watchdog_is_pinged_several_times_per_timeout() -> None:
     notifier = FakeNotifier()
-    pings = feeds(make_watchdog(notifier, stepped_age_s=0.01), notifier, WATCHDOG_S)
+    pings = tick_and_count_pings(make_watchdog(notifier, stepped_age_s=0.01), notifier, WATCHDOG_S)
     assert PINGS_PER_TIMEOUT <= pings <= PINGS_PER_TIMEOUT + 1
 
 
 def test_stalled_consensus_stops_the_pings() -> None:
+    """Consensus counts as stalled after one ping interval, which is a third of the timeout."""
     notifier = FakeNotifier()
-    assert feeds(make_watchdog(notifier, stepped_age_s=WATCHDOG_S / 3), notifier, WATCHDOG_S) == 0
+    assert (
+        tick_and_count_pings(
+            make_watchdog(notifier, stepped_age_s=WATCHDOG_S / 3), notifier, WATCHDOG_S
+        )
+        == 0
+    )
 
 
 def test_pings_continue_without_peers_leader_or_disk() -> None:
     notifier = FakeNotifier()
-    lost = make_watchdog(
+    isolated = make_watchdog(
         notifier, leader=None, has_quorum=False, disk_fault="full", stepped_age_s=0.0
     )
-    assert feeds(lost, notifier, WATCHDOG_S) >= PINGS_PER_TIMEOUT
+    assert tick_and_count_pings(isolated, notifier, WATCHDOG_S) >= PINGS_PER_TIMEOUT
 
 
-def test_no_pings_without_a_watchdog() -> None:
+def test_no_pings_if_systemd_sets_no_watchdog_timeout() -> None:
     notifier = FakeNotifier(watchdog_s=None)
-    assert feeds(make_watchdog(notifier), notifier, WATCHDOG_S) == 0
-    assert len(notifier.messages) == 1
+    assert tick_and_count_pings(make_watchdog(notifier), notifier, WATCHDOG_S) == 0
+    assert len(notifier.messages) == 1  # only the status line
 
 
 def test_the_status_is_reported_when_it_changes() -> None:
     notifier = FakeNotifier(watchdog_s=None)
     statuses = [replace(STATUS, term=1)]
     watchdog = Watchdog(NodeStats(), cast("Notifier", notifier), lambda: statuses[0], "n1")
-    for at in (1.0, 2.0, 3.0):
-        watchdog.notify(at)
+    for now in (1.0, 2.0, 3.0):
+        watchdog.notify(now)
     statuses[0] = replace(STATUS, term=2, disk_fault="no space")
     watchdog.notify(4.0)
     assert notifier.messages == [
@@ -93,9 +104,9 @@ async def test_a_blocked_loop_shows_in_the_lag() -> None:
     time.sleep(TICK_S + 0.15)  # noqa: ASYNC251 - this is what holds a loop up
     await until(lambda: stats.loop_lag.total_s)
     await watchdog.stop()
-    assert stats.loop_lag.total_s >= 0.14
+    assert stats.loop_lag.total_s >= 0.14  # the 0.15 s beyond its tick, less timer rounding
 
 
-def test_the_test_status_matches_a_single_node() -> None:
+def test_the_shared_status_is_not_stalled_and_the_fake_has_a_watchdog_timeout() -> None:
     assert STATUS.stepped_age_s == 0.0
     assert pytest.approx(WATCHDOG_S) == FakeNotifier().watchdog_s

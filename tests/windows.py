@@ -13,12 +13,13 @@ TIMEOUT_S = 10.0
 async def close_window(nodes: Iterable[Node], name: str) -> None:
     """Close the window now. The leader would do so one lease after creating the namespace."""
     deadline = time.monotonic() + TIMEOUT_S
-    while not await _closed(nodes, name):
+    while not await _try_to_close(nodes, name):
         assert time.monotonic() < deadline, f"no leader closed the window of {name}"
         await asyncio.sleep(0.02)
 
 
-async def _closed(nodes: Iterable[Node], name: str) -> bool:
+async def _try_to_close(nodes: Iterable[Node], name: str) -> bool:
+    """Have the leader commit the command. Return False if there is no leader or it failed."""
     for node in nodes:
         namespace = node.store.state.namespaces.get(name)
         if namespace is not None and node.leader.is_leading:

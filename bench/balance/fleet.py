@@ -57,7 +57,7 @@ class Fleet:
     ) -> Iterator[tuple[float, str]]:
         """Yield the heaviest movable shard up to the load `ideal` and the lightest above it."""
         shards = self.shards[source]
-        middle = bisect_left(shards, (ideal, "\U0010ffff"))
+        middle = bisect_left(shards, (ideal, "\U0010ffff"))  # sorts after every key of that load
         for side in (range(middle - 1, -1, -1), range(middle, len(shards))):
             for index in side:
                 if shards[index][1] not in in_cooldown:

@@ -1,4 +1,8 @@
-"""Adapts our planner to the `Rule` interface."""
+"""Adapts our planner to the `Rule` interface.
+
+`start_gap` and `stop_gap` are the imbalances at which a pass starts and stops. Executors at or
+below the utilization `quiet_mark` keep their load. docs/configuration.md describes these settings.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -19,7 +23,7 @@ from coordinator.core.planner import (
 
 DEFAULTS: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
-"""Both gaps of the preview level `tight`, which disregards the cost of moves."""
+"""The `start_gap` and `stop_gap` of the plan preview `tight`, which ignores the cost of moves."""
 
 
 @dataclass(slots=True)

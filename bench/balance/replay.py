@@ -22,6 +22,7 @@ EXECUTORS: Final = 10
 HOUR_S: Final = 3600.0
 DAY_H: Final = 24
 HORIZONS_H: Final = (72, 24)
+"""The periods over which loads are smoothed, in hours."""
 
 Series = Sequence[Mapping[str, float]]
 """The load of every shard in each hour."""

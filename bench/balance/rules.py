@@ -86,6 +86,7 @@ class Uber:
         room = self.upper * mean - fleet.totals[target] if self.is_guarded else gap
         ideal = min(gap / 2.0, room)
         fitting = [
+            # Proportional to the drop in the sum of squared host loads.
             (load * (gap - load), key)
             for load, key in fleet.nearest(source, ideal, excluded)
             if 0.0 < load < gap and load <= room

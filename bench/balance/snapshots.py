@@ -1,4 +1,8 @@
-"""Compares the methods on constant loads. Each starts from hashing and runs until it stops."""
+"""Compares the balancing methods on snapshots, which give each shard one constant load.
+
+Each method starts from hashing and runs until it moves nothing. It is scored by the load of its
+hottest executor, against a solver's placement or a lower bound.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,7 +39,7 @@ class Case:
 
 
 def run_case(snapshot: Snapshot, size: int, solver_s: float) -> Case:
-    """Run every method. The solver starts from the best of them; with no time, use the bound."""
+    """Run every method, and the solver from their best result. If `solver_s` is 0, use a bound."""
     label = f"`{snapshot.name}` on {size}"
     progress(label)
     fleets = [run(rule(), Fleet.hashed(snapshot.loads, size)) for rule in METHODS.values()]

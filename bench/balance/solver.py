@@ -1,4 +1,4 @@
-"""Searches for the placement with the coolest hottest executor, with CP-SAT from OR-tools."""
+"""Searches for the placement that minimizes the highest executor load, with OR-tools' CP-SAT."""
 
 from importlib import import_module
 from importlib.util import find_spec

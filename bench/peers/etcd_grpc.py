@@ -21,7 +21,7 @@ class Executor:
         self._renewals = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
         self._put = channel.unary_unary("/etcdserverpb.KV/Put")
         key, value = f"/executors/{lease_id}".encode(), json.dumps(loads).encode()
-        self._report = field(1, key) + field(2, value) + field(3, lease_id)
+        self._report = field(1, key) + field(2, value) + field(3, lease_id)  # a PutRequest
 
     async def join(self) -> None:
         """Create the lease."""
@@ -30,6 +30,7 @@ class Executor:
     async def heartbeat(self, *, has_report: bool) -> bool:
         """Return whether the lease was renewed."""
         await self._renewals.write(field(1, self._lease_id))
+        # Field 3 of the response is the remaining TTL, which a renewal resets.
         is_renewed = field(3, LEASE_S) in await self._renewals.read()
         if has_report:
             await self._put(self._report)

@@ -55,6 +55,7 @@ class Executor:
         commands = [self._renewal, self._report] if has_report else [self._renewal]
         self._writer.write(b"".join(commands))
         replies = [await self._reader.readline() for _ in commands]
+        # A status reply starts with `+`, an integer with `:` and an error with `-`.
         return all(reply.startswith((b"+", b":")) for reply in replies)
 
 

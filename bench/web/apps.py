@@ -69,7 +69,7 @@ def redis() -> FastAPI:
 
 
 def bare() -> FastAPI:
-    """The upper bound: each worker counts by itself, so the counts are wrong."""
+    """The upper bound on speed: each worker counts by itself, so the counts are wrong."""
     app, counts = FastAPI(), Counter[str]()
 
     @app.post("/count/{name}", response_model=None)
@@ -95,7 +95,7 @@ def tenants() -> FastAPI:
 
 
 def sharded_tenants() -> FastAPI:
-    """The same behind the middleware."""
+    """The `tenants` application behind the middleware, with one shard per tenant."""
     app = tenants()
     app.add_middleware(ShardMiddleware, namespace="tenants", key="/tenants/{tenant}")
     return app

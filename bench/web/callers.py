@@ -1,4 +1,7 @@
-"""A minimal HTTP client, which leaves the CPU to the servers, and the check of its counts."""
+"""A minimal HTTP client for the counter applications, and a check of the counts that they return.
+
+It uses plain sockets, to leave the CPU to the servers under test.
+"""
 
 import asyncio
 import contextlib
@@ -20,7 +23,7 @@ class Response(msgspec.Struct):
     """What a counter returns."""
 
     worker: int
-    """The process that ran the handler."""
+    """The PID of the process that ran the handler."""
     name: str = ""
     count: int = 0
 
@@ -39,7 +42,7 @@ class Caller:
         self._reader: Final = reader
         self._writer: Final = writer
         self.worker = 0
-        """The process that accepted the connection."""
+        """The PID of the process that accepted the connection."""
 
     @classmethod
     async def connect(cls, port: int) -> Self:
@@ -68,9 +71,9 @@ class Caller:
 
 @contextlib.asynccontextmanager
 async def connect_evenly(port: int, *, workers: int, callers: int) -> AsyncIterator[list[Caller]]:
-    """Yield callers of which each worker has as many.
+    """Open `callers` connections, the same number to each worker process.
 
-    One worker tends to accept every connection, so each is paused once it has its share.
+    One worker tends to accept every connection, so a worker is paused once it has its share.
     """
     connected: list[Caller] = []
     with contextlib.ExitStack() as connections:

@@ -1,4 +1,8 @@
-"""Kills one of two workers, and times how long its keys are not served."""
+"""Kills one of two uvicorn workers, and times how long its keys are not served.
+
+It measures once with uvicorn starting a replacement worker, and once with uvicorn's supervisor
+paused, so that the other worker must take over.
+"""
 
 import asyncio
 import contextlib
@@ -21,9 +25,9 @@ async def crash(servers: Servers, sizes: Sizes) -> Measurements:
     """Each kill gets a new server, because repeated crashes make the coordinator back off."""
     for _ in range(sizes.rounds):
         async with serve(servers, "sharded") as server:
-            killed_at, victim, before = await _kill_a_worker(server)
+            killed_at, victim_pid, before = await _kill_a_worker(server)
             served_at, started_at = await asyncio.gather(
-                _serve_keys(server, victim, before), _replacement_started(servers, server)
+                _serve_keys(server, victim_pid, before), _replacement_started(servers, server)
             )
         yield Measurement(
             "`kill -9` of a worker, until its keys are served",
@@ -41,23 +45,26 @@ async def crash(servers: Servers, sizes: Sizes) -> Measurements:
         for app in ("sharded", "redis"):
             async with serve(servers, app) as server:
                 servers.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
-                killed_at, victim, before = await _kill_a_worker(server)
-                served_at = await _serve_keys(server, victim, before)
+                killed_at, victim_pid, before = await _kill_a_worker(server)
+                served_at = await _serve_keys(server, victim_pid, before)
             yield Measurement(
                 "`kill -9` without a replacement, until served", app, served_at - killed_at, "s"
             )
 
 
 async def _kill_a_worker(server: Server) -> tuple[float, int, list[Response]]:
-    """Count each key once, and kill the worker that served the first. Return when and which."""
+    """Count each key once, and kill the worker that served the first.
+
+    Return the time of the kill, that worker's PID and the responses so far.
+    """
     async with server.callers(2) as callers:
         before = [
             await callers[index % 2].count(f"{server.name}-{key}") for index, key in enumerate(KEYS)
         ]
     check_counts(before)
-    victim, killed_at = before[0].worker, time.monotonic()
-    os.kill(victim, signal.SIGKILL)
-    return killed_at, victim, before
+    victim_pid, killed_at = before[0].worker, time.monotonic()
+    os.kill(victim_pid, signal.SIGKILL)
+    return killed_at, victim_pid, before
 
 
 async def _replacement_started(servers: Servers, server: Server) -> float:
@@ -65,13 +72,13 @@ async def _replacement_started(servers: Servers, server: Server) -> float:
     return time.monotonic()
 
 
-async def _serve_keys(server: Server, victim: int, before: list[Response]) -> float:
+async def _serve_keys(server: Server, victim_pid: int, before: list[Response]) -> float:
     """Return when every key had been served again, and check the counts."""
     async with asyncio.timeout(WAIT_S):
         after = await asyncio.gather(*(_count_with_retries(server, old.name) for old in before))
     served_at = time.monotonic()
     # The README's counter saves only when a key stops, so the victim's counts start again.
-    kept = [old for old in before if server.app == "redis" or old.worker != victim]
+    kept = [old for old in before if server.app == "redis" or old.worker != victim_pid]
     check_counts(kept + after)
     return served_at
 

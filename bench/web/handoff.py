@@ -22,7 +22,11 @@ _BETWEEN_REQUESTS_S: Final = 0.001
 
 
 async def handoff(servers: Servers, sizes: Sizes) -> Measurements:
-    """A move's pause is its slowest request, of those from one caller on each worker."""
+    """Yield the pauses of the moves, and for comparison the time of one save and load.
+
+    One caller on each worker requests the key continuously. A move's pause is the slowest of their
+    requests.
+    """
     async with serve(servers, "sharded") as server:
         with mock.patch.dict(os.environ, SHARDCTL_LOCAL_DIR=str(server.node_folder)):
             operator = Operator("local://")

@@ -1,4 +1,8 @@
-"""Times requests for keys that are new, and for keys that are already running."""
+"""Times requests for keys that are new, and for warm keys, whose shards are already running.
+
+Each measurement runs on the three counters of `bench.web.apps` in turn: "sharded" (the middleware),
+"redis" and "bare".
+"""
 
 import asyncio
 import random
@@ -19,12 +23,13 @@ WARM_KEYS: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
-    """The outcome of `_send`."""
+class Batch:
+    """The responses to a batch of requests, with their rate and cost."""
 
     responses: list[Response]
     per_s: float
     forwarded_share: float
+    """The fraction served by a worker other than the one that received the request."""
     worker_cpu_s: float
     """Per request, in all workers together."""
 
@@ -40,7 +45,7 @@ async def first_request(servers: Servers, sizes: Sizes) -> Measurements:
                         began_at = time.monotonic()
                         responses.append(await callers[index % 2].count(f"first-{number}-{index}"))
                         times_s.append(time.monotonic() - began_at)
-                _check(server, responses)
+                _check_counts_unless_bare(server, responses)
                 yield Measurement(
                     "First request for a new key", server.app, statistics.median(times_s), "s"
                 )
@@ -51,13 +56,14 @@ async def new_keys(servers: Servers, sizes: Sizes) -> Measurements:
     async with serve_all(servers) as running:
         for number in range(sizes.rounds):
             keys = [f"new-{number}-{index}" for index in range(sizes.new_keys)]
-            loads = {}
+            batches = {}
             for server in running:
                 async with server.callers(CALLERS) as callers:
-                    loads[server.app] = await _send(callers, keys)
+                    batches[server.app] = await _send(callers, keys)
+                    # Untimed: the second counts show that each key kept its state.
                     again = await _send(callers, keys)
-                _check(server, loads[server.app].responses + again.responses)
-            for measurement in _rates("New keys", loads):
+                _check_counts_unless_bare(server, batches[server.app].responses + again.responses)
+            for measurement in _rates("New keys", batches):
                 yield measurement
 
 
@@ -69,19 +75,19 @@ async def warm_keys(servers: Servers, sizes: Sizes, *, workers: int) -> Measurem
         responses = {}
         for server in running:
             async with server.callers(CALLERS) as callers:
-                responses[server] = (await _send(callers, keys * 5)).responses
+                responses[server] = (await _send(callers, keys * 5)).responses  # warm up
         for _ in range(2 * sizes.rounds - 1):  # throughput varies more than the other figures
-            loads = {}
+            batches = {}
             for server in running:
                 async with server.callers(CALLERS) as callers:
-                    loads[server.app] = await _send(callers, _random_keys(keys, sizes.warm_s))
-                responses[server] += loads[server.app].responses
-                _check(server, responses[server])
-            for measurement in _rates(figure, loads):
+                    batches[server.app] = await _send(callers, _random_keys(keys, sizes.warm_s))
+                responses[server] += batches[server.app].responses
+                _check_counts_unless_bare(server, responses[server])
+            for measurement in _rates(figure, batches):
                 yield measurement
-            for app, load in loads.items():
-                yield Measurement(f"{figure}: their CPU per request", app, load.worker_cpu_s, "s")
-            share = loads["sharded"].forwarded_share
+            for app, batch in batches.items():
+                yield Measurement(f"{figure}: their CPU per request", app, batch.worker_cpu_s, "s")
+            share = batches["sharded"].forwarded_share
             yield Measurement(f"{figure}: forwarded", "sharded", 100 * share, "%")
 
 
@@ -91,7 +97,7 @@ def _random_keys(keys: list[str], seconds: float) -> Iterator[str]:
         yield rng.choice(keys)
 
 
-async def _send(callers: list[Caller], keys: Iterable[str]) -> Load:
+async def _send(callers: list[Caller], keys: Iterable[str]) -> Batch:
     """Send one request per key, each from the next caller that is free."""
     unsent, responses, forwarded = iter(keys), [], 0
 
@@ -106,17 +112,17 @@ async def _send(callers: list[Caller], keys: Iterable[str]) -> Load:
     began_at, before_s = time.monotonic(), cpu_s(workers)
     await asyncio.gather(*map(call, callers))
     took_s, used_s, count = time.monotonic() - began_at, cpu_s(workers) - before_s, len(responses)
-    return Load(responses, count / took_s, forwarded / count, used_s / count)
+    return Batch(responses, count / took_s, forwarded / count, used_s / count)
 
 
-def _rates(figure: str, loads: dict[str, Load]) -> Iterator[Measurement]:
-    for app, load in loads.items():
-        yield Measurement(figure, app, load.per_s, "/s")
+def _rates(figure: str, batches: dict[str, Batch]) -> Iterator[Measurement]:
+    for app, batch in batches.items():
+        yield Measurement(figure, app, batch.per_s, "/s")
         if app != "redis":
-            ratio = load.per_s / loads["redis"].per_s
+            ratio = batch.per_s / batches["redis"].per_s
             yield Measurement(f"{figure}, relative to Redis", app, ratio, "")
 
 
-def _check(server: Server, responses: list[Response]) -> None:
+def _check_counts_unless_bare(server: Server, responses: list[Response]) -> None:
     if server.app != "bare":
         check_counts(responses)

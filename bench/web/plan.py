@@ -1,4 +1,4 @@
-"""The sizes of a run, and what each part returns."""
+"""The sizes of the web benchmark's parts, and the measurements that each part yields."""
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -13,10 +13,13 @@ class Sizes:
     first_requests: int = 50
     new_keys: int = 2_000
     warm_s: float = 2.0
+    """How long requests are sent for keys that are already running."""
     moves: int = 100
     skew_settle_s: float = 40.0
+    """Unmeasured traffic before the first round, in which the balancer learns the loads."""
     skew_s: float = 8.0
     skew_namings: int = 51
+    """Sets of tenant names to try on nginx's hash. The one with the median imbalance is used."""
 
 
 QUICK: Final = Sizes(
@@ -32,7 +35,7 @@ QUICK: Final = Sizes(
 
 
 class Measurement(NamedTuple):
-    """One round's value of a figure."""
+    """One round's value for the table row `figure` and the column of `app`."""
 
     figure: str
     app: str

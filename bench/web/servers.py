@@ -23,14 +23,16 @@ class Server:
     """One `uvicorn --workers N`."""
 
     app: str
+    """The name of its factory in `bench.web.apps`."""
     name: str
     """Its name in `Servers`."""
     port: int
     workers: int
     node_folder: Path
+    """The folder of its `local://` node, which exits when the folder is removed."""
 
     def callers(self, count: int) -> contextlib.AbstractAsyncContextManager[list[Caller]]:
-        """Connect so many callers, evenly spread over the workers."""
+        """Connect `count` callers, evenly spread over the workers."""
         return connect_evenly(self.port, workers=self.workers, callers=count)
 
 

@@ -1,7 +1,7 @@
 """Compares placement by measured load with nginx's consistent hash, for CPU-bound tenants.
 
-Both fleets sit behind nginx and get the same requests at the same times. Ours gets them in turn, so
-most of its requests are also forwarded.
+Both fleets sit behind nginx and get the same requests at the same times. For ours, nginx uses
+round robin, so the middleware also has to forward most requests to their owner.
 """
 
 import asyncio
@@ -83,6 +83,7 @@ class Fleet(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def _fleet(servers: Servers, app: str, rule: str) -> AsyncIterator[Fleet]:
+    """Run single-worker servers behind an nginx with the balancing directive `rule`."""
     port, *ports = free_ports(1 + WORKERS)
     workers = {f"{app}-{one}": one for one in ports}
     await asyncio.gather(
@@ -102,7 +103,7 @@ async def _fleet(servers: Servers, app: str, rule: str) -> AsyncIterator[Fleet]:
 
 
 async def _median_naming(http: aiohttp.ClientSession, url: str, namings: int) -> list[str]:
-    """Return tenant names with which nginx's hash has neither good nor bad luck."""
+    """Try `namings` sets of tenant names. Return the one with the median imbalance in nginx."""
     ranked = []
     for naming in range(namings):
         tenants = [f"tenant-{naming}-{rank}" for rank in range(TENANTS)]

@@ -1,4 +1,12 @@
-"""Watches wake on changes, in batches, executors first."""
+"""Tests `Watches`, which wakes the long polls of routers and executors when their topic changes.
+
+A watch is one waiting poll. Its `result` is True after a change, and False on timeout or shutdown.
+`wake` wakes one batch of executors and one of routers, and timers wake the rest. A batch is
+`WOKEN_MAX` routers, or executors whose responses list `SHARDS_MAX` shards together.
+
+`fleet(executors, shards)` deals shards "0", "1", … to e1, e2, … in turn. `start(state, key,
+target)` starts a handoff, which changes the routing table and the assignments of the shard's owner.
+"""
 
 import asyncio
 
@@ -12,39 +20,40 @@ from tests.core.builders import NS, applied, close, fleet, namespace_of, start
 
 LONG_S = 60.0
 ROUTERS: Topic = (NS, None)
+"""Routers watch the whole namespace. An executor's topic has its name in place of None."""
 
 
-def waiting(watches: Watches, topic: Topic, state: ClusterState, count: int) -> list[Watch]:
+def begin_watches(watches: Watches, topic: Topic, state: ClusterState, count: int) -> list[Watch]:
     return [watches.begin(topic, namespace_of(state).revision, LONG_S) for _ in range(count)]
 
 
-def woken(watches: list[Watch]) -> int:
+def count_woken(watches: list[Watch]) -> int:
     return sum(watch.result.done() for watch in watches)
 
 
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
     state, watches = fleet(2, 2), Watches()
-    routers = waiting(watches, ROUTERS, state, 3 * WOKEN_MAX)
-    (executor,) = waiting(watches, (NS, "e1"), state, 1)
+    routers = begin_watches(watches, ROUTERS, state, 3 * WOKEN_MAX)
+    (executor,) = begin_watches(watches, (NS, "e1"), state, 1)
     start(state, "0", "e2")
     watches.wake(state)
     assert executor.result.done()
-    assert woken(routers) == WOKEN_MAX
-    await routers[WOKEN_MAX].result
-    assert woken(routers) == 2 * WOKEN_MAX
+    assert count_woken(routers) == WOKEN_MAX
+    await routers[WOKEN_MAX].result  # the first router of the second batch
+    assert count_woken(routers) == 2 * WOKEN_MAX
     assert await routers[-1].result
-    assert (watches._waiting, watches._due) == ({}, {})
+    assert (watches._waiting, watches._due) == ({}, {})  # no watch is left behind
 
 
-async def test_executors_of_large_sets_are_woken_one_by_one_and_no_router_behind_them() -> None:
+async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_routers() -> None:
     state, watches = fleet(3, 3 * SHARDS_MAX), Watches()
-    executors = [waiting(watches, (NS, name), state, 1)[0] for name in ("e1", "e2", "e3")]
-    routers = waiting(watches, ROUTERS, state, 2)
+    executors = [begin_watches(watches, (NS, name), state, 1)[0] for name in ("e1", "e2", "e3")]
+    routers = begin_watches(watches, ROUTERS, state, 2)
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
         start(state, key, target)
     watches.wake(state)
-    watches.wake(state)
-    assert (woken(executors), woken(routers)) == (1, 2)
+    watches.wake(state)  # a second call does not bring the next batch forward
+    assert (count_woken(executors), count_woken(routers)) == (1, 2)
     assert await executors[1].result
     watches.close()
     assert await executors[2].result is False
@@ -52,25 +61,27 @@ async def test_executors_of_large_sets_are_woken_one_by_one_and_no_router_behind
 
 async def test_a_change_between_batches_loses_no_waiter() -> None:
     state, watches = fleet(2, 2), Watches()
-    routers = waiting(watches, ROUTERS, state, 2 * WOKEN_MAX)
+    routers = begin_watches(watches, ROUTERS, state, 2 * WOKEN_MAX)
     start(state, "0", "e2")
     watches.wake(state)
-    (late,) = waiting(watches, ROUTERS, state, 1)
+    (late,) = begin_watches(watches, ROUTERS, state, 1)
     routers[-1].end()  # gone before its turn
     start(state, "1", "e1")
     watches.wake(state)
     watches.wake(state)
+    # `_due[NS, False]` is the routers' queue: the second batch, less the router that left, plus the
+    # late one.
     assert len(watches._due[NS, False]) == WOKEN_MAX
     assert await late.result
-    assert woken(routers) == len(routers)
+    assert count_woken(routers) == len(routers)
     assert not watches._due
 
 
 async def test_a_watch_wakes_only_for_its_topic() -> None:
     state, watches = fleet(3, 3), Watches()
-    (executor,) = waiting(watches, (NS, "e3"), state, 1)
-    (gone,) = waiting(watches, ("elsewhere", None), state, 1)
-    (events,) = waiting(watches, (NS, EVENTS), state, 1)
+    (executor,) = begin_watches(watches, (NS, "e3"), state, 1)
+    (gone,) = begin_watches(watches, ("elsewhere", None), state, 1)
+    (events,) = begin_watches(watches, (NS, EVENTS), state, 1)
     start(state, "0", "e2")
     watches.wake(state)
     assert not executor.result.done()
@@ -90,22 +101,26 @@ async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -
     assert all(await asyncio.gather(*[watch.result for watch in short_watches]))
 
 
-async def test_a_queued_watch_keeps_its_timeout() -> None:
+async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeout() -> None:
     state, watches = fleet(2, 2 * SHARDS_MAX), Watches()
-    others = waiting(watches, (NS, "e1"), state, 200)
+    others = begin_watches(watches, (NS, "e1"), state, 200)
     short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, 0.01)
     start(state, "0", "e2")
     watches.wake(state)
     assert await short_watch.result
-    assert woken(others) < len(others)
+    assert count_woken(others) < len(others)
     watches.close()
 
 
 @pytest.mark.parametrize("is_finished", [True, False])
-async def test_executors_wait_for_a_failover_but_not_for_long(*, is_finished: bool) -> None:
+async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_passes(
+    *, is_finished: bool
+) -> None:
     state, watches = fleet(3, 3 * (BATCH_SHARDS + 1)), Watches()
-    (executor,) = waiting(watches, (NS, "e1"), state, 1)
-    (router,) = waiting(watches, ROUTERS, state, 1)
+    (executor,) = begin_watches(watches, (NS, "e1"), state, 1)
+    (router,) = begin_watches(watches, ROUTERS, state, 1)
+    # e3's lease expires. It has more shards than one command can release, so its failover stays
+    # unfinished until `ContinueRemoval`.
     applied(state, close("e3"))
     start(state, "0", "e2")
     watches.wake(state)

@@ -15,7 +15,7 @@ INDEX: Final = "https://pypi.org/simple"
 
 
 def bill_of(pins: Sequence[Pin], version: str) -> str:
-    """The document for these pins and this version of the project."""
+    """Return the JSON document for these pins and this version of the project."""
     project = f"pkg:pypi/{PROJECT}@{version}"
     refs = {PROJECT: project} | {pin.name: _purl(pin) for pin in pins}
     depends_on: dict[str, list[str]] = {ref: [] for ref in refs.values()}
@@ -69,4 +69,5 @@ def _component(pin: Pin) -> dict[str, Any]:
 
 
 def _purl(pin: Pin) -> str:
+    """Return the package URL, by which CycloneDX identifies a component."""
     return f"pkg:pypi/{pin.name}@{pin.version}"

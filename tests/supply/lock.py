@@ -67,6 +67,7 @@ def read(text: str) -> list[Pin]:
 
 
 def _required_by(comment: str) -> Iterator[str]:
+    """Yield the package that a line of a `# via` comment names, if it names one."""
     text = comment.removeprefix("#").strip().removeprefix("via").strip()
     if text.startswith(PROJECT):
         yield PROJECT

@@ -1,4 +1,9 @@
-"""The lock file, the bill of materials and reproducible builds."""
+"""Tests the supply-chain checks: the lock file, the bill of materials and reproducible builds.
+
+configs/requirements.lock pins each dependency to a version and file hashes. A pin's `via` names the
+packages that require it, and `faults` lists where the pins disagree with pyproject.toml. The bill
+of materials is a CycloneDX document generated from the pins.
+"""
 
 import hashlib
 import json
@@ -51,9 +56,8 @@ def test_every_dependency_is_imported():
     graph = grimp.build_graph(
         "coordinator", "shard_coordinator", include_external_packages=True, cache_dir=None
     )
-    assert {
-        requirement.name.replace("-", "_") for requirement in project_requirements()
-    } - graph.modules == set()
+    required = {requirement.name.replace("-", "_") for requirement in project_requirements()}
+    assert required - graph.modules == set()
 
 
 def test_lock_file_is_parsed():
@@ -92,6 +96,7 @@ def test_bill_lists_every_locked_package_with_hashes_and_dependents():
         assert [entry["content"] for entry in files["hashes"]] == list(pin.hashes)
     dependencies = {other for entry in bill["dependencies"] for other in entry["dependsOn"]}
     assert dependencies == set(listed)
+    # The output has no timestamp or random part, but does depend on the version.
     assert bill_of(pins, __version__) == bill_of(pins, __version__)
     assert bill_of(pins, "9.9") != bill_of(pins, __version__)
 

@@ -14,7 +14,7 @@ async def term_of(nodes, name):
 
 
 async def agree(nodes):
-    """Whether all nodes have the same state at the same index."""
+    """Return whether all nodes have applied the same log index and hash to the same state."""
     views = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
     if any(entry is None or entry.digest is None for entry in views):
         return False
@@ -31,6 +31,7 @@ class HeartbeatSender:
         self._sequence = 0
 
     async def join(self, lease_s=60.0):
+        """Create the namespace, join it as a new executor and return the leader's term."""
         leader = await self._nodes.leader()
         status, body = await self._nodes.request(
             "PUT",

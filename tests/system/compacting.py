@@ -1,6 +1,7 @@
 """The regular server, except that it compacts its log every few hundred entries.
 
-A round of a few seconds then includes snapshots, log truncation and snapshot installs.
+`tests.system.rounds` runs it, so that a kill round of a few seconds includes snapshots, log
+truncation and snapshot installs.
 """
 
 from functools import partial

@@ -1,4 +1,4 @@
-"""Tests of real processes run in `make test-long`, one at a time."""
+"""Marks every test of this folder `long`, so that it runs in `make test-long`, one at a time."""
 
 import pytest
 
@@ -11,4 +11,5 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _own_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make node processes take their ports from the tests' allocator, instead of the demo's."""
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from shard_coordinator import Executor, Shard
 
-HOLD_S: Final = 2.0
+START_WAIT_S: Final = 2.0
 """How long a call waits for its shard to start. Longer than any handoff."""
 MISDIRECTED: Final = 421  # Misdirected Request, RFC 9110 section 15.5.20
 
@@ -42,6 +42,7 @@ class Service:
     def __init__(self) -> None:
         self._running: dict[str, Shard] = {}
         self._released: dict[str, int] = {}
+        """The epoch at which each shard last stopped here."""
         self._starts: dict[str, asyncio.Event] = {}
         self.is_closing = False
 
@@ -58,20 +59,22 @@ class Service:
 
     async def call(self, request: web.Request) -> web.Response:
         """Respond with the epoch under which the call was served, or with 421."""
-        key, needed = request.match_info["key"], int(request.match_info["epoch"])
-        if self._is_pending(key, needed):
+        key, min_epoch = request.match_info["key"], int(request.match_info["epoch"])
+        if self._is_pending(key, min_epoch):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HOLD_S):
+                async with asyncio.timeout(START_WAIT_S):
                     await self._starts.setdefault(key, asyncio.Event()).wait()
         shard = self._running.get(key)
-        if shard is None or shard.epoch < needed or not shard.may_act():
+        if shard is None or shard.epoch < min_epoch or not shard.may_act():
             return web.Response(status=MISDIRECTED)
         return web.Response(text=str(shard.epoch))
 
-    def _is_pending(self, key: str, needed: int) -> bool:
+    def _is_pending(self, key: str, min_epoch: int) -> bool:
         """Return whether the caller's epoch has yet to reach this executor."""
         return (
-            key not in self._running and needed > self._released.get(key, 0) and not self.is_closing
+            key not in self._running
+            and min_epoch > self._released.get(key, 0)
+            and not self.is_closing
         )
 
 

@@ -16,7 +16,7 @@ from tests.rig.processes import Processes
 from tests.system.http_executor import Task
 
 NAMESPACE: Final = "served"
-UP_S: Final = 20.0
+STARTUP_TIMEOUT_S: Final = 20.0
 """A dozen interpreters start in about five seconds on two cores."""
 POLL_S: Final = 0.02
 
@@ -90,7 +90,7 @@ class HttpFleet:
 
     async def until_joined(self, names: Sequence[str]) -> None:
         """Wait until these executors are registered and accept shards. Raises TimeoutError."""
-        async with asyncio.timeout(UP_S):
+        async with asyncio.timeout(STARTUP_TIMEOUT_S):
             while True:
                 with contextlib.suppress(ShardCoordinatorError):
                     views = await self.operator.executors(NAMESPACE)
@@ -99,7 +99,7 @@ class HttpFleet:
                 await asyncio.sleep(0.1)
 
     async def until(
-        self, condition: Callable[[], bool], what: str, timeout_s: float = UP_S
+        self, condition: Callable[[], bool], what: str, timeout_s: float = STARTUP_TIMEOUT_S
     ) -> float:
         """Return the seconds until a condition holds. Raises a TimeoutError that names it."""
         began_at = lease_now_s()

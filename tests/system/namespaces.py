@@ -1,7 +1,7 @@
-"""Runs nodes in separate network namespaces and injects partitions, delay and loss.
+"""Runs nodes in separate Linux network namespaces and injects partitions, delay and loss.
 
 ```
-   root ── sc<pid> ──┐ hub: a bridge, or `wire` where delays are wanted and the kernel has none
+   root ── sc<pid> ──┐ hub: a Linux bridge, or wire.py if delays are needed and netem is missing
                      ├── eth0 of n1    10.213.x.1
                      ├── eth0 of n2    10.213.x.2
                      └── eth0 of n3    10.213.x.3
@@ -28,8 +28,8 @@ from tests.rig.processes import Processes
 TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nsenter": "util-linux"}
 """Required command -> its Debian package."""
 WIRE = Path(__file__).with_name("wire.py")
-HOLD_CHECK_S = 0.01
-HOLD_CHECKS = 2_000
+CREATE_POLL_S = 0.01
+CREATE_POLLS = 2_000
 SUBNETS = 200
 
 
@@ -57,7 +57,7 @@ def unavailable_reason() -> str | None:
 
 @functools.cache
 def has_netem() -> bool:
-    """Whether this kernel can delay packets itself; `wire` does it otherwise."""
+    """Whether this kernel can delay packets with netem. If not, wire.py does that."""
     tc = _find("tc")
     attempt = (
         f"{_find('ip')} link add name sca type veth peer name scb"
@@ -87,7 +87,7 @@ class Network:
         """`is_slow` enables delays. Without netem, that needs the slower user-space switch."""
         self._processes = processes
         self.names = list(names)
-        self._is_wired = is_slow and not has_netem()
+        self._uses_wire = is_slow and not has_netem()
         self._wire: asyncio.subprocess.Process | None = None
         self._pids: dict[str, int] = {}
         self._outside = f"sc{os.getpid()}"
@@ -101,7 +101,7 @@ class Network:
         """Create the namespaces and connect them to the switch."""
         self._subnet = _free_subnet()
         for name in ("hub", *self.names):
-            self._pids[name] = await self._hold(name)
+            self._pids[name] = await self._create_namespace(name)
         hub = self._pids["hub"]
         ports = ["outside", *(f"to-{name}" for name in self.names)]
         _run("ip", "link", "add", "name", self._outside, "type", "veth",
@@ -109,30 +109,30 @@ class Network:
         _run("ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._outside)
         _run("ip", "link", "set", self._outside, "up")
         for name in self.names:
-            self._in("hub", "ip", "link", "add", "name", f"to-{name}", "type", "veth",
+            self._run_in("hub", "ip", "link", "add", "name", f"to-{name}", "type", "veth",
                      "peer", "name", "eth0", "netns", str(self._pids[name]))  # fmt: skip
-            self._in(name, "ip", "link", "set", "lo", "up")
-            self._in(name, "ip", "addr", "add", f"{self.address(name)}/24", "dev", "eth0")
-            self._in(name, "ip", "link", "set", "eth0", "up")
-        if not self._is_wired:
-            self._in("hub", "ip", "link", "add", "name", "switch", "type", "bridge")
-            self._in("hub", "ip", "link", "set", "switch", "up")
+            self._run_in(name, "ip", "link", "set", "lo", "up")
+            self._run_in(name, "ip", "addr", "add", f"{self.address(name)}/24", "dev", "eth0")
+            self._run_in(name, "ip", "link", "set", "eth0", "up")
+        if not self._uses_wire:
+            self._run_in("hub", "ip", "link", "add", "name", "switch", "type", "bridge")
+            self._run_in("hub", "ip", "link", "set", "switch", "up")
         for port in ports:
-            if not self._is_wired:
-                self._in("hub", "ip", "link", "set", port, "master", "switch")
-            self._in("hub", "ip", "link", "set", port, "up")
-        if self._is_wired:
+            if not self._uses_wire:
+                self._run_in("hub", "ip", "link", "set", port, "master", "switch")
+            self._run_in("hub", "ip", "link", "set", port, "up")
+        if self._uses_wire:
             argv = [*self.within("hub"), sys.executable, str(WIRE), *ports]
             self._wire = await self._processes.start("wire", argv)
 
-    async def _hold(self, name: str) -> int:
-        """A namespace that lives as long as the process in it."""
+    async def _create_namespace(self, name: str) -> int:
+        """Start a sleeping process that keeps a new namespace alive, and return its PID."""
         argv = [_tool("unshare"), "--net", _tool("sleep"), "infinity"]
         process = await self._processes.start(f"namespace-{name}", argv)
-        for _ in range(HOLD_CHECKS):
+        for _ in range(CREATE_POLLS):
             if _namespace_of(str(process.pid)) != _namespace_of("self"):
                 return process.pid
-            await asyncio.sleep(HOLD_CHECK_S)
+            await asyncio.sleep(CREATE_POLL_S)
         raise TimeoutError(f"no namespace for {name}")
 
     async def close(self) -> None:
@@ -146,17 +146,17 @@ class Network:
         """Return the prefix that runs a command in a namespace without changing its PID."""
         return [_tool("nsenter"), f"--net=/proc/{self._pids[name]}/ns/net"]
 
-    def _in(self, name: str, tool: str, *args: str) -> None:
-        _check([*self.within(name), _tool(tool), *args])
+    def _run_in(self, name: str, tool: str, *args: str) -> None:
+        _run_argv([*self.within(name), _tool(tool), *args])
 
     # Faults.
 
     def cut_one_way(self, source: str, target: str) -> None:
         """Drop packets from `source` to `target`."""
-        self._in(target, "iptables", "-A", "INPUT", "-s", self.address(source), "-j", "DROP")
+        self._run_in(target, "iptables", "-A", "INPUT", "-s", self.address(source), "-j", "DROP")
 
     def cut(self, first: str, *others: str) -> None:
-        """Drop packets in both directions between `one` and each of the others."""
+        """Drop packets in both directions between `first` and each of the others."""
         for other in others:
             self.cut_one_way(first, other)
             self.cut_one_way(other, first)
@@ -164,25 +164,25 @@ class Network:
     def heal(self) -> None:
         """Remove all partitions."""
         for name in self.names:
-            self._in(name, "iptables", "-F", "INPUT")
+            self._run_in(name, "iptables", "-F", "INPUT")
 
     def slow(self, delay_s: float, jitter_s: float, loss: float) -> None:
         """Drop packets between nodes or delay them by `delay_s` ± `jitter_s`, which can reorder."""
-        if self._is_wired:
+        if self._uses_wire:
             self._configure(delay_s=delay_s, jitter_s=jitter_s, loss=loss)
             return
         netem = ["netem", "delay", f"{delay_s * 1e3:g}ms", f"{jitter_s * 1e3:g}ms"]
         netem += ["loss", f"{loss * 100:g}%"]
         for name in self.names:
-            self._in(name, "tc", "qdisc", "replace", "dev", "eth0", "root", *netem)
+            self._run_in(name, "tc", "qdisc", "replace", "dev", "eth0", "root", *netem)
 
     def clear_delay(self) -> None:
         """Remove delay and loss."""
-        if self._is_wired:
+        if self._uses_wire:
             self._configure(delay_s=0.0, jitter_s=0.0, loss=0.0)
             return
         for name in self.names:
-            self._in(name, "tc", "qdisc", "del", "dev", "eth0", "root")
+            self._run_in(name, "tc", "qdisc", "del", "dev", "eth0", "root")
 
     def _configure(self, **settings: float) -> None:
         if self._wire is None or self._wire.stdin is None:
@@ -234,10 +234,10 @@ def _free_subnet() -> int:
 
 
 def _run(tool: str, *args: str) -> str:
-    return _check([_tool(tool), *args])
+    return _run_argv([_tool(tool), *args])
 
 
-def _check(argv: Sequence[str]) -> str:
+def _run_argv(argv: Sequence[str]) -> str:
     result = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=10)
     if result.returncode:
         raise RuntimeError(f"{' '.join(argv)}: {result.stderr.strip()}")

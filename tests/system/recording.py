@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from prometheus_client.parser import text_string_to_metric_families as parsed
+from prometheus_client.parser import text_string_to_metric_families as parse_metrics
 
 from coordinator.api.app import APP_CONTEXT
 from coordinator.metrics.definitions import PREFIX
@@ -20,6 +20,7 @@ class Recording:
         self._cluster = cluster
         self._step = step
         self._series: dict[str, list[str]] = {}
+        """Each series' value at every scrape, in promtool's notation: `_` is a missing sample."""
         self._scrapes = 0
 
     async def advance(self, minutes: int) -> None:
@@ -32,20 +33,23 @@ class Recording:
         node = self._cluster._node
         assert node is not None
         body, _ = await node._runner.app[APP_CONTEXT].metrics.render("")
-        for family in parsed(body.decode()):
+        for family in parse_metrics(body.decode()):
             for sample in family.samples if family.name.startswith(PREFIX) else ():
                 labels = ",".join(f'{key}="{value}"' for key, value in sample.labels.items())
                 name = f"{sample.name}{{{labels}}}"
-                past = self._series.setdefault(name, ["_"] * self._scrapes)
-                past.append(repr(sample.value))
+                values = self._series.setdefault(name, ["_"] * self._scrapes)
+                values.append(repr(sample.value))
         self._scrapes += 1
-        for past in self._series.values():
-            past.extend(["_"] * (self._scrapes - len(past)))
+        for values in self._series.values():
+            values.extend(["_"] * (self._scrapes - len(values)))
 
     def assert_firing(self, folder: Path, *alerts: str) -> None:
-        """Fail unless these alerts fire at the end, and no others."""
+        """Have promtool check that exactly these alerts fire at the last scrape.
+
+        Alerts are named without their common prefix. `folder` receives promtool's input file.
+        """
         minutes = (self._scrapes - 1) * self._step
-        fires = [
+        expected = [
             {"labels": f'{{alertname="{NAME}{alert}"}}', "value": 1} for alert in sorted(alerts)
         ]
         query = 'group by (alertname) (ALERTS{alertstate="firing"})'
@@ -56,7 +60,7 @@ class Recording:
                 for name, values in self._series.items()
             ],
             "promql_expr_test": [
-                {"expr": query, "eval_time": f"{minutes}m", "exp_samples": fires},
+                {"expr": query, "eval_time": f"{minutes}m", "exp_samples": expected},
             ],
         }
         path = folder / "recorded.yml"

@@ -2,9 +2,10 @@
 
 `python -m tests.system.rounds --mode journal|memory [--rounds N] [--seed S] [--json]`
 
-Each round writes through every node, kills at a random moment and restarts the killed nodes. It
-checks that no acknowledged write is lost, replicas are byte-identical, the cluster ID is unchanged,
-and the logs show one leader per term. Exits with 0 only if all checks pass.
+Each round declares shards in a new namespace through every node, kills at a random moment and
+restarts the killed nodes. It checks that no acknowledged write is lost, replicas are
+byte-identical, the cluster ID is unchanged, and the logs show one leader per term. Exits with 0
+only if all checks pass.
 """
 
 import argparse
@@ -27,14 +28,14 @@ from tests.rig.processes import Processes
 from tests.rig.results import percentile, progress
 
 WRITERS = 8
-PAUSE_S = (0.0, 0.02)
+WRITE_PAUSE_S = (0.0, 0.02)
 LOAD_S = (0.15, 1.2)
 """How long writes run before the kill. The maximum spans several compactions."""
-REST_S = 0.05
+RETRY_S = 0.05
 READY_S = 30.0
 """Startup takes a second or two, or ten on a busy machine."""
 AGREE_S = 15.0
-LOST_PORT = "address already in use"
+PORT_IN_USE = "address already in use"
 CHECK_KEYS_MAX = 500
 ROUNDS_KEPT = 15
 """Older rounds' data is rechecked and deleted, so that the state does not keep growing."""
@@ -56,11 +57,13 @@ class Results:
     acknowledged: int = 0
     lost: int = 0
     unknown: int = 0
+    """Writes that got no response, and so may or may not have been applied."""
     compactions_seen: int = 0
     terms: int = 0
     back_s: list[float] = field(default_factory=list)
     """Time from the first restart until every node is ready again."""
     broken: str | None = None
+    """The first failed check, or None if all passed."""
 
 
 class Rounds:
@@ -88,12 +91,15 @@ class Rounds:
             raise CheckFailed("a ready node knows no cluster id")
 
     async def round(self) -> None:
-        """Load, kill, start, check."""
+        """Kill nodes during writes, restart them, and check the replicas and the writes."""
         number = self.results.rounds = self.results.rounds + 1
         namespace = f"r{number}"
-        await self._send_action("PUT", namespace, {"kind": "open"})
+        await self._send_namespace_request("PUT", namespace, {"kind": "open"})
         stop = asyncio.Event()
-        writers = [asyncio.create_task(self._write(namespace, w, stop)) for w in range(WRITERS)]
+        writers = [
+            asyncio.create_task(self._write_until_stopped(namespace, w, stop))
+            for w in range(WRITERS)
+        ]
         await asyncio.sleep(self.rng.uniform(*LOAD_S))
         victims = self.nodes.names
         if self.results.mode == "memory":
@@ -105,21 +111,21 @@ class Rounds:
         else:
             stop.set()
         started_at = time.monotonic()
-        await self._back(victims)
+        await self._restart(victims)
         self.results.back_s.append(time.monotonic() - started_at)
         stop.set()
         await asyncio.gather(*writers)
-        await self._agree()
-        await self._holds(namespace)
+        await self._wait_for_equal_replicas()
+        await self._check_writes_kept(namespace)
         if len(self.acknowledged) > ROUNDS_KEPT:
-            await self._forget(next(iter(self.acknowledged)))
+            await self._check_and_delete(next(iter(self.acknowledged)))
 
-    async def _forget(self, namespace: str) -> None:
-        await self._holds(namespace)
-        await self._send_action("DELETE", f"{namespace}?confirm={namespace}", None)
+    async def _check_and_delete(self, namespace: str) -> None:
+        await self._check_writes_kept(namespace)
+        await self._send_namespace_request("DELETE", f"{namespace}?confirm={namespace}", None)
         self.results.acknowledged += len(self.acknowledged.pop(namespace))
 
-    async def _back(self, names: list[str]) -> None:
+    async def _restart(self, names: list[str]) -> None:
         """Start these nodes and wait until all are ready. On timeout, report their last logs."""
         for name in names:
             await self.nodes.start(name)
@@ -129,7 +135,7 @@ class Rounds:
             except TimeoutError as late:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
-                port_lost = [name for name in names if LOST_PORT in self._log_tail(name).lower()]
+                port_lost = [name for name in names if PORT_IN_USE in self._log_tail(name).lower()]
                 if not port_lost:
                     logs = "; ".join(self._log_tail(name) for name in names)
                     raise CheckFailed(f"{late}: {logs}") from late
@@ -147,15 +153,15 @@ class Rounds:
     async def finish(self) -> None:
         """Recheck the acknowledged writes, then check the logs for one leader per term."""
         for namespace in list(self.acknowledged):
-            await self._holds(namespace)
+            await self._check_writes_kept(namespace)
         self.results.acknowledged += sum(map(len, self.acknowledged.values()))
         leaders = leaders_by_term(self.folder, self.nodes.names)
         self.results.terms = len(leaders)
-        twice = {term: names for term, names in leaders.items() if len(names) > 1}
-        if twice:
-            raise CheckFailed(f"terms with two leaders: {twice}")
+        contested = {term: names for term, names in leaders.items() if len(names) > 1}
+        if contested:
+            raise CheckFailed(f"terms with two leaders: {contested}")
 
-    async def _send_action(self, method: str, path: str, body: object) -> None:
+    async def _send_namespace_request(self, method: str, path: str, body: object) -> None:
         for _ in range(200):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                 name = self.rng.choice(self.nodes.running)
@@ -166,10 +172,10 @@ class Rounds:
                 # A retry may find the namespace already created or deleted.
                 if status in {200, 201, 204} or (method == "DELETE" and status == 404):
                     return
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(RETRY_S)
         raise CheckFailed(f"{method} {path} is not carried out")
 
-    async def _write(self, namespace: str, writer: int, stop: asyncio.Event) -> None:
+    async def _write_until_stopped(self, namespace: str, writer: int, stop: asyncio.Event) -> None:
         rng = random.Random(f"{namespace} {writer}")
         number = 0
         while not stop.is_set():
@@ -182,13 +188,13 @@ class Rounds:
                 status, _ = await self._declare(rng.choice(running), namespace, [key])
             except (aiohttp.ClientError, TimeoutError, OSError):
                 self.results.unknown += 1
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(RETRY_S)
                 continue
             if status == 201:
                 self.acknowledged[namespace].append(key)
             else:
-                await asyncio.sleep(REST_S)
-            await asyncio.sleep(rng.uniform(*PAUSE_S))
+                await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(rng.uniform(*WRITE_PAUSE_S))
 
     async def _declare(
         self, name: str, namespace: str, keys: list[str], query: str = ""
@@ -198,19 +204,20 @@ class Rounds:
             "POST", url, body={"keys": keys}, timeout_s=REQUEST_TIMEOUT_S
         )
 
-    async def _holds(self, namespace: str) -> None:
+    async def _check_writes_kept(self, namespace: str) -> None:
         """Check that a round's acknowledged shards exist: declaring them would create none."""
         keys = self.acknowledged[namespace]
         for at in range(0, len(keys), CHECK_KEYS_MAX):
             chunk = keys[at : at + CHECK_KEYS_MAX]
-            missing = await self._missing(namespace, chunk)
+            missing = await self._count_missing(namespace, chunk)
             self.results.lost += missing
             if missing:
                 raise CheckFailed(
                     f"{missing} of {len(chunk)} acknowledged writes of {namespace} are lost"
                 )
 
-    async def _missing(self, namespace: str, keys: list[str]) -> int:
+    async def _count_missing(self, namespace: str, keys: list[str]) -> int:
+        """Return how many of these shards do not exist, from a dry run of declaring them."""
         last: object = None
         for _ in range(100):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
@@ -221,7 +228,7 @@ class Rounds:
                     return int(json.loads(body)["shards"])
                 if status == 404:
                     raise CheckFailed(f"namespace {namespace} is lost: {last}")
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(RETRY_S)
         raise CheckFailed(f"{namespace} cannot be checked: {last}")
 
     async def _view(self, name: str):
@@ -229,10 +236,10 @@ class Rounds:
             view = await self.nodes.view(name, "?digest=true")
             if view is not None:
                 return view
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(RETRY_S)
         raise CheckFailed(f"{name} does not answer")
 
-    async def _agree(self) -> None:
+    async def _wait_for_equal_replicas(self) -> None:
         """Wait until all nodes reach one index, checking that equal indexes have equal digests."""
         end = time.monotonic() + AGREE_S
         while True:
@@ -252,7 +259,7 @@ class Rounds:
                 return
             if time.monotonic() > end:
                 raise CheckFailed(f"the nodes stay apart: {[view.applied_index for view in views]}")
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(RETRY_S)
 
 
 def leaders_by_term(folder: Path, names: list[str]) -> dict[int, list[str]]:

@@ -1,4 +1,8 @@
-"""A fleet of real processes that lasts for one test."""
+"""Runs nodes, executors and routers as real processes for one test, and checks their records.
+
+The shards are the demo's flight routes, in the namespace "flights". A tenure is one executor's run
+of one shard, from start to stop, as that executor recorded it. Routers record every lookup.
+"""
 
 import asyncio
 import contextlib
@@ -63,13 +67,18 @@ async def running(
 
 
 async def check_ownership(fleet, crashes=(), outages=()):
-    """Stop the routers and cross-check all lookups and ownership periods."""
+    """Stop the routers, check all tenures and lookups, and return the tenures.
+
+    No two tenures of a shard may overlap, epochs must grow, and each lookup must name an executor
+    that ran the shard then. `crashes` (of executors) and `outages` (times without a leader) are the
+    faults that the test injected, which excuse outdated lookups for a limited time.
+    """
     await asyncio.sleep(0.3)  # let shards that just moved start
     await fleet.end_routers()
     tenures = fleet.tenures()
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
     verdict = classify(fleet.lookups(), by_key(tenures), crashes, outages)
-    assert verdict.lookups > 500
+    assert verdict.lookups > 500  # the routers were active
     assert (verdict.lost, verdict.misdirected) == (0, 0), verdict.examples
     return tenures

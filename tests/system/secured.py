@@ -11,7 +11,7 @@ from tests.consensus.certs import make_certs
 from tests.rig.nodes import Nodes
 
 API_NAME = "localhost"
-PROGRAM_S = 50
+PROGRAM_TIMEOUT_S = 50
 
 
 def run_program(*args, **options):
@@ -20,7 +20,7 @@ def run_program(*args, **options):
         [sys.executable, "-m", "coordinator", *args],
         capture_output=True,
         text=True,
-        timeout=PROGRAM_S,
+        timeout=PROGRAM_TIMEOUT_S,
         check=False,
         **options,
     )
@@ -34,8 +34,8 @@ class SecuredNodes(Nodes):
         self.folder = folder
         self.log_format = log_format
         self.tokens = folder / "tokens.toml"
-        self.secrets = {}
-        self.lines = {}
+        self.secrets = {}  # the token by label
+        self.lines = {}  # the entry of the tokens file by label
         self.certs = make_certs(folder / "certs", *self.names, API_NAME)
         self.api = {
             name: url.replace("http://127.0.0.1", f"https://{API_NAME}")
@@ -59,6 +59,7 @@ class SecuredNodes(Nodes):
         self.write()
 
     def write(self, appended=""):
+        """Write the tokens file from the current entries, followed by `appended`."""
         self.tokens.write_text("[tokens]\n" + "".join(self.lines.values()) + appended)
         self.tokens.chmod(0o640)
 

@@ -1,4 +1,9 @@
-"""Alert rules evaluated on failures of the real coordinator and clients, on virtual time."""
+"""Tests that the shipped Prometheus alert rules fire on real failures, and only the right ones.
+
+Each test causes a failure in an in-process coordinator on virtual time.
+`recording.advance(minutes)` scrapes its metrics once a minute, for long enough to pass the rules'
+`for` delays. `assert_firing` then has promtool check that exactly the named alerts fire.
+"""
 
 import asyncio
 import contextlib
@@ -17,7 +22,7 @@ from tests.system.recording import Recording
 
 pytestmark = [promtool, pytest.mark.slow, pytest.mark.timeout(300)]
 
-CALM: dict[str, object] = {"lease_ttl_s": 60, "heartbeat_interval_s": 20}
+LONG_LEASE: dict[str, object] = {"lease_ttl_s": 60, "heartbeat_interval_s": 20}
 
 
 @contextlib.asynccontextmanager
@@ -38,7 +43,7 @@ async def test_draining_a_healthy_fleet_fires_no_alert(
     tmp_path: Path,
 ) -> None:
     async with (
-        LocalCluster(namespace="orders", shard_count=12, policy=CALM) as cluster,
+        LocalCluster(namespace="orders", shard_count=12, policy=LONG_LEASE) as cluster,
         fleet(cluster, 4),
     ):
         recording = Recording(cluster)
@@ -49,15 +54,17 @@ async def test_draining_a_healthy_fleet_fires_no_alert(
         recording.assert_firing(tmp_path)
 
 
-async def test_shards_without_executors_are_unassigned(tmp_path: Path) -> None:
+async def test_shards_without_executors_fire_unassigned(tmp_path: Path) -> None:
     async with LocalCluster(namespace="orders", shard_count=3) as cluster:
         recording = Recording(cluster)
         await recording.advance(4)
         recording.assert_firing(tmp_path, "Unassigned")
 
 
-async def test_half_of_a_fleet_gone_silent_is_a_mass_failure(tmp_path: Path) -> None:
-    policy = CALM | {"mass_failure_hold_s": 600}
+async def test_half_of_a_fleet_gone_silent_fires_mass_failure_and_heartbeats_late(
+    tmp_path: Path,
+) -> None:
+    policy = LONG_LEASE | {"mass_failure_hold_s": 600}
     async with (
         LocalCluster(namespace="orders", shard_count=8, policy=policy) as cluster,
         fleet(cluster, 6),
@@ -116,7 +123,7 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
             raise ValueError("this tenant's data is broken")
 
     async with (
-        LocalCluster(namespace="orders", shard_count=30, policy=CALM) as cluster,
+        LocalCluster(namespace="orders", shard_count=30, policy=LONG_LEASE) as cluster,
         fleet(cluster, 3, on_start=start),
     ):
         recording = Recording(cluster)
@@ -128,9 +135,11 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
 async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
     tmp_path: Path,
 ) -> None:
-    policy = CALM | {
+    policy = LONG_LEASE | {
         "balancer": {"mode": "on", "high_mark": 0.5, "smoothing_horizon_s": 120, "cooldown_s": 5},
     }
+    # Shard 0 alone overloads any executor. That load is the floor: no move can bring the hottest
+    # executor below it.
     loads = {str(number): 0.05 for number in range(9)} | {"0": 2.0}
     async with (
         LocalCluster(namespace="orders", shard_count=9, policy=policy, seed=1) as cluster,
@@ -143,7 +152,8 @@ async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
 
 
 async def test_undersized_fleet_fires_capacity_short(tmp_path: Path) -> None:
-    policy = CALM | {"balancer": {"mode": "on", "high_mark": 0.5, "smoothing_horizon_s": 120}}
+    policy = LONG_LEASE | {"balancer": {"mode": "on", "high_mark": 0.5, "smoothing_horizon_s": 120}}
+    # A load of 3.0 on four executors is 0.75 each, above the high mark even when spread evenly.
     loads = {str(number): 0.1 for number in range(30)}
     async with (
         LocalCluster(namespace="orders", shard_count=30, policy=policy) as cluster,

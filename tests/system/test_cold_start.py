@@ -1,4 +1,10 @@
-"""Surviving executors keep their shards when all three node processes lose their state."""
+"""Surviving executors keep their shards when all three node processes lose their state.
+
+The nodes have no journal, so killing all of them starts a new cluster, which learns the owners from
+the executors' claims. A tenure is one executor's run of one shard, from start to stop, as that
+executor recorded it. `overlaps`, `epoch_faults` and `moves` find double owners, epochs that did not
+grow and owner changes in the tenures.
+"""
 
 import asyncio
 import contextlib
@@ -36,7 +42,7 @@ class SeededNodes(Nodes):
 
 
 @contextlib.asynccontextmanager
-async def placed(folder, lease_s):
+async def fleet_with_running_shards(folder, lease_s):
     """Yield a fleet that runs every shard, with the balancer off."""
     series = read_series()
     async with Processes(folder) as processes:
@@ -55,19 +61,19 @@ async def placed(folder, lease_s):
             await fleet.start_nodes({})
             await fleet.start_executors()
             await fleet.place(SLACK_S + lease_s)
-            assert await fleet.until(lambda: len(running(fleet)) == SHARDS, SLACK_S)
+            assert await fleet.until(lambda: len(running_owners(fleet)) == SHARDS, SLACK_S)
             yield fleet
         finally:
             await fleet.close()
 
 
-def running(fleet):
+def running_owners(fleet):
     """Map running shards to executors, from the executors' own records."""
     return {tenure.key: tenure.executor for tenure in fleet.tenures() if tenure.ended_at is None}
 
 
-async def lose_all(fleet, *, for_s):
-    """Kill every node, and start them again with nothing but their settings."""
+async def restart_nodes_empty(fleet, *, for_s):
+    """Kill every node, start them empty after `for_s`, and return the old cluster's ID."""
     old_cluster_id = fleet.router.cursor.cluster_id
     for name in fleet.nodes.names:
         await fleet.nodes.kill(name)
@@ -76,8 +82,8 @@ async def lose_all(fleet, *, for_s):
     return old_cluster_id
 
 
-async def recovered(fleet, old_cluster_id, keys, lease_s):
-    """Whether a new cluster's table names an owner for each of these shards."""
+async def wait_for_recovery(fleet, old_cluster_id, keys, lease_s):
+    """Return whether a new cluster's routing table gets an owner for each shard in time."""
 
     def is_known():
         cursor = fleet.router.cursor
@@ -90,45 +96,45 @@ async def recovered(fleet, old_cluster_id, keys, lease_s):
 @pytest.mark.timeout(120)
 async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
     lease_s = 2.0
-    async with placed(tmp_path, lease_s) as fleet:
-        before, epochs = running(fleet), fleet.router.owners()
+    async with fleet_with_running_shards(tmp_path, lease_s) as fleet:
+        before, old_routes = running_owners(fleet), fleet.router.owners()
         since = lease_now_s()
-        old_cluster_id = await lose_all(fleet, for_s=3 * lease_s)
-        assert await recovered(fleet, old_cluster_id, before, lease_s)
-        assert await fleet.until(lambda: running(fleet) == before, SLACK_S)
+        old_cluster_id = await restart_nodes_empty(fleet, for_s=3 * lease_s)
+        assert await wait_for_recovery(fleet, old_cluster_id, before, lease_s)
+        assert await fleet.until(lambda: running_owners(fleet) == before, SLACK_S)
         tenures = fleet.tenures()
         assert moves(tenures, since, lease_now_s()) == 0
         assert (overlaps(tenures), epoch_faults(tenures)) == ([], [])
         after = fleet.router.owners()
         assert {key: owner.executor for key, owner in after.items()} == before
-        assert all(after[key].epoch > epochs[key].epoch for key in before)
+        assert all(after[key].epoch > old_routes[key].epoch for key in before)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(tmp_path):
     lease_s = 10.0
-    async with placed(tmp_path, lease_s) as fleet:
-        sleeper = "executor-4"
-        before = running(fleet)
-        unmoved = {key: name for key, name in before.items() if name != sleeper}
+    async with fleet_with_running_shards(tmp_path, lease_s) as fleet:
+        paused = "executor-4"
+        before = running_owners(fleet)
+        unmoved = {key: name for key, name in before.items() if name != paused}
         await asyncio.sleep(1.0)  # let it record its lease deadline, which the overlap check uses
         since = lease_now_s()
-        fleet.processes.send(sleeper, signal.SIGSTOP)
-        old_cluster_id = await lose_all(fleet, for_s=0.0)
+        fleet.processes.send(paused, signal.SIGSTOP)
+        old_cluster_id = await restart_nodes_empty(fleet, for_s=0.0)
         # Unclaimed shards of an open namespace are lost, so declare them again.
         await fleet.operator.declare_shards(NAMESPACE, fleet.keys)
-        assert await recovered(fleet, old_cluster_id, before, lease_s)
-        fleet.processes.send(sleeper, signal.SIGCONT)
+        assert await wait_for_recovery(fleet, old_cluster_id, before, lease_s)
+        fleet.processes.send(paused, signal.SIGCONT)
         assert await fleet.until(lambda: len(fleet.router.owners()) == SHARDS, SLACK_S)
         await asyncio.sleep(1.0)
         tenures = fleet.tenures()
         assert (overlaps(tenures), epoch_faults(tenures)) == ([], [])
-        of_key = by_key(tenures)
+        tenures_by_key = by_key(tenures)
         for key, name in unmoved.items():
-            (only,) = of_key[key]  # it was never stopped
+            (only,) = tenures_by_key[key]  # it was never stopped
             assert (only.executor, only.ended_at) == (name, None)
-            assert only.epoch_last > only.epoch_first
-        lost = [key for key in before if key not in unmoved]
-        assert {of_key[key][0].executor for key in lost} == {sleeper}
-        assert moves(tenures, since, lease_now_s()) <= len(lost)
+            assert only.epoch_last > only.epoch_first  # the new cluster raised the epoch in place
+        paused_keys = [key for key in before if key not in unmoved]
+        assert {tenures_by_key[key][0].executor for key in paused_keys} == {paused}
+        assert moves(tenures, since, lease_now_s()) <= len(paused_keys)

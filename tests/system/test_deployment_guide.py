@@ -1,4 +1,8 @@
-"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md."""
+"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md.
+
+`block` extracts a bash block from a page, so each test executes the text that users read, and then
+checks the result against real nodes.
+"""
 
 import asyncio
 import grp
@@ -31,10 +35,12 @@ BACKUP = (ROOT / "docs" / "backup.md").read_text()
 UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
 
 
-def block(section: str, holds: str, page: str = GUIDE) -> str:
-    """Return the section's first bash block that contains `holds`."""
+def block(section: str, containing: str, page: str = GUIDE) -> str:
+    """Return the section's first bash block that contains the text `containing`."""
     text = page.split(f"\n## {section}\n")[1].split("\n## ", maxsplit=1)[0]
-    return next(item for item in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if holds in item)
+    return next(
+        item for item in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if containing in item
+    )
 
 
 async def run_script(text: str, folder: Path, **environ: str) -> str:
@@ -58,7 +64,9 @@ async def run_script(text: str, folder: Path, **environ: str) -> str:
     return output.decode()
 
 
-async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> None:
+async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
+    tmp_path: Path,
+) -> None:
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)
         await nodes.start_all()
@@ -75,15 +83,23 @@ async def test_backup_contains_namespaces_drains_and_parks(tmp_path: Path) -> No
                 status, response = await nodes.request("POST", url, body=body, timeout_s=10)
                 assert status in {200, 202}, response
             await run_script(block("Save", "backup save", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api)
-            lose = "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
+            delete_namespaces = (
+                "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
+            )
             await run_script(
-                lose + block("Restore", "backup restore", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api
+                delete_namespaces + block("Restore", "backup restore", BACKUP),
+                tmp_path,
+                SHARDCTL_ENDPOINTS=api,
             )
             async with Operator([api]) as operator:
                 assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
                 for name, reason in (("orders", "it crashes"), ("mail", None)):
                     shards = await operator.export_shards(name)
-                    assert [shard.parked for shard in shards] == [None, reason, None]
+                    assert [shard.parked for shard in shards] == [
+                        None,
+                        reason,
+                        None,
+                    ]  # only shard 1
         finally:
             await nodes.close()
 
@@ -110,8 +126,8 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
         tokens_file = "{node}/tokens.toml"
         """
     )
-    secret = (tmp_path / "cluster/clients/operator.token").read_text().strip()
-    fleet = (tmp_path / "fleet.token").read_text().strip()
+    operator_token = (tmp_path / "cluster/clients/operator.token").read_text().strip()
+    fleet_token = (tmp_path / "fleet.token").read_text().strip()
     context = ssl.create_default_context(cafile=node / "api-ca.pem")
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     async with Processes(tmp_path) as processes:
@@ -128,14 +144,15 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
                 except aiohttp.ClientConnectorCertificateError:
                     raise
                 except aiohttp.ClientError:
-                    return 0
+                    return 0  # the node is not listening yet
 
             async def is_up() -> bool:
-                return await status(Authorization=f"Bearer {secret}") == 200
+                return await status(Authorization=f"Bearer {operator_token}") == 200
 
             await until(is_up)
             assert await status() == 401
-            assert await status(Authorization=f"Bearer {fleet}") == 403
+            # The guide's second token is valid, but its role may not list namespaces.
+            assert await status(Authorization=f"Bearer {fleet_token}") == 403
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
@@ -165,8 +182,8 @@ def write_launcher(path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs a command as another user")
-async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
-    """Runs them in a temporary root as user `nobody`. tests/installed covers pip and systemd."""
+async def test_documented_install_on_a_machine_starts_a_node_from_the_files_that_init_wrote():
+    """The steps run in a temporary root as `nobody`. tests/installed covers pip and systemd."""
     unit = (ROOT / "configs/systemd/shard-coordinator.service").read_text()
     steps = block("On machines", "systemctl enable").splitlines()
     assert steps[-1].startswith("systemctl daemon-reload")
@@ -177,6 +194,7 @@ async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
         write_launcher(Path(root, "shard-coordinator"))
 
         def relocated(text):
+            """Rewrite a command for the temporary root and the user `nobody`."""
             text = re.sub(r" (/etc|/usr/lib)/", rf" {root}\1/", text)
             return (
                 text.replace(" && systemd-sysusers", "")
@@ -186,6 +204,7 @@ async def test_the_steps_for_a_machine_start_a_node_with_the_files_of_init():
             )
 
         free = free_ports(4)
+        # `init` uses the port after the API's for Raft.
         port = next(port for port in free if port + 1 in free)
         prepare = f"""chmod 755 . && mkdir -p etc/systemd/system && install -d -o nobody state
             shard-coordinator init localhost:{port} --config-dir {root}/etc/shard-coordinator \

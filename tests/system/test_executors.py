@@ -1,4 +1,10 @@
-"""Executors are lost and shards are moved; each shard has one owner at a time."""
+"""Real executor processes crash, restart, leave and hand off; each shard has one owner at a time.
+
+`running` starts three nodes, four executors with 60 shards, and routers. A tenure is one executor's
+run of one shard, from start to stop, as that executor recorded it. `check_ownership` asserts that
+tenures never overlap, that epochs grow and that routers' lookups were right, and returns the
+tenures. `moves` counts the owner changes in a period.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -22,9 +28,9 @@ async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tm
         assert await fleet.until(lambda: fleet.owned_by(victim) == 0, LEASE_S + LEASE_SLACK_S)
         await asyncio.sleep(0.5)
         tenures = await check_ownership(fleet, crashes=[crash])
-        orphaned = orphaned_s(tenures, victim, crash.at)
-        assert sorted(orphaned) == lost
-        assert max(orphaned.values()) < LEASE_S + LEASE_SLACK_S
+        unowned_s = orphaned_s(tenures, victim, crash.at)
+        assert sorted(unowned_s) == lost
+        assert max(unowned_s.values()) < LEASE_S + LEASE_SLACK_S
         assert {key: fleet.owner_of(key) for key in unmoved} == unmoved
 
 
@@ -44,12 +50,12 @@ async def test_planned_move_keeps_one_owner_with_a_gap_under_a_second(tmp_path):
         await asyncio.sleep(0.3)
         tenures = await check_ownership(fleet)
         assert moves(tenures, since, lease_now_s()) == len(moved)
-        of_key = by_key(tenures)
+        tenures_by_key = by_key(tenures)
         for key in moved:
-            source, target = of_key[key]
+            source, target = tenures_by_key[key]
             assert target.executor == targets[key]
             assert 0.0 <= target.began_at - source.ended_at < 1.0
-        assert all(len(of_key[key]) == 1 for key in fleet.keys if key not in moved)
+        assert all(len(tenures_by_key[key]) == 1 for key in fleet.keys if key not in moved)
 
 
 async def test_a_restarted_executor_gets_its_shards_back_and_no_other_shard_moves(tmp_path):
@@ -62,13 +68,16 @@ async def test_a_restarted_executor_gets_its_shards_back_and_no_other_shard_move
         await fleet.processes.kill(name)
         await fleet.start_executor(name)
         # The new incarnation must wait for the old one's lease to expire.
-        assert await fleet.until(lambda: _runs_again(fleet, name, owned, crash.at), lease_s + 5.0)
+        assert await fleet.until(
+            lambda: _has_restarted_shards(fleet, name, owned, crash.at), lease_s + 5.0
+        )
         tenures = await check_ownership(fleet, crashes=[crash])
         assert moves(tenures, crash.at, lease_now_s()) == 0
 
 
 @pytest.mark.slow
-async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_lease(tmp_path):
+async def test_a_restarted_executor_with_a_lock_file_does_not_wait_for_its_old_lease(tmp_path):
+    """Getting the lock in `lock_dir` proves that the previous process is dead."""
     lease_s = 30.0  # longer than any wait in this test
     locks = tmp_path / "locks"
     async with running(tmp_path, lock_dir=locks, routers=False) as fleet:
@@ -79,10 +88,12 @@ async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_
         await fleet.processes.kill(name)
         killed_at = lease_now_s()
         await fleet.start_executor(name, lock_dir=locks)
-        assert await fleet.until(lambda: _runs_again(fleet, name, owned, killed_at), 10.0)
+        assert await fleet.until(lambda: _has_restarted_shards(fleet, name, owned, killed_at), 10.0)
         await asyncio.sleep(0.3)
+        # The killed process recorded no stops, so its tenures would count until its lease ends.
+        # End them at the kill instead.
         tenures = [
-            replace(tenure, ended_at=killed_at, valid_until=killed_at)  # not the end of its lease
+            replace(tenure, ended_at=killed_at, valid_until=killed_at)
             if tenure.executor == name and tenure.began_at < killed_at
             else tenure
             for tenure in fleet.tenures()
@@ -96,7 +107,8 @@ async def test_with_a_proof_of_death_a_restarted_executor_does_not_wait_for_the_
         assert max(start_times) - min(start_times) < 1.0
 
 
-def _runs_again(fleet, name, owned, since):
+def _has_restarted_shards(fleet, name, owned, since):
+    """Return whether the executor has started exactly the shards in `owned` since that time."""
     fresh = {
         tenure.key
         for tenure in fleet.tenures()

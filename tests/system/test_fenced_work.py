@@ -1,4 +1,10 @@
-"""An executor that is paused or partitioned mid-write cannot interfere with its successor."""
+"""An executor that is paused or partitioned mid-write cannot interfere with its successor.
+
+Two worker processes, "one" and "two", are executors whose shards write continuously to a shared
+store. The store refuses a write with an outdated epoch, and `store.faults()` lists accepted writes
+that broke that rule. Each worker logs events such as "start KEY", "stop KEY", "lease lost" and
+"fenced KEY", which means that a write was refused.
+"""
 
 import asyncio
 import contextlib
@@ -26,7 +32,7 @@ POLICY = {
     "balancer": {"mode": "off"},
 }
 KEYS = [f"shard-{number}" for number in range(8)]
-UP_S = 20.0
+TIMEOUT_S = 20.0
 
 
 class Workers:
@@ -63,7 +69,7 @@ class Workers:
 
 @contextlib.asynccontextmanager
 async def running_workers(folder, processes, nodes, **within):
-    """Run two workers that share the shards."""
+    """Run two workers that share the shards. `within` has each one's command prefix, if any."""
     workers = Workers(folder, processes, nodes)
     try:
         await nodes.start_all()
@@ -76,7 +82,7 @@ async def running_workers(folder, processes, nodes, **within):
                 workers.shards_of("one")
                 and sorted(workers.shards_of("one") + workers.shards_of("two")) == KEYS
             ),
-            UP_S,
+            TIMEOUT_S,
         )
         yield workers
     finally:
@@ -94,29 +100,33 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         lost = workers.shards_of("one")
         processes.send("one", signal.SIGSTOP)
         stopped_at = time.monotonic()
-        count_before = len(workers.events("one"))
-        await until(lambda: workers.shards_of("two") == KEYS, UP_S)
+        events_before = len(workers.events("one"))
+        await until(lambda: workers.shards_of("two") == KEYS, TIMEOUT_S)
         await asyncio.sleep(max(0.0, stopped_at + 3 * LEASE_S - time.monotonic()))
-        before = len(workers.store.writes())
+        writes_before = len(workers.store.writes())
         processes.send("one", signal.SIGCONT)
         await until(
-            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, count_before)), 5.0
+            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, events_before)),
+            5.0,
         )
         callbacks = [
-            event for event in events_since(workers, count_before) if not event.startswith("fenced")
+            event
+            for event in events_since(workers, events_before)
+            if not event.startswith("fenced")
         ]
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.
-        late = [write for write in workers.store.writes()[before:] if write.writer == "one"]
+        late = [write for write in workers.store.writes()[writes_before:] if write.writer == "one"]
         assert sorted(write.shard for write in late) == lost
         assert all(write.is_refused for write in late)
         assert workers.store.faults() == []
         assert workers.shards_of("two") == KEYS
 
 
-def events_since(workers, count_before):
-    return [event for _, event in workers.events("one")[count_before:]]
+def events_since(workers, events_before):
+    """Return the events of worker "one" after its first `events_before`."""
+    return [event for _, event in workers.events("one")[events_before:]]
 
 
 @pytest.mark.slow
@@ -132,10 +142,10 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
             async with running_workers(tmp_path, processes, nodes, **within) as workers:
                 lost = workers.shards_of("one")
                 network.cut("one", "n1", "n2", "n3")
-                count_before = len(workers.events("one"))
-                await until(lambda: workers.shards_of("two") == KEYS, UP_S)
+                events_before = len(workers.events("one"))
+                await until(lambda: workers.shards_of("two") == KEYS, TIMEOUT_S)
                 started_at = {event: at for at, event in workers.events("two")}
-                ended_at = {event: at for at, event in workers.events("one")[count_before:]}
+                ended_at = {event: at for at, event in workers.events("one")[events_before:]}
                 for key in lost:
                     assert ended_at[f"stop {key}"] < started_at[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.

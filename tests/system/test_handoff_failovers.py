@@ -1,4 +1,9 @@
-"""When the leader is killed during a handoff, the handoff either completes or aborts."""
+"""When the leader is killed during a handoff, the handoff either completes or aborts.
+
+Executor "one" owns the only shard, which an operator moves to "two". The handoff calls `prepare` on
+the target, `stop` on the owner and `start` on the target. A test holds it in one of those phases by
+clearing the callback's gate, and kills the leader there.
+"""
 
 import asyncio
 import contextlib
@@ -24,8 +29,8 @@ POLICY = {
     "handoff": {"warmup": True, "release_timeout_s": 1.0},
 }
 SETTLED_S = 15.0
-"""An election, two deadlines, and the end of a lease."""
-FROM_S = (0.0, 0.02)
+"""Long enough for an election, two handoff deadlines and the end of a lease."""
+KILL_DELAY_S = (0.0, 0.02)
 """The delay between the move request and the kill, within an unblocked handoff."""
 
 
@@ -68,11 +73,11 @@ class RecordingExecutor:
             await self._pass_gate("stop")
         finally:
             if self.spans and self.spans[-1][2] is None:
-                # Its work continues until now, or until its lease expired.
+                # Record the end of the open span.
                 self.spans[-1][2] = min(time.monotonic(), time.monotonic() + shard.lease_left_s)
 
     @property
-    def runs(self):
+    def is_running(self):
         return KEY in self.executor.running() and self.shard is not None and self.shard.may_act()
 
 
@@ -85,13 +90,13 @@ async def cluster_with_two_executors(folder):
         try:
             await nodes.start_all()
             await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
-            first, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
-            async with first.executor:
+            one, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
+            async with one.executor:
                 await operator.declare_shards(NAMESPACE, [KEY])
-                await until(lambda: first.runs, SETTLED_S)
+                await until(lambda: one.is_running, SETTLED_S)
                 async with two.executor:
-                    yield nodes, operator, first, two
-                    for member in (first, two):
+                    yield nodes, operator, one, two
+                    for member in (one, two):
                         for gate in member.gates.values():
                             gate.set()
         finally:
@@ -99,7 +104,7 @@ async def cluster_with_two_executors(folder):
             await nodes.close()
 
 
-async def settled(operator):
+async def wait_until_owned(operator):
     """Return the shard once it is owned and no handoff is open."""
     end = time.monotonic() + SETTLED_S
     while time.monotonic() < end:
@@ -111,89 +116,98 @@ async def settled(operator):
     raise AssertionError("the handoff is still open")
 
 
-def assert_one_at_a_time(first, two):
+def assert_one_at_a_time(one, two):
+    """Check that, in the order of epochs, each run of the shard ended before the next began."""
     spans = sorted(
         [epoch, entered_at, left_at, member.name]
-        for member in (first, two)
+        for member in (one, two)
         for epoch, entered_at, left_at in member.spans
     )
-    for (epoch, _, ended_at, holder), (later, started_at, _, next_holder) in itertools.pairwise(
-        spans
-    ):
-        assert later > epoch
-        assert ended_at is not None, f"{holder} still runs what {next_holder} has under {later}"
+    for span, next_span in itertools.pairwise(spans):
+        epoch, _, ended_at, holder = span
+        next_epoch, started_at, _, next_holder = next_span
+        assert next_epoch > epoch
+        assert ended_at is not None, (
+            f"{holder} still runs what {next_holder} has under {next_epoch}"
+        )
         assert started_at >= ended_at, (
             f"{next_holder} began {ended_at - started_at:.3f} s before {holder} ended"
         )
 
 
-async def check_handoff(operator, first, two):
+async def check_handoff(operator, one, two):
     """Check that only the recorded owner runs the shard, at the recorded epoch."""
-    shard = await settled(operator)
-    owner, other = (first, two) if shard.executor == "one" else (two, first)
-    await until(lambda: owner.runs and owner.executor.running()[KEY] == shard.epoch, SETTLED_S)
-    assert not other.runs
-    assert_one_at_a_time(first, two)
+    shard = await wait_until_owned(operator)
+    owner, other = (one, two) if shard.executor == "one" else (two, one)
+    await until(
+        lambda: owner.is_running and owner.executor.running()[KEY] == shard.epoch, SETTLED_S
+    )
+    assert not other.is_running
+    assert_one_at_a_time(one, two)
     return shard
 
 
 @pytest.mark.parametrize(
-    ("phase", "stands"),
+    ("phase", "blocked"),
     [
         pytest.param("preparing", ("two", "prepare"), marks=pytest.mark.slow),
         ("releasing", ("one", "stop")),
         pytest.param("granted", ("two", "start"), marks=pytest.mark.slow),
     ],
 )
-async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, stands):
-    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
-        member = {"one": first, "two": two}[stands[0]]
-        member.gates[stands[1]].clear()
-        before = (await operator.shard(NAMESPACE, KEY)).epoch
+async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, blocked):
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
+        name, callback = blocked
+        member = {"one": one, "two": two}[name]
+        member.gates[callback].clear()
+        old_epoch = (await operator.shard(NAMESPACE, KEY)).epoch
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(member.reached[stands[1]].is_set, SETTLED_S)
+        await until(member.reached[callback].is_set, SETTLED_S)
         if phase == "preparing":
-            assert first.runs  # make before break: the source serves until the target is warm
+            assert one.is_running  # the owner serves until the target has prepared
         await nodes.kill(await nodes.leader())
         await asyncio.sleep(0.2)
-        member.gates[stands[1]].set()
-        shard = await check_handoff(operator, first, two)
-        assert shard.epoch > before or shard.executor == "one"
+        member.gates[callback].set()
+        shard = await check_handoff(operator, one, two)
+        # The handoff completed under a new epoch, or it aborted and left the shard in place.
+        assert shard.epoch > old_epoch or shard.executor == "one"
 
 
 @pytest.mark.slow
 async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
     tmp_path,
 ):
-    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
-        first.gates["stop"].clear()
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
+        one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(first.reached["stop"].is_set, SETTLED_S)
+        await until(one.reached["stop"].is_set, SETTLED_S)
         await asyncio.sleep(1.3)  # beyond the deadline: the release is overdue
         await nodes.kill(await nodes.leader())
-        await until(lambda: two.runs, SETTLED_S)
-        assert not first.runs
-        assert first.shard.lease_left_s == 0.0
-        first.spans[-1][2] = two.spans[-1][1]  # it still hangs, but may no longer act
-        await check_handoff(operator, first, two)
+        await until(lambda: two.is_running, SETTLED_S)
+        assert not one.is_running
+        assert one.shard.lease_left_s == 0.0
+        # The stop still hangs, so it recorded no end. Its lease is over, so end its span where the
+        # successor's starts.
+        one.spans[-1][2] = two.spans[-1][1]
+        await check_handoff(operator, one, two)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each_time(tmp_path):
     rng = random.Random(5)
-    async with cluster_with_two_executors(tmp_path) as (nodes, operator, first, two):
+    async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
         for _ in range(10):
-            shard = await settled(operator)
+            shard = await wait_until_owned(operator)
             leader = await nodes.leader()
             target = "two" if shard.executor == "one" else "one"
-            moving_there = asyncio.create_task(
+            move_request = asyncio.create_task(
                 operator.move_shard(NAMESPACE, KEY, target, reason="test")
             )
-            await asyncio.sleep(rng.uniform(*FROM_S))
+            await asyncio.sleep(rng.uniform(*KILL_DELAY_S))
             await nodes.kill(leader)
             with contextlib.suppress(ShardCoordinatorError):
-                await moving_there
-            await check_handoff(operator, first, two)
+                await move_request
+            await check_handoff(operator, one, two)
             await nodes.start(leader)
             await nodes.ready([leader])

@@ -1,4 +1,10 @@
-"""Node processes with journals: startup checks and a full disk."""
+"""Tests real node processes with a journal, which keeps a node's Raft state on disk.
+
+A node must refuse a corrupt, foreign, outdated or locked journal, and survive a full disk. A node
+that starts without state is in quarantine: it does not vote until it has caught up.
+`nodes.first_write(name)` creates a namespace of that name, retries until it commits, and returns
+the seconds that this took.
+"""
 
 import asyncio
 import contextlib
@@ -24,7 +30,10 @@ async def three_nodes(folder):
 
 
 async def start_and_fail(nodes, processes, name, lines=1):
-    """Start a node that is expected to exit, and return its status and final output."""
+    """Start a node that is expected to exit, and return its status and last log line.
+
+    Its log must have exactly `lines` lines, unless that is None.
+    """
     log = nodes.journal(name).parent / f"{name}.log"
     log.unlink(missing_ok=True)
     await nodes.start(name)
@@ -43,22 +52,23 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(tmp_path):
         for name in nodes.names:
             await nodes.kill(name)
         path = nodes.journal("n1") / "journal.sqlite"
-        right = path.read_bytes()
+        intact = path.read_bytes()
 
-        path.write_bytes(right[:5000])
+        path.write_bytes(intact[:5000])  # a truncated database
         status, line = await start_and_fail(nodes, processes, "n1")
         assert status == 1
         assert line.startswith(f"shard-coordinator: cannot start: {path}: ")
         assert "move the directory aside and restart" in line
 
-        path.write_bytes(right)
+        path.write_bytes(intact)
+        # Give n1 a copy of n2's journal.
         shutil.move(nodes.journal("n1"), tmp_path / "mine")
         shutil.copytree(nodes.journal("n2"), nodes.journal("n1"))
         status, line = await start_and_fail(nodes, processes, "n1")
         assert status == 1
         assert f"{path}: belongs to node 'n2', not 'n1'" in line
 
-        # The other nodes keep running, and the remedy works: an empty node catches up.
+        # The others serve without n1, and the error's advice works: an emptied n1 catches up.
         await nodes.start("n2")
         await nodes.start("n3")
         await nodes.first_write("without-n1")
@@ -84,7 +94,9 @@ async def test_second_process_cannot_use_the_same_directory(tmp_path):
         assert await nodes.is_ready("n1")
 
 
-async def test_restart_needs_no_quarantine_and_keeps_the_cluster_id(tmp_path):
+async def test_restart_from_journals_needs_no_quarantine_and_keeps_the_cluster_id_and_data(
+    tmp_path,
+):
     async with three_nodes(tmp_path) as (nodes, _):
         await nodes.start_all()
         await nodes.first_write("kept")
@@ -105,6 +117,7 @@ async def test_restart_needs_no_quarantine_and_keeps_the_cluster_id(tmp_path):
 
 @contextlib.contextmanager
 def small_disk(folder):
+    """Mount an 8 MB file system at `folder`, or skip the test if that is not permitted."""
     folder.mkdir()
     result = subprocess.run(
         ["/bin/mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(folder)],
@@ -120,7 +133,7 @@ def small_disk(folder):
         subprocess.run(["/bin/umount", "-l", str(folder)], check=True, timeout=10)
 
 
-def fill(folder):
+def fill_disk(folder):
     with contextlib.suppress(OSError), (folder / "filler").open("wb") as filler:
         while True:
             filler.write(b"\0" * 4096)
@@ -136,7 +149,7 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
                 status, output = await nodes.request("POST", url, body={"to": "n1"}, timeout_s=5)
                 assert status == 200, output
             assert await nodes.leader() == "n1"
-            fill(folder)
+            fill_disk(folder)
             # n1 acknowledges nothing that it cannot store. The others soon accept the writes.
             written = [f"meanwhile-{number}" for number in range(40)]
             for label in written:
@@ -156,6 +169,7 @@ async def test_leader_with_a_full_disk_steps_down_reports_it_and_recovers(tmp_pa
             await nodes.ready(nodes.names)
             await until(lambda: same_digest(nodes))
             assert "disk_recovered node=n1" in (tmp_path / "n1.log").read_text()
+            # The writes also survive a crash of all nodes.
             for name in nodes.names:
                 await nodes.kill(name)
             await nodes.start_all()
@@ -191,11 +205,12 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
         assert (
             f"journal.sqlite belongs to cluster {foreign}, but a majority of the members" in output
         )
-        assert await second.first_write("undisturbed") < 2.0
+        assert await second.first_write("undisturbed") < 2.0  # seconds
         assert (await second.view("n1")).cluster_id == cluster_id
 
 
 async def test_node_with_a_stale_journal_exits_with_advice(tmp_path):
+    """n3 runs once without its journal, which therefore lacks the votes and writes of that run."""
     async with three_nodes(tmp_path) as (nodes, processes):
         await nodes.start_all()
         await nodes.kill("n3")

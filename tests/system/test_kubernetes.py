@@ -1,4 +1,9 @@
-"""Follows "In Kubernetes" against a real control plane, and runs the pods as local processes."""
+"""Runs the section "In Kubernetes" of docs/deployment.md against a real control plane.
+
+`block` extracts the section's commands. `init --kubernetes` writes manifests and credentials to the
+folder `cluster`, which the commands apply. There is no kubelet, so each pod runs as a local process
+with the files and variables that its spec names.
+"""
 
 import asyncio
 import base64
@@ -91,6 +96,7 @@ class Kubernetes:
         )
 
     async def objects(self, kinds):
+        """Return the objects of these comma-separated kinds, by kind and name."""
         items = json.loads(await self.run(f"kubectl -n shards get {kinds} -o json"))["items"]
         return {(item["kind"], item["metadata"]["name"]): item for item in items}
 
@@ -129,11 +135,13 @@ class Kubernetes:
         await self.processes.start(name, [shutil.which("env"), *variables, *command])
 
     def with_local_port(self, text):
+        """Replace port 7070 in each pod's URL with the loopback port of that pod's API."""
         url = r"(https://(shard-coordinator-\d)\.[\w.-]+):7070"
         return re.sub(url, lambda match: f"{match[1]}:{self.ports[match[2]][0]}", text)
 
 
 def files_of(volume, objects):
+    """Return the text of each file that a ConfigMap or Secret volume provides, by name."""
     if "configMap" in volume:
         return objects["ConfigMap", volume["configMap"]["name"]]["data"]
     if "secret" in volume:
@@ -143,24 +151,27 @@ def files_of(volume, objects):
 
 
 async def status_of(operator):
+    """Return the cluster's status, or None while the node is unavailable."""
     try:
         return await operator.cluster()
     except errors.Unavailable:
         return None
 
 
-async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
+async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost_volumes(
     tmp_path, monkeypatch
 ):
     async with Processes(tmp_path) as processes:
         kube = Kubernetes(tmp_path, processes)
         await kube.start()
+        # Install as documented, under the strictest pod security standard.
         label = "kubectl label namespace shards pod-security.kubernetes.io/enforce=restricted\n"
         steps = block("In Kubernetes", "init --kubernetes")
         await kube.run(steps.replace("kubectl apply", f"{label}kubectl apply"))
         for pod in PODS:
             await kube.start_pod(pod)
 
+        # The guide's image is used, and no CA key or operator token is uploaded.
         objects = await kube.objects("configmaps,secrets,statefulsets")
         (container,) = pod_spec(objects)["containers"]
         assert container["image"] == "registry.example/shard-coordinator:0.3.0"
@@ -178,6 +189,7 @@ async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
             token_file = tmp_path / "cluster/clients/operator.token"
             return Operator([url], tls=tls, token_file=token_file, timeout_s=WAIT_S)
 
+        # Every node serves the operator over TLS. The router's token may not administer.
         for url in urls:
             async with operator_of(url) as operator:
                 await until(lambda operator=operator: status_of(operator), WAIT_S)
@@ -188,6 +200,7 @@ async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
             with pytest.raises(errors.Forbidden):
                 await operator.delete_namespace("jobs")
 
+        # Lose two pods with their volumes, and recover from the first pod as documented.
         async with operator_of(urls[0]) as operator:
             await until(operator.namespaces, WAIT_S)
         for pod in PODS[1:]:
@@ -215,7 +228,8 @@ async def test_the_folder_is_applied_runs_and_survives_the_loss_of_two_volumes(
                     "jobs"
                 ]
 
-        # Applying again removes the flag. Renewed certificates restart no pod, but settings do.
+        # Applying again removes --force-new-cluster. Renewed certificates leave the pod spec as it
+        # was, so no pod restarts. Changed settings do change it.
         await kube.run("shard-coordinator cert renew && kubectl apply -k cluster")
         renewed = await kube.objects("secrets,statefulsets")
         key = ("StatefulSet", "shard-coordinator")

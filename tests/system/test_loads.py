@@ -1,4 +1,9 @@
-"""Load estimates survive a leader kill in a cluster of three real processes."""
+"""Load estimates survive a leader kill in a cluster of three real processes.
+
+The leader smooths the loads that executors report, and checkpoints them every `PERIOD_S`. The test
+changes the reported loads just before the kill. A new leader that restored the checkpoint balances
+at once, with estimates that are still nearer to the old loads.
+"""
 
 import asyncio
 import contextlib
@@ -15,7 +20,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 NAMESPACE = "loads"
-HEAVY, LIGHT, AFTER = 4.0, 1.0, 2.0
+HEAVY, LIGHT, CHANGED = 4.0, 1.0, 2.0
 HORIZON_S = 60.0
 SAMPLING_S = HORIZON_S / 2
 """How long a leader without load history collects reports before it balances."""
@@ -28,7 +33,7 @@ POLICY = {
 
 
 async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path):
-    levels = {"heavy": HEAVY, "light": LIGHT}
+    reported = {"heavy": HEAVY, "light": LIGHT}
     async with contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, await stack.enter_async_context(Processes(tmp_path)))
         stack.push_async_callback(nodes.close)
@@ -43,11 +48,11 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
                     name=f"e{number}",
                     on_start=noop,
                     on_stop=noop,
-                    loads=lambda: levels,
+                    loads=lambda: reported,
                     leave_timeout_s=0.5,
                 )
             )
-        await operator.declare_shards(NAMESPACE, levels)
+        await operator.declare_shards(NAMESPACE, reported)
 
         async def load_of(key):
             return (await operator.shard(NAMESPACE, key)).load
@@ -58,14 +63,14 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
 
         await until(is_balancing, SAMPLING_S + 30.0)
         await asyncio.sleep(PERIOD_S)  # wait for the next load checkpoint
-        before = {key: await load_of(key) for key in levels}
+        before = {key: await load_of(key) for key in reported}
         assert before == {"heavy": pytest.approx(HEAVY), "light": pytest.approx(LIGHT)}
 
         # A leader without the checkpoint would now see two equal loads.
-        levels.update(heavy=AFTER, light=AFTER)
+        reported.update(heavy=CHANGED, light=CHANGED)
         await nodes.kill(await nodes.leader())
         await nodes.first_write("after")
         async with asyncio.timeout(SAMPLING_S / 2):
             await until(is_balancing)
-        assert await load_of("heavy") > (HEAVY + AFTER) / 2
-        assert await load_of("light") < (LIGHT + AFTER) / 2
+        assert await load_of("heavy") > (HEAVY + CHANGED) / 2
+        assert await load_of("light") < (LIGHT + CHANGED) / 2

@@ -1,4 +1,10 @@
-"""Real processes distinguish lost log entries from a restart that loses nothing."""
+"""Real processes distinguish lost log entries from a restart that loses nothing.
+
+After a forced recovery from a node that lags, executors run shards of which the cluster has no
+record, and their claims must be accepted. After a restart from complete journals, an outdated claim
+must not be. A tenure is one executor's run of one shard, from start to stop, as that executor
+recorded it.
+"""
 
 import shutil
 import signal
@@ -25,42 +31,49 @@ async def incarnation_of(fleet, name):
     return next((view.incarnation for view in views if view.executor == name), None)
 
 
-async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path):
+async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_entries(tmp_path):
+    """The successor is the second incarnation of executor-1.
+
+    It gets its shards once the first one's lease expires. n3 is down by then, and the cluster is
+    later recovered from n3 alone.
+    """
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
         old_cluster_id = (await nodes.view("n3")).cluster_id
-        crashed = await incarnation_of(fleet, "executor-1")
+        crashed_incarnation = await incarnation_of(fleet, "executor-1")
         policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
         await operator.change_policy(fleet.namespace, policy)
-        renewed = lease_now_s() + LONG_LEASE_S - 1.0
+        # Wait until both executors have renewed with the long lease.
+        long_deadline = lease_now_s() + LONG_LEASE_S - 1.0
         await until(
-            lambda: min(tenure.valid_until for tenure in fleet.tenures()) > renewed, WITHIN_S
+            lambda: min(tenure.valid_until for tenure in fleet.tenures()) > long_deadline, WITHIN_S
         )
         await processes.kill("executor-1")
         await fleet.start_executor("executor-1")
 
         async def has_restarted():
-            return await incarnation_of(fleet, "executor-1") not in (crashed, None)
+            return await incarnation_of(fleet, "executor-1") not in (crashed_incarnation, None)
 
-        def successor_runs():
+        def shards_of_successor():
             live = (tenure for tenure in fleet.tenures() if tenure.ended_at is None)
             return {
                 tenure.key
                 for tenure in live
-                if tenure.executor == "executor-1" and tenure.incarnation != crashed
+                if tenure.executor == "executor-1" and tenure.incarnation != crashed_incarnation
             }
 
         await until(has_restarted, WITHIN_S)
         await until(lambda: agree(nodes), WITHIN_S)
         await nodes.kill("n3")
-        assert not successor_runs(), "n3 must know the successor only as waiting"
-        await until(successor_runs, WITHIN_S)
+        assert not shards_of_successor(), "n3 must know the successor only as waiting"
+        await until(shards_of_successor, WITHIN_S)
         key = next(key for key in fleet.keys if fleet.owner_of(key) == "executor-2")
         await operator.move_shard(fleet.namespace, key, "executor-1", reason="test")
-        await until(lambda: key in successor_runs(), WITHIN_S)
+        await until(lambda: key in shards_of_successor(), WITHIN_S)
         before = running_shards(fleet)
 
+        # Lose the only two journals that have those assignments.
         for name in ("n1", "n2"):
             await nodes.kill(name)
             shutil.rmtree(nodes.journal(name))
@@ -72,17 +85,19 @@ async def test_a_successor_keeps_the_shards_that_it_got_in_lost_entries(tmp_path
 
         assert (await operator.shard(fleet.namespace, key)).executor == "executor-1"
         assert running_shards(fleet) == before
-        live = [tenure for tenure in fleet.tenures() if tenure.incarnation != crashed]
+        live = [tenure for tenure in fleet.tenures() if tenure.incarnation != crashed_incarnation]
         assert (overlaps(live), epoch_faults(live)) == ([], [])
 
 
 async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_path):
+    """The shard's owner is paused throughout, so it returns without knowing of the retirement."""
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
+        # Not the first key, which `can_be_looked_up` looks up and would create again.
         key = next(key for key in fleet.keys[1:] if fleet.owner_of(key) == "executor-1")
         cluster_id = (await nodes.view("n1")).cluster_id
-        frozen = await incarnation_of(fleet, "executor-1")
+        paused_incarnation = await incarnation_of(fleet, "executor-1")
         processes.send("executor-1", signal.SIGSTOP)
         await operator.retire_shard(fleet.namespace, key)
 
@@ -93,7 +108,7 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
             return key not in await keys()
 
         async def has_rejoined():
-            return await incarnation_of(fleet, "executor-1") not in (frozen, None)
+            return await incarnation_of(fleet, "executor-1") not in (paused_incarnation, None)
 
         await until(is_deleted, WITHIN_S)
         for name in nodes.names:
@@ -105,4 +120,4 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
 
         assert (await nodes.view(await nodes.leader())).cluster_id == cluster_id
         assert await is_deleted()
-        assert sum(tenure.key == key for tenure in fleet.tenures()) == 1
+        assert sum(tenure.key == key for tenure in fleet.tenures()) == 1  # never started again

@@ -1,4 +1,8 @@
-"""A node is replaced by one of the same name at another address, while clients write."""
+"""Replaces each follower with a node of the same name at another address, while a client writes.
+
+`POST /v1/cluster/members` with an existing name changes that member's address. The request is
+refused while the old process still runs, and the old process is told to stop if it returns.
+"""
 
 import asyncio
 import json
@@ -30,16 +34,16 @@ async def keep_writing(nodes, leader, stop):
     return statuses
 
 
-def to_new_ports(nodes, name):
-    """Choose new ports for a node, used in configurations written from now on."""
+def assign_new_ports(nodes, name):
+    """Give a node new ports for its next start, and return the request body that announces them."""
     raft, api = free_ports(2)
     nodes.raft[name] = f"127.0.0.1:{raft}"
     nodes.api[name] = f"http://127.0.0.1:{api}"
     return {"node": name, "raft": nodes.raft[name], "api": nodes.api[name]}
 
 
-async def restart_replaced_process(folder, processes, nodes, name, api):
-    """Start the replaced process again, as a supervisor might."""
+async def check_replaced_process_is_rejected(folder, processes, nodes, name, api):
+    """Start the old process again, as a supervisor might. It must warn and stay unready."""
     argv = [sys.executable, "-m", "coordinator", "--config", str(folder / f"former-{name}.toml")]
     await processes.start(f"former-{name}", argv)
     log = folder / f"former-{name}.log"
@@ -64,25 +68,30 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
                 for name in [name for name in nodes.names if name != leader]:
                     nodes.config(name).rename(tmp_path / f"former-{name}.toml")
                     former_api = nodes.api[name]
-                    member = to_new_ports(nodes, name)
-                    running = await post(nodes, leader, "/v1/cluster/members", member)
-                    assert running[0] == 409
-                    assert "stop it first" in running[1]["detail"]
+                    member = assign_new_ports(nodes, name)
+                    status, problem = await post(nodes, leader, "/v1/cluster/members", member)
+                    assert status == 409
+                    assert "stop it first" in problem["detail"]
                     await nodes.kill(name)
                     await asyncio.sleep(1.5)  # its connection times out within a second
-                    moved, _ = await post(nodes, leader, "/v1/cluster/members", member)
-                    assert moved == 200
+                    status, _ = await post(nodes, leader, "/v1/cluster/members", member)
+                    assert status == 200
                     await nodes.start(name)
                     await nodes.ready([name])
-                    if name != min(nodes.names):  # the lowest name opens no connections
-                        await restart_replaced_process(tmp_path, processes, nodes, name, former_api)
+                    # The node with the lowest name opens no connections to its peers, so its old
+                    # process would never learn that it was replaced.
+                    if name != min(nodes.names):
+                        await check_replaced_process_is_rejected(
+                            tmp_path, processes, nodes, name, former_api
+                        )
             finally:
                 stop.set()
                 statuses = await writing
             assert set(statuses) == {201}, [s for s in statuses if s != 201]
-            assert len(statuses) > 100
+            assert len(statuses) > 100  # the writer was active
             views = [await nodes.view(name) for name in nodes.names]
             assert {view.leader for view in views} == {leader}
+            # Every node knows the role of every member, including the replaced ones.
             assert all(item.role for view in views for item in view.nodes)
         finally:
             await nodes.close()

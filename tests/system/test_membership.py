@@ -1,4 +1,9 @@
-"""Real nodes join, leave and lose their state while executors keep their shards."""
+"""Real nodes join, leave and lose their state while executors keep their shards.
+
+`serving` runs two executors, and fails the test if either stops a shard. `nodes.raft` maps the
+members to their Raft addresses. Each node's settings are written from it when the node starts, so
+the first test edits it as the membership changes.
+"""
 
 import asyncio
 import contextlib
@@ -25,23 +30,23 @@ POLICY = {
 
 @contextlib.asynccontextmanager
 async def serving(nodes):
-    """Yield an operator and a function that returns the running shards. None may ever stop."""
+    """Yield an operator, and a function that returns the epoch of each running shard by key."""
     log = CallbackLog()
     async with Operator(nodes.urls) as operator:
         await operator.create_namespace("jobs", policy=POLICY)
         async with (
-            log.executor(nodes.urls, "jobs", "e1") as instance,
+            log.executor(nodes.urls, "jobs", "e1") as one,
             log.executor(nodes.urls, "jobs", "e2") as two,
         ):
 
-            def running():
-                return {**instance.running(), **two.running()}
+            def running_epochs():
+                return {**one.running(), **two.running()}
 
             await operator.declare_shards("jobs", [f"first-{number}" for number in range(20)])
-            await until(lambda: len(running()) == 20, 60)
-            yield operator, running
-            assert [line for line in log.lines if line[1] == "stop"] == []
-            assert len(log.lines) == len(running())
+            await until(lambda: len(running_epochs()) == 20, 60)
+            yield operator, running_epochs
+            assert [key for _, callback, key in log.lines if callback == "stop"] == []
+            assert len(log.lines) == len(running_epochs())  # each shard started once
 
 
 async def shardctl(nodes, *arguments):
@@ -78,11 +83,12 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
         spare = {name: nodes.raft.pop(name) for name in nodes.names[1:]}
         await nodes.start("n1")
         await nodes.ready(["n1"])
-        operator, running = await stack.enter_async_context(serving(nodes))
-        before, stop = running(), asyncio.Event()
+        operator, running_epochs = await stack.enter_async_context(serving(nodes))
+        before, stop = running_epochs(), asyncio.Event()
         writing = asyncio.create_task(declare_until(operator, stop))
         try:
-            await operator.add_member("n2", api=nodes.api["n2"], raft=spare["n3"])  # a mistake
+            # A member that was added with the wrong address can be removed again.
+            await operator.add_member("n2", api=nodes.api["n2"], raft=spare["n3"])
             await operator.remove_member("n2")
             for name, raft in spare.items():
                 await shardctl(nodes, "add-member", name, "--raft", raft, "--api", nodes.api[name])
@@ -100,33 +106,36 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
         finally:
             stop.set()
             keys = await writing
-        await until(lambda: running().keys() == {*before, *keys}, 30)
-        assert before.items() <= running().items()
+        await until(lambda: running_epochs().keys() == {*before, *keys}, 30)
+        assert before.items() <= running_epochs().items()  # no epoch changed
 
 
-async def test_a_lagging_survivor_continues_and_reuses_no_epoch(tmp_path):
+async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses_no_epoch(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes)
         stack.push_async_callback(nodes.close)
         await nodes.start_all()
-        operator, running = await stack.enter_async_context(serving(nodes))
+        operator, running_epochs = await stack.enter_async_context(serving(nodes))
         former_id, leader = (await operator.cluster()).cluster_id, await nodes.leader()
         survivor = max(set(nodes.names) - {leader})
         lost = sorted(set(nodes.names) - {survivor})
+        # The survivor misses the shard "unseen". The other two then lose their state.
         processes.send(survivor, signal.SIGSTOP)
         await asyncio.sleep(2)  # until its links are closed
         async with Operator([nodes.api[leader]]) as direct:
             await direct.declare_shards("jobs", ["unseen"])
-        await until(lambda: "unseen" in running(), 30)
-        before = running()
+        await until(lambda: "unseen" in running_epochs(), 30)
+        before = running_epochs()
         for name in lost:
             await nodes.kill(name)
         processes.send(survivor, signal.SIGCONT)
         for name in lost:
             await nodes.start(name, "--bootstrap")
         await nodes.ready(nodes.names)
-        await until(lambda: running().get("unseen", 0) > max(before.values()), 30)
-        assert running().keys() == before.keys()
+        # The shard is recovered from its executor's claim, with an epoch above all earlier ones.
+        await until(lambda: running_epochs().get("unseen", 0) > max(before.values()), 30)
+        assert running_epochs().keys() == before.keys()
+        # The new cluster's ID extends the old one, and the recovery opened a claim window.
         assert (await operator.cluster()).cluster_id.startswith(f"{former_id}.")
         url = f"{nodes.api[survivor]}/v1/namespaces/jobs/events"
         assert b"claims_opened" in (await nodes.request("GET", url, timeout_s=10))[1]

@@ -1,4 +1,8 @@
-"""A test's network is removed however the test ends."""
+"""Tests that `Network`, the partition tests' Linux network namespaces, cleans up after itself.
+
+Its only trace outside those namespaces is one interface, named `sc` plus the test's process ID.
+That must disappear whether the test fails or is killed.
+"""
 
 import os
 import signal
@@ -20,11 +24,11 @@ def interfaces():
     return {line.split("@")[0].split()[0] for line in result.stdout.splitlines()}
 
 
-async def failing(network, outside):
+async def open_and_fail(network, interface):
     """Open and partition a network, then raise as a failing test would."""
     try:
         await network.open()
-        assert outside in interfaces()
+        assert interface in interfaces()
         network.cut("a", "b")
         raise ZeroDivisionError
     finally:
@@ -32,12 +36,12 @@ async def failing(network, outside):
 
 
 async def test_a_test_that_fails_leaves_no_interface(tmp_path):
-    outside = f"sc{os.getpid()}"
+    interface = f"sc{os.getpid()}"
     async with Processes(tmp_path) as processes:
         network = Network(processes, ("a", "b"))
         with pytest.raises(ZeroDivisionError):
-            await failing(network, outside)
-    assert outside not in interfaces()
+            await open_and_fail(network, interface)
+    assert interface not in interfaces()
 
 
 def test_killed_test_leaves_no_interface(tmp_path):
@@ -57,11 +61,11 @@ def test_killed_test_leaves_no_interface(tmp_path):
     """
     with subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(script)], stdout=subprocess.PIPE, text=True
-    ) as running:
-        assert running.stdout.readline() == "open\n"
-        assert f"sc{running.pid}" in interfaces()
-        running.send_signal(signal.SIGKILL)
+    ) as test_process:
+        assert test_process.stdout.readline() == "open\n"
+        assert f"sc{test_process.pid}" in interfaces()
+        test_process.send_signal(signal.SIGKILL)
     end = time.monotonic() + 20.0
-    while f"sc{running.pid}" in interfaces():
+    while f"sc{test_process.pid}" in interfaces():
         assert time.monotonic() < end, "the kernel did not take it away"
         time.sleep(0.1)

@@ -1,4 +1,11 @@
-"""Node failures and restarts do not disrupt clients."""
+"""Real nodes are killed, paused and restarted without losing a write or moving a shard.
+
+The nodes have no journal, so a restarted one is empty. `nodes.first_write(name)` creates a
+namespace of that name, retries until it commits, and returns the seconds that this took.
+`check_ownership` asserts that no shard had two owners and that routers' lookups were right,
+allowing for each `Outage` without a leader. It returns the tenures: one per run of a shard on an
+executor.
+"""
 
 import asyncio
 import signal
@@ -50,11 +57,12 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
         tenures = await check_ownership(fleet, outages=outages)
         assert {key: fleet.owner_of(key) for key in fleet.keys} == placed
         assert fleet.moves == 0
+        # Each shard started once and never stopped.
         assert len(tenures) == len(fleet.keys)
         assert all(tenure.ended_at is None for tenure in tenures)
 
 
-async def test_a_node_that_came_back_empty_has_the_whole_state_and_decides_the_next_election(
+async def test_a_node_that_restarted_empty_regains_the_whole_state_and_its_vote(
     tmp_path,
 ):
     async with Processes(tmp_path) as processes:

@@ -1,4 +1,9 @@
-"""Mass failure with real processes: half of the executors fail, and an operator intervenes."""
+"""Mass failure with real processes: half of the executors fail, and an operator intervenes.
+
+When many executors fall silent at once, the leader suspects the network and pauses failover (state
+"holding"). It resumes when they return, or when an operator runs `shardctl mass-failure proceed`. A
+tenure is one executor's run of one shard, from start to stop, as that executor recorded it.
+"""
 
 import asyncio
 import signal
@@ -38,18 +43,19 @@ async def gauges(fleet):
     return values
 
 
-async def state(fleet):
+async def mass_failure_state(fleet):
     return (await fleet.operator.mass_failure("flights")).state
 
 
 async def until_state(fleet, expected, timeout_s):
     deadline = lease_now_s() + timeout_s
-    while (now := await state(fleet)) != expected:
-        assert lease_now_s() < deadline, f"{now}, not {expected}"
+    while (current := await mass_failure_state(fleet)) != expected:
+        assert lease_now_s() < deadline, f"{current}, not {expected}"
         await asyncio.sleep(0.1)
 
 
-async def kinds(fleet):
+async def failure_events(fleet):
+    """Return the kinds of the events about mass failures and lost executors, oldest first."""
     page = await fleet.operator.events("flights", limit=1000)
     return [
         event.kind
@@ -70,6 +76,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
     tmp_path,
 ):
     async with running(tmp_path, executors=12, routers=False, lease_s=LEASE_S) as fleet:
+        # Six of twelve executors are paused for several leases, yet no shard moves.
         before = await owners(fleet)
         for name in LOST:
             fleet.processes.send(name, signal.SIGSTOP)
@@ -79,7 +86,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
 
         # Metrics, events and the CLI all report it.
         assert await gauges(fleet) == ["1.0"] * 3
-        assert await kinds(fleet) == ["mass_failure_raised"]
+        assert await failure_events(fleet) == ["mass_failure_raised"]
         warned = await shardctl(fleet, "cluster", "check")
         assert warned.status == 1
         assert "in flights: many executors are unresponsive and failover is paused" in warned.out
@@ -97,7 +104,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         await until_state(fleet, "none", 2 * LEASE_S)
         await asyncio.sleep(1.0)
         assert await owners(fleet) == before
-        assert await kinds(fleet) == ["mass_failure_raised", "mass_failure_over"]
+        assert await failure_events(fleet) == ["mass_failure_raised", "mass_failure_over"]
         assert await gauges(fleet) == ["0.0"] * 3
 
         # Kill the executors and then the leader. The alarm survives the election.
@@ -108,7 +115,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         await fleet.nodes.ready(fleet.nodes.running)
         await asyncio.sleep(2 * LEASE_S)
         assert await owners(fleet) == before
-        assert await gauges(fleet) == ["1.0"] * 2
+        assert await gauges(fleet) == ["1.0"] * 2  # the two remaining nodes
 
         # An operator resumes failover.
         outcome = await shardctl(
@@ -120,7 +127,8 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert {executor for executor, _ in after.values()} == set(NAMES[6:])
         unmoved = {key: record for key, record in before.items() if record[0] not in LOST}
         assert {key: after[key] for key in unmoved} == unmoved
-        event_kinds = await kinds(fleet)
+        # The first two events are those of the pause above.
+        event_kinds = await failure_events(fleet)
         assert event_kinds[2:4] == ["mass_failure_raised", "mass_failure_proceeded"]
         assert sorted(event_kinds[4:]) == ["executor_lost"] * 6 + ["mass_failure_over"]
         healthy = await shardctl(fleet, "cluster", "check")
@@ -131,4 +139,4 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert overlaps(tenures) == []
         # Paused executors resumed at their old epochs, which is valid for the same incarnation.
         faults = epoch_faults(tenures)
-        assert [fault for fault in faults if fault[0].incarnation != fault[1].incarnation] == []
+        assert [(old, new) for old, new in faults if old.incarnation != new.incarnation] == []

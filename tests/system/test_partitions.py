@@ -1,4 +1,9 @@
-"""Real nodes under network partitions and delays. Clients can always reach every node."""
+"""Real nodes under network partitions and delays. Clients can always reach every node.
+
+A register is a replicated value that a client keeps overwriting; `registers.faults()` reads each
+back and lists lost writes, and rejected writes that took effect. `registers.attempts` records every
+write, and `DEFINITE` holds the error reasons that guarantee that a write was not applied.
+"""
 
 import asyncio
 import contextlib
@@ -20,17 +25,17 @@ pytestmark = [
     pytest.mark.timeout(120),
 ]
 
-FALLBACK_S = 0.45
-"""`ConsensusConfig.fallback_timeout_s`, measured from the last follower response."""
+STEP_DOWN_S = 0.45
+"""A leader steps down this long after its last follower response: `fallback_timeout_s`."""
 SLACK_S = 0.4
 """Allowance for timers firing late on a busy machine."""
 ELECTED_S = 3.0
 """The election timeout is 0.5 to 1.0 s, and a split vote adds a round."""
-CALM_S = 30.0
+RECOVERY_S = 30.0
 
 
 @contextlib.asynccontextmanager
-async def partitioned(folder, *, is_slow=False):
+async def partitionable_cluster(folder, *, is_slow=False):
     """Run three nodes in network namespaces, with clients writing through each."""
     async with Processes(folder) as processes:
         network = Network(processes, ("n1", "n2", "n3"), is_slow=is_slow)
@@ -48,7 +53,7 @@ async def partitioned(folder, *, is_slow=False):
     assert election_conflicts(folder, network.names) == []
 
 
-async def wait_until_stable(nodes, registers, timeout_s=CALM_S):
+async def wait_until_stable(nodes, registers, timeout_s=RECOVERY_S):
     """Wait for recovery. Check that no acknowledged write is lost and the replicas agree."""
     await nodes.ready(nodes.names, timeout_s)
     assert await registers.faults() == []
@@ -64,16 +69,16 @@ def acknowledged_by(registers, node, since):
     ]
 
 
-async def roles(nodes):
+async def leader_and_followers(nodes):
     leader = await nodes.leader()
     return leader, [name for name in nodes.names if name != leader]
 
 
 async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continues(tmp_path):
-    async with partitioned(tmp_path) as (nodes, network, registers):
+    async with partitionable_cluster(tmp_path) as (nodes, network, registers):
         sender = HeartbeatSender(nodes)
         await sender.join()
-        leader, others = await roles(nodes)
+        leader, others = await leader_and_followers(nodes)
         term = await term_of(nodes, leader)
 
         network.cut(leader, *others)
@@ -84,19 +89,22 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
             status, _ = await sender.send(leader)
             statuses.append(status)
             timings.append((sent_at, time.monotonic() - cut_at))
-            await registers.write(0, leader)
+            await registers.write(0, leader)  # to register 0
             await asyncio.sleep(0.02)
 
         assert set(statuses) == {503}
         # The first request waits for the leader to step down. Later ones fail immediately.
-        assert timings[0][1] < FALLBACK_S + SLACK_S
-        late = [ended_at - sent for sent, ended_at in timings if sent > FALLBACK_S + SLACK_S]
-        assert max(late) < SLACK_S
+        _, first_ended_at = timings[0]
+        assert first_ended_at < STEP_DOWN_S + SLACK_S
+        late_durations_s = [
+            ended_at - sent for sent, ended_at in timings if sent > STEP_DOWN_S + SLACK_S
+        ]
+        assert max(late_durations_s) < SLACK_S
         assert acknowledged_by(registers, leader, cut_at) == []
         rejected = [
             attempt
             for attempt in registers.attempts
-            if attempt.node == leader and attempt.began_at > cut_at + FALLBACK_S + SLACK_S
+            if attempt.node == leader and attempt.began_at > cut_at + STEP_DOWN_S + SLACK_S
         ]
         assert rejected
         assert {(attempt.status, attempt.reason in DEFINITE) for attempt in rejected} == {
@@ -109,6 +117,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
 
         network.heal()
         await wait_until_stable(nodes, registers)
+        # One election, and at most one split vote.
         assert await term_of(nodes, leader) - term <= 2
 
 
@@ -139,8 +148,8 @@ async def observe_leaders(nodes, registers, names, seconds):
 async def test_partition_between_leader_and_one_follower_costs_at_most_one_election(
     tmp_path, cut, seconds
 ):
-    async with partitioned(tmp_path) as (nodes, network, registers):
-        leader, (follower, _) = await roles(nodes)
+    async with partitionable_cluster(tmp_path) as (nodes, network, registers):
+        leader, (follower, _) = await leader_and_followers(nodes)
         term = await term_of(nodes, leader)
         match cut:
             case "both ways":
@@ -150,19 +159,20 @@ async def test_partition_between_leader_and_one_follower_costs_at_most_one_elect
             case "to the leader":
                 network.cut_one_way(follower, leader)
         leaders = await observe_leaders(nodes, registers, nodes.names, seconds)
-        assert len(leaders) <= 2
+        assert len(leaders) <= 2  # the first leader and at most one successor
         network.heal()
-        healed = await observe_leaders(nodes, registers, nodes.names, 3.0)
-        assert healed == leaders[-1:]
+        leaders_after_healing = await observe_leaders(nodes, registers, nodes.names, 3.0)
+        assert leaders_after_healing == leaders[-1:]
         await wait_until_stable(nodes, registers)
+        # One election, and at most one split vote.
         assert await term_of(nodes, leaders[-1]) - term <= 2
 
 
 @pytest.mark.slow
 async def test_flapping_follower_causes_no_leader_change(tmp_path):
     rng = random.Random(1)
-    async with partitioned(tmp_path) as (nodes, network, registers):
-        leader, (flapping, other) = await roles(nodes)
+    async with partitionable_cluster(tmp_path) as (nodes, network, registers):
+        leader, (flapping, other) = await leader_and_followers(nodes)
         term = await term_of(nodes, leader)
         for _ in range(12):
             network.cut(flapping, leader, other)
@@ -172,11 +182,12 @@ async def test_flapping_follower_causes_no_leader_change(tmp_path):
             assert await nodes.leader() == leader
         await wait_until_stable(nodes, registers)
         assert await term_of(nodes, leader) == term
-        gaps = longest_gap_s(registers, {leader, other})
-        assert gaps < 1.0, "the majority was held up"
+        gap_s = longest_gap_s(registers, {leader, other})
+        assert gap_s < 1.0, "the majority was held up"
 
 
 def longest_gap_s(registers, through):
+    """Return the longest time between two writes acknowledged by the nodes in `through`."""
     done = sorted(
         attempt.ended_at
         for attempt in registers.attempts
@@ -186,9 +197,9 @@ def longest_gap_s(registers, through):
 
 
 async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
-    async with partitioned(tmp_path, is_slow=True) as (nodes, network, registers):
+    async with partitionable_cluster(tmp_path, is_slow=True) as (nodes, network, registers):
         started_at = time.monotonic()
-        network.slow(0.05, 0.05, 0.05)
+        network.slow(delay_s=0.05, jitter_s=0.05, loss=0.05)
         await asyncio.sleep(4.0)
         network.clear_delay()
         done = [
@@ -202,9 +213,9 @@ async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
 
 @pytest.mark.slow
 async def test_cluster_recovers_from_a_very_slow_network_without_data_loss(tmp_path):
-    async with partitioned(tmp_path, is_slow=True) as (nodes, network, registers):
+    async with partitionable_cluster(tmp_path, is_slow=True) as (nodes, network, registers):
         started_at = time.monotonic()
-        network.slow(0.2, 0.2, 0.05)
+        network.slow(delay_s=0.2, jitter_s=0.2, loss=0.05)
         await asyncio.sleep(30.0)
         done = [
             attempt

@@ -1,4 +1,10 @@
-"""Paused and killed nodes never act on stale leadership."""
+"""Real nodes that are paused with SIGSTOP, or killed, never act on stale leadership.
+
+A register is a replicated value that a client keeps overwriting; `registers.faults()` reads each
+back and lists lost writes, and rejected writes that took effect. `registers.first_after(time)`
+waits for an acknowledged write that began after that time. `DEFINITE` holds the error reasons that
+guarantee that a write was not applied.
+"""
 
 import asyncio
 import contextlib
@@ -21,7 +27,10 @@ RESPONSE_TIMEOUT_S = 10.0
 
 @contextlib.asynccontextmanager
 async def cluster_under_writes(folder):
-    """Run three nodes with clients writing through each. On exit, check that replicas agree."""
+    """Run three nodes with clients writing through each.
+
+    On exit, check that no write was lost, that the replicas agree and that no term had two leaders.
+    """
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
         try:
@@ -37,7 +46,7 @@ async def cluster_under_writes(folder):
     assert election_conflicts(folder, nodes.names) == []
 
 
-async def roles(nodes):
+async def leader_and_followers(nodes):
     leader = await nodes.leader()
     return leader, [name for name in nodes.names if name != leader]
 
@@ -49,20 +58,20 @@ async def roles(nodes):
 async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, stopped_s):
     async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
         sender = HeartbeatSender(nodes)
-        joined = await sender.join()
-        leader, others = await roles(nodes)
+        old_term = await sender.join()
+        leader, others = await leader_and_followers(nodes)
         own_register = 0  # written by this test as well as by its background writer
 
         processes.send(leader, signal.SIGSTOP)
         stopped_at = time.monotonic()
         # These requests wait in the paused leader's sockets until it resumes.
-        waiting = [
+        writes = [
             asyncio.create_task(
                 registers.write(own_register, leader, RESPONSE_TIMEOUT_S + stopped_s)
             )
             for _ in range(5)
         ]
-        beating = [
+        heartbeats = [
             asyncio.create_task(sender.send(leader, timeout_s=RESPONSE_TIMEOUT_S + stopped_s))
             for _ in range(5)
         ]
@@ -76,43 +85,44 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         processes.send(leader, signal.SIGCONT)
         woken_at = time.monotonic()
         while time.monotonic() - woken_at < 1.0:
-            waiting.append(
+            writes.append(
                 asyncio.create_task(registers.write(own_register, leader, RESPONSE_TIMEOUT_S))
             )
-            beating.append(asyncio.create_task(sender.send(leader)))
+            heartbeats.append(asyncio.create_task(sender.send(leader)))
             await asyncio.sleep(0.005)
         attempts, responses = await asyncio.gather(
-            asyncio.gather(*waiting), asyncio.gather(*beating)
+            asyncio.gather(*writes), asyncio.gather(*heartbeats)
         )
 
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
         # A request forwarded over a link that closed during the pause has an unknown outcome.
         assert {status for status, _ in responses} <= {200, 409, 503, 504}
         assert {term for status, term in responses if status == 200} <= {view.term}
-        assert view.term > joined
+        assert view.term > old_term
         for attempt in attempts:
             assert attempt.is_acknowledged or attempt.reason in {*DEFINITE, "outcome_unknown"}, (
                 attempt
             )
         # Every replica has the acknowledged writes and none of the rejected ones.
         assert await registers.faults() == []
-        later = [leaders for term, leaders in leaders_by_term(tmp_path, nodes.names).items()
-                 if term > joined]  # fmt: skip
-        assert {leader} not in later
+        # The resumed node was not elected again, so it acknowledged nothing as a leader.
+        later_leaders = [leaders for term, leaders in leaders_by_term(tmp_path, nodes.names).items()
+                 if term > old_term]  # fmt: skip
+        assert {leader} not in later_leaders
 
 
 async def test_paused_follower_does_not_delay_writes(tmp_path):
     async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
-        leader, (sleeper, other) = await roles(nodes)
+        leader, (paused, other) = await leader_and_followers(nodes)
         term = (await nodes.view(leader)).term
-        processes.send(sleeper, signal.SIGSTOP)
+        processes.send(paused, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 3.0:
             attempt = await registers.write(0, leader)
             assert attempt.is_acknowledged
             assert attempt.ended_at - attempt.began_at < 0.4
             await asyncio.sleep(0.05)
-        processes.send(sleeper, signal.SIGCONT)
+        processes.send(paused, signal.SIGCONT)
         await nodes.ready(nodes.names)
         assert (await nodes.leader(), (await nodes.view(other)).term) == (leader, term)
 
@@ -123,7 +133,7 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
     async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
         sender = HeartbeatSender(nodes)
         await sender.join()
-        leader, others = await roles(nodes)
+        leader, others = await leader_and_followers(nodes)
         for name in others:
             processes.send(name, signal.SIGSTOP)
         since = time.monotonic()
@@ -139,18 +149,18 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
         for name in others:
             processes.send(name, signal.SIGCONT)
         woken_at = time.monotonic()
-        await registers.first_after(woken_at, ELECTED_S)
+        await registers.first_after(woken_at, ELECTED_S)  # raises unless writes resume
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("victim", ["leader", "follower", "every node in turn"])
-async def test_one_node_killed_at_a_time_loses_nothing_and_elects_one_leader_a_term(
+async def test_killing_one_node_at_a_time_loses_no_write_and_no_term_has_two_leaders(
     tmp_path, victim
 ):
     async with cluster_under_writes(tmp_path) as (nodes, _, registers):
         for number in range(3):
-            leader, followers = await roles(nodes)
+            leader, followers = await leader_and_followers(nodes)
             match victim:
                 case "leader":
                     name = leader
@@ -168,12 +178,13 @@ async def test_one_node_killed_at_a_time_loses_nothing_and_elects_one_leader_a_t
 
 
 async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader(tmp_path):
+    """The nodes have no journal, so both followers restart empty."""
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)
         try:
             await nodes.start_all()
             await nodes.first_write("kept")
-            _, others = await roles(nodes)
+            _, others = await leader_and_followers(nodes)
             for name in others:
                 await nodes.kill(name)
             for name in others:

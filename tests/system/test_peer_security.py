@@ -1,4 +1,8 @@
-"""Real nodes with Raft TLS: serving, certificate renewal and rejection of unknown peers."""
+"""Real nodes with TLS on the Raft port: serving, certificate renewal and rejection of strangers.
+
+`nodes.first_write(name)` creates a namespace of that name, retries until it commits, and returns
+the seconds that this took.
+"""
 
 import asyncio
 import shutil
@@ -42,7 +46,7 @@ async def response_to(address, data):
         writer.close()
 
 
-async def test_tls_cluster_serves_renews_certificates_and_rejects_unknown_peers(
+async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificates(
     tmp_path,
 ):
     make_certs(tmp_path / "certs", "n1", "n2", "n3")
@@ -51,9 +55,10 @@ async def test_tls_cluster_serves_renews_certificates_and_rejects_unknown_peers(
         try:
             await nodes.start_all()
             await nodes.first_write("before")
+            # A peer without TLS, here sending the start of a pickle, is disconnected unanswered.
             for address in nodes.raft.values():
                 assert await response_to(address, b"\x80\x04\x95" + b"x" * 200) == b""
-            make_certs(tmp_path / "certs", "n1", "n2", "n3")
+            make_certs(tmp_path / "certs", "n1", "n2", "n3")  # renews them
             for name in nodes.names:
                 processes.send(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
@@ -74,5 +79,5 @@ async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path):
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes, 1)
         await nodes.start("n1")
-        assert await processes.finish("n1", 20.0) == 2
+        assert await processes.finish("n1", 20.0) == 2  # the exit status for bad settings
         assert "can be read by others (mode 0644): chmod 600" in (tmp_path / "n1.log").read_text()

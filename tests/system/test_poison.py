@@ -1,4 +1,9 @@
-"""A shard that crashes every executor that starts it is parked, and the fleet recovers."""
+"""A shard that crashes every executor that starts it is parked, and the fleet recovers.
+
+Four real executor processes run 12 shards. Each exits when it starts a shard that is listed in a
+shared file, and `Supervisor` restarts it. The leader cannot see which shard caused a crash, so it
+needs several crashes to single one out.
+"""
 
 import asyncio
 import contextlib
@@ -38,7 +43,8 @@ class Supervisor:
         self._urls = urls
         self.crashes = 0
 
-    def poison(self, *keys):
+    def set_poison_shards(self, *keys):
+        """Make exactly these shards crash the executor that starts them."""
         (self._folder / "poison").write_text(" ".join(keys))
 
     async def start(self, name):
@@ -54,7 +60,7 @@ class Supervisor:
         body = msgspec.json.encode(task).decode()
         await self._processes.start(name, [sys.executable, "-m", "tests.system.worker", body])
 
-    async def watch(self, name):
+    async def keep_running(self, name):
         while True:
             await self.start(name)
             await self._processes.running[name].wait()
@@ -62,7 +68,7 @@ class Supervisor:
             self.crashes += 1
 
 
-async def settled(operator, within_s, *, but=()):
+async def wait_until_owned(operator, within_s, *, but=()):
     """Return the shards once all except those in `but` are owned."""
     async with asyncio.timeout(within_s):
         while True:
@@ -79,20 +85,21 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
         nodes = Nodes(tmp_path, processes)
         operator = Operator(nodes.urls)
         supervisor = Supervisor(tmp_path, processes, nodes.urls)
-        supervisor.poison()
-        watchers = []
+        supervisor.set_poison_shards()
+        supervising = []
         try:
             await nodes.start_all()
             await operator.create_namespace(
                 NAMESPACE, kind="fixed", shard_count=SHARDS, policy=POLICY
             )
-            watchers = [asyncio.create_task(supervisor.watch(name)) for name in NAMES]
-            await settled(operator, 30)
+            supervising = [asyncio.create_task(supervisor.keep_running(name)) for name in NAMES]
+            await wait_until_owned(operator, 30)
             assert supervisor.crashes == 0
 
-            supervisor.poison("7")
-            first = (await operator.shard(NAMESPACE, "7")).executor
-            others = [name for name in NAMES if name != first]
+            # Shard 7 is already running, so move it to make an executor start it.
+            supervisor.set_poison_shards("7")
+            owner = (await operator.shard(NAMESPACE, "7")).executor
+            others = [name for name in NAMES if name != owner]
             await operator.move_shard(NAMESPACE, "7", others[0], reason="test")
 
             async def is_parked():
@@ -104,15 +111,16 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
             assert view.parked.startswith("poison: present at")
             assert {strike.kind for strike in view.strikes} == {"crash"}
             crashes = supervisor.crashes
-            shards = await settled(operator, 30, but=["7"])
+            shards = await wait_until_owned(operator, 30, but=["7"])
             assert [key for key, record in shards.items() if record.state == "parked"] == ["7"]
 
-            supervisor.poison()
+            # Once repaired and unparked, it runs without another crash.
+            supervisor.set_poison_shards()
             await operator.undrain_shard(NAMESPACE, "7", reason="repaired")
-            await settled(operator, 15)
+            await wait_until_owned(operator, 15)
             assert supervisor.crashes == crashes
         finally:
-            for watcher in watchers:
-                watcher.cancel()
+            for task in supervising:
+                task.cancel()
             await operator.close()
             await nodes.close()

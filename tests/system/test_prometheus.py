@@ -1,4 +1,8 @@
-"""A real Prometheus scrapes three real nodes and fires alerts on their failures."""
+"""A real Prometheus scrapes three real nodes and fires alerts on their failures.
+
+It runs the files in configs/prometheus, with a scrape every second and no `for` delays. Alerts are
+named here without their prefix `ShardCoordinator`.
+"""
 
 import asyncio
 import json
@@ -77,14 +81,14 @@ class Server:
             if alert["state"] == "firing"
         }
 
-    async def fires(self, *alerts: str) -> set[str]:
+    async def wait_for_alerts(self, *alerts: str) -> set[str]:
         """Wait until these alerts fire, then return all firing alerts."""
 
-        async def do() -> set[str]:
+        async def firing_if_all_present() -> set[str]:
             now = await self.firing()
             return now if now >= set(alerts) else set()
 
-        return await until(do, WITHIN_S)
+        return await until(firing_if_all_present, WITHIN_S)
 
 
 async def test_prometheus_scrapes_the_cluster_and_fires_the_expected_alerts(tmp_path: Path) -> None:
@@ -95,51 +99,52 @@ async def test_prometheus_scrapes_the_cluster_and_fires_the_expected_alerts(tmp_
             targets = [url.removeprefix("http://") for url in nodes.urls]
             server = Server(tmp_path, targets)
             await processes.start("prometheus", server.argv)
-            await _is_seen_whole(server)
+            await _check_all_nodes_are_scraped(server)
             assert await server.firing() == set()
-            await _lacks_owners(nodes, server)
-            await _loses_nodes(nodes, server)
+            await _check_unassigned_alert(nodes, server)
+            await _check_node_loss_alerts(nodes, server)
         finally:
             await nodes.close()
 
 
-async def _is_seen_whole(server: Server) -> None:
-    async def leads() -> bool:
+async def _check_all_nodes_are_scraped(server: Server) -> None:
+    async def has_one_leader() -> bool:
         return await server.value(f"sum({PREFIX}raft_is_leader)") == 1
 
-    await until(leads, WITHIN_S)
+    await until(has_one_leader, WITHIN_S)
 
-    async def is_up() -> bool:
+    async def are_all_up() -> bool:
         return await server.value("sum(up)") == 3
 
-    await until(is_up, WITHIN_S)
+    await until(are_all_up, WITHIN_S)
     assert await server.value(f"max({PREFIX}raft_members)") == 3
     assert await server.value(f"min({PREFIX}raft_peers_connected)") == 2
     await asyncio.sleep(3.0)  # three evaluations, to give a false alert time to fire
 
 
-async def _lacks_owners(nodes: Nodes, server: Server) -> None:
+async def _check_unassigned_alert(nodes: Nodes, server: Server) -> None:
     """Check that unassigned shards fire an alert, which clears when they are deleted."""
     url = f"{nodes.urls[0]}/v1/namespaces/lonely"
     body = {"kind": "fixed", "shard_count": 7}
     status, _ = await nodes.request("PUT", url, body=body, timeout_s=10)
     assert status == 201
-    assert await server.fires("Unassigned") == {"Unassigned"}
+    assert await server.wait_for_alerts("Unassigned") == {"Unassigned"}
     assert await server.value(f'max({PREFIX}shards_unassigned{{namespace="lonely"}})') == 7
     status, response = await nodes.request("DELETE", f"{url}?confirm=lonely", timeout_s=10)
     assert status in {200, 204}, json.loads(response)
 
-    async def is_over() -> bool:
+    async def has_no_alerts() -> bool:
         return await server.firing() == set()
 
-    await until(is_over, WITHIN_S)
+    await until(has_no_alerts, WITHIN_S)
 
 
-async def _loses_nodes(nodes: Nodes, server: Server) -> None:
+async def _check_node_loss_alerts(nodes: Nodes, server: Server) -> None:
+    """Kill one follower, which leaves a quorum, and then the other, which does not."""
     leader = await nodes.leader()
     followers = [name for name in nodes.names if name != leader]
     await nodes.kill(followers[0])
-    one_lost = await server.fires("NodeDown", "PeerUnlinked", "QuorumAtRisk")
+    one_lost = await server.wait_for_alerts("NodeDown", "PeerUnlinked", "QuorumAtRisk")
     assert "NoLeader" not in one_lost
     await nodes.kill(followers[1])
-    await server.fires("NoLeader", "NodeDown")
+    await server.wait_for_alerts("NoLeader", "NodeDown")

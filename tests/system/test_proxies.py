@@ -1,4 +1,9 @@
-"""The files in configs/proxy, run by nginx and HAProxy with only addresses and paths replaced."""
+"""Tests the example configurations in configs/proxy with real nginx and HAProxy.
+
+Only addresses and paths are replaced. The `site` fixture puts three in-process nodes behind the
+proxy, under the path prefix /shards. Its namespace "jobs" has `on_lease_loss = "continue"`, so an
+executor that reaches no quorum keeps its shards after its lease ends.
+"""
 
 import asyncio
 import os
@@ -28,6 +33,7 @@ pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).parents[2] / "configs" / "proxy"
 POLICY = {"lease_ttl_s": 4, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
+# The builtin `id` serves as a callback that does nothing.
 EXECUTOR = {"namespace": "jobs", "name": "e", "on_start": id, "on_stop": id, "leave_timeout_s": 0.2}
 
 
@@ -43,6 +49,7 @@ def make_certificate(folder):
 
 
 def proxy_arguments(name, folder, address, settings):
+    """Write the example's configuration for these nodes, and return the proxy's arguments."""
     (example,) = EXAMPLES.glob(f"{name}.*")
     text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
     addresses = {
@@ -85,6 +92,7 @@ async def site(request, tmp_path, monkeypatch):
     monkeypatch.delenv("SHARDCTL_TOKEN_FILE", raising=False)
 
     def browser(source="127.0.0.1"):
+        """Return an HTTP session without a token that connects from this loopback address."""
         connector = aiohttp.TCPConnector(ssl=tls, local_addr=(source, 0))
         return aiohttp.ClientSession(connector=connector)
 
@@ -124,13 +132,15 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
 
 
 async def test_one_client_without_a_token_does_not_throttle_the_others(site, caplog):
+    """Nodes must count rejections against the forwarded client address, not the proxy's."""
     async with site.browser("127.0.0.2") as session:
+        # Enough rejected requests to pass the limit on each of the three nodes.
         for _ in range(3 * (STRIKES_MAX + 10)):
             async with session.get(f"{site.url}/v1/cluster") as response:
                 await response.read()
         assert response.status == 429
     async with site.browser("127.0.0.3") as other, other.get(f"{site.url}/v1/cluster") as response:
-        assert response.status == 401
+        assert response.status == 401  # rejected, but not throttled
     assert "who=127.0.0.2" in caplog.text
     assert "address_suspect" not in caplog.text
 
@@ -139,6 +149,7 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
     add_headers = Pipeline._add_common_headers
 
     def drop_response(self, request, response):
+        """Cut the node's connection to the proxy after it has applied a PUT."""
         add_headers(self, request, response)
         if request.method == "PUT" and "X-Forwarded-For" in request.headers:
             request.transport.abort()
@@ -152,6 +163,7 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
 
 @pytest.mark.parametrize("survivor", ["leader", "follower", None])
 async def test_shards_continue_without_a_quorum(site, survivor):
+    """All nodes stop, except one with the role `survivor`."""
     states = set()
     async with (
         Executor(**EXECUTOR, on_lease=states.add) as executor,

@@ -1,4 +1,9 @@
-"""Rolling restarts of nodes and executors while the shards serve requests."""
+"""Rolling restarts of real nodes and executors while the shards serve requests.
+
+`traffic` sends calls to the owners of random shards, and retries a rejected call at the next owner.
+`traffic.sent_max` is the most attempts that any call needed: 1 means that none was rejected, and 2
+that none was retried twice. `fleet.moves` counts each shard's owner changes.
+"""
 
 import asyncio
 import contextlib
@@ -22,10 +27,11 @@ POLICY = {
     "initial_hold_s": 0.2,
     "balancer": {"mode": "off"},  # so that only the restarts move shards
 }
-PER_S = 500
-LOOK_UP_S = 0.02
+CALLS_PER_S = 500
+LOOKUP_INTERVAL_S = 0.02
 LINGER_S = 1.0
-"""Routing tables lag by milliseconds. The rest is allowance for a busy machine."""
+"""How long a stopping executor still rejects calls, instead of refusing connections, so that
+callers with an old routing table are redirected. Tables lag by milliseconds."""
 
 
 @contextlib.asynccontextmanager
@@ -42,7 +48,7 @@ async def fleet_under_traffic(folder, *, executors, shards=64, policy=POLICY, **
             task=Task(name="", host="", urls=[], namespace=NAMESPACE, **task),
         )
         async with fleet.started(policy), aiohttp.ClientSession() as session:
-            traffic = Traffic(Caller(fleet.router, session), fleet.keys, PER_S)
+            traffic = Traffic(Caller(fleet.router, session), fleet.keys, CALLS_PER_S)
             async with traffic.sending():
                 yield fleet, traffic
                 await asyncio.sleep(0.5)
@@ -50,15 +56,13 @@ async def fleet_under_traffic(folder, *, executors, shards=64, policy=POLICY, **
 
 async def look_up_forever(router, keys, failed):
     """Look up owners over HTTP in a loop, collecting errors in `failed`."""
-    done = 0
     while True:
         for key in keys:
             try:
                 await router.lookup(key)
             except ShardCoordinatorError as error:
                 failed.append(error)
-            done += 1
-            await asyncio.sleep(LOOK_UP_S)
+            await asyncio.sleep(LOOKUP_INTERVAL_S)
 
 
 async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
@@ -76,7 +80,7 @@ async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
         assert set(fleet.moves.values()) == {0}
     assert traffic.failed == []
     assert traffic.sent_max == 1
-    assert len(traffic.calls) > 3 * PER_S
+    assert len(traffic.calls) > 3 * CALLS_PER_S  # the traffic ran for several seconds
 
 
 async def test_each_executor_restart_fails_no_call_and_moves_a_shard_at_most_once(tmp_path):
@@ -90,7 +94,7 @@ async def test_each_executor_restart_fails_no_call_and_moves_a_shard_at_most_onc
             assert all(after - before[key] <= 1 for key, after in fleet.moves.items())
     assert traffic.failed == []
     assert traffic.sent_max <= 2
-    assert len(traffic.calls) > 8 * PER_S
+    assert len(traffic.calls) > 8 * CALLS_PER_S  # each of 8 restarts lingered for a second
 
 
 async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
@@ -109,6 +113,7 @@ async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
             assert await fleet.processes.terminate(name) == 0
             await fleet.start_executor(name, version="v2")
             await fleet.until_joined([name])
+            # The owners that each shard gained during this restart: at most one.
             new_owners = [owners[before[key] :] for key, owners in fleet.owners.items()]
             assert max(map(len, new_owners)) <= 1
             receivers = {owner for owners in new_owners for owner in owners}

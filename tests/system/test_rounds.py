@@ -1,4 +1,8 @@
-"""A few rounds of SIGKILL under load; `python -m tests.system.rounds` runs as many as wanted."""
+"""Runs five rounds of `tests.system.rounds`, which kills real nodes while clients write.
+
+With journals, each round kills all three nodes. In memory, it kills one. `python -m
+tests.system.rounds` runs any number of rounds.
+"""
 
 import pytest
 
@@ -8,12 +12,14 @@ from tests.system.rounds import LOAD_S, leaders_by_term, run
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("mode", ["journal", "memory"])
 async def test_nothing_acknowledged_is_lost_and_no_term_has_two_leaders(tmp_path, mode):
-    figures = await run(mode, 5, 7, tmp_path)
-    assert figures.broken is None
-    assert (figures.rounds, figures.kills) == (5, 15 if mode == "journal" else 5)
-    # Check that the rounds wrote data and, in journal mode, that each caused an election.
-    assert figures.acknowledged > 5 * LOAD_S[0] * 20
-    assert figures.terms >= (6 if mode == "journal" else 1)
+    results = await run(mode, rounds=5, seed=7, folder=tmp_path)
+    assert results.broken is None  # or it names the failed check
+    assert (results.rounds, results.kills) == (5, 15 if mode == "journal" else 5)
+    # The rounds did write: at least 20 writes a second, even if each was as short as possible.
+    shortest_round_s, _ = LOAD_S
+    assert results.acknowledged > 5 * shortest_round_s * 20
+    # The first election, and one more each time that all nodes were killed.
+    assert results.terms >= (6 if mode == "journal" else 1)
 
 
 def test_a_term_with_two_leaders_is_noticed_in_the_logs(tmp_path):

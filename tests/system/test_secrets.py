@@ -1,4 +1,8 @@
-"""Uses, misuses and reloads a cluster, then searches all its output and files for secrets."""
+"""Checks that no token or private key leaks from a real cluster with TLS and debug logging.
+
+The test uses the cluster, sends it bad requests and reloads its tokens. It then searches the logs,
+journals, responses, command lines and shardctl's output for every secret.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +26,8 @@ from tests.waiting import until
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 
 NAMESPACE = "orders"
-WORKERS = ("worker", "--role", "executor", "--namespace", NAMESPACE, "--executor", "w-*")
+# The label and options of a token that only executors named "w-…" may use.
+WORKER_TOKEN = ("worker", "--role", "executor", "--namespace", NAMESPACE, "--executor", "w-*")
 
 
 class RecordingClient:
@@ -49,11 +54,11 @@ def secrets_of(nodes):
     secrets = {token for secret in nodes.secrets.values() for token in (secret, secret[4:])}
     for key in nodes.certs.glob("*.key"):
         secrets |= {line for line in key.read_text().splitlines() if len(line) > 40}
-    assert len(secrets) > 10
+    assert len(secrets) > 10  # more than the tokens, so the keys were found
     return secrets
 
 
-async def misuse(nodes, client):
+async def send_bad_requests(nodes, client):
     """Trigger each kind of error that a response or log line can report."""
     admin, worker = nodes.secrets["admin"], nodes.secrets["worker"]
     for api in nodes.api.values():
@@ -77,10 +82,10 @@ async def misuse(nodes, client):
             assert await client.request(api + path, token=admin) == 200
         for path in ("/openapi.json", "/problems/unauthenticated", "/readyz?verbose"):
             assert await client.request(api + path) == 200
-        await broken_http(api, nodes, admin)
+        await send_malformed_http(api, nodes, admin)
 
 
-async def broken_http(api, nodes, token):
+async def send_malformed_http(api, nodes, token):
     """Send a malformed request that contains a token."""
     host, port = api.removeprefix("https://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=nodes.tls)
@@ -90,7 +95,7 @@ async def broken_http(api, nodes, token):
     writer.close()
 
 
-async def use(nodes):
+async def use_normally(nodes):
     """Run an executor, a router and an operator, each with its own token file."""
     common = {"namespace": NAMESPACE, "tls": nodes.tls}
     files = {name: nodes.folder / f"{name}.token" for name in nodes.secrets}
@@ -109,6 +114,7 @@ async def use(nodes):
             await operator.drain_shard(NAMESPACE, "a/b", reason="to see the label")
             events = await operator.events(NAMESPACE)
             assert "admin" in {event.by for event in events.events}
+        # The worker's token does not cover this executor name.
         with pytest.raises(errors.Forbidden):
             async with Executor(
                 nodes.urls, name="x-1", token_file=files["worker"], on_start=_noop,
@@ -135,7 +141,7 @@ async def shardctl(nodes, *args):
     )  # fmt: skip
 
 
-def arguments_of(processes, names):
+def command_lines_of(processes, names):
     """Return these processes' command lines, which any local process can read."""
     return "".join(
         Path(f"/proc/{processes.running[name].pid}/cmdline").read_text() for name in names
@@ -147,18 +153,18 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
     caplog.set_level(logging.DEBUG)
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes, log_format="json")
-        nodes.add(*WORKERS)
+        nodes.add(*WORKER_TOKEN)
         nodes.add("router", "--role", "router")
         client = RecordingClient(nodes)
         async with nodes.started():
-            await use(nodes)
-            await misuse(nodes, client)
+            await use_normally(nodes)
+            await send_bad_requests(nodes, client)
             printed = [
                 await shardctl(nodes, "-n", NAMESPACE, "events", "list", "-o", "json"),
                 await shardctl(nodes, "-n", "absent", "shard", "list"),
             ]
             assert printed[0].returncode == 0, printed[0].stderr
-            arguments = arguments_of(processes, nodes.names)
+            arguments = command_lines_of(processes, nodes.names)
             # Put a plaintext secret in the tokens file by mistake, then revoke a token.
             nodes.write(appended=f'"spare" = "{nodes.secrets["admin"]}"\n')
             for name in nodes.names:
@@ -169,20 +175,23 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             for api in nodes.urls:
                 path = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
                 await until(
-                    lambda path=path: _is(401, client.request(path, token=nodes.secrets["worker"]))
+                    lambda path=path: _has_status(
+                        401, client.request(path, token=nodes.secrets["worker"])
+                    )
                 )
             leader = await nodes.leader()
             assert await nodes.terminate(leader) == 0
     secrets = secrets_of(nodes)
     files = {path for path in tmp_path.rglob("*") if path.is_file()}
-    theirs = set(tmp_path.glob("*.token")) | set(nodes.certs.glob("*.key"))
-    outputs = {str(path): path.read_bytes() for path in files - theirs}
+    secret_files = set(tmp_path.glob("*.token")) | set(nodes.certs.glob("*.key"))
+    outputs = {str(path): path.read_bytes() for path in files - secret_files}
     outputs |= {
         "answers": "".join(client.responses).encode(),
         "shardctl": "".join(result.stdout + result.stderr for result in printed).encode(),
         "arguments": arguments.encode(),
         "the kit's log": caplog.text.encode(),
     }
+    # The search does cover logs, settings, journals and the log lines of rejected requests.
     assert {path.suffix for path in files} >= {".log", ".toml"}
     assert any("-journal" in path for path in outputs)
     assert b"turned_away" in b"".join(outputs.values()), "refused requests are logged"
@@ -195,5 +204,5 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
     assert leaks == []
 
 
-async def _is(status, response):
+async def _has_status(status, response):
     return await response == status

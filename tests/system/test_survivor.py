@@ -1,4 +1,9 @@
-"""Forced recovery after two of three nodes and their disks are lost, with executors running."""
+"""Forced recovery after two of three nodes and their disks are lost, with executors running.
+
+`--force-new-cluster ID` makes the surviving node continue from its journal under a new cluster ID,
+and the two empty nodes then join it. A tenure is one executor's run of one shard, from start to
+stop, as that executor recorded it.
+"""
 
 import asyncio
 import shutil
@@ -73,7 +78,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         assert b'"kept"' in body
         await until(lambda: agree(nodes), 10.0)
 
-        # Assignment waits for outstanding leases to expire. Nothing moves meanwhile.
+        # The new cluster assigns nothing until the old one's leases could have expired.
         await until(lambda: can_be_looked_up(fleet), 2 * LEASE_S)
         assert running_shards(fleet) == before  # no shard was stopped
 
@@ -99,6 +104,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
 
 
 async def can_be_looked_up(fleet):
+    """Return whether n2 answers a lookup of the first shard, which shows that recovery is over."""
     status, _ = await fleet.nodes.request(
         "GET",
         f"{fleet.nodes.api['n2']}/v1/namespaces/{fleet.namespace}/shards/{fleet.keys[0]}/owner",

@@ -1,4 +1,9 @@
-"""After all coordinator state is lost, surviving executors keep or regain every shard."""
+"""After all coordinator state is lost, surviving executors keep or regain every shard.
+
+One in-process node without a journal is stopped and started empty. It learns the owners from the
+executors' claims, and gives their shards higher epochs. `executor.running()` maps keys to epochs,
+and `recorder.lines` lists the callbacks as (executor, callback, key).
+"""
 
 import asyncio
 import contextlib
@@ -39,6 +44,7 @@ class RestartableCluster:
         self.operator = Operator(self.endpoints)
 
     async def start(self):
+        """Start an empty node, and create the namespace "jobs" unless the settings declare it."""
         self.node = Node(self._settings)
         await self.node.start()
         if self._settings.namespaces:
@@ -64,19 +70,19 @@ class RestartableCluster:
 
 @pytest.fixture
 async def cluster():
-    instance = RestartableCluster()
-    yield instance
-    await instance.close()
+    created = RestartableCluster()
+    yield created
+    await created.close()
 
 
 @pytest.mark.parametrize(
-    ("lease_s", "gone_s"),
+    ("lease_s", "outage_s"),
     [
         pytest.param(0.8, 1.6, id="after two leases"),
         pytest.param(2.5, 0.0, id="within a lease", marks=pytest.mark.slow),
     ],
 )
-async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, gone_s):
+async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
     cluster.lease_s = lease_s
     await cluster.start()
     await close_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
@@ -84,31 +90,33 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, gone_s):
     def executor(name):
         return recorder.executor(cluster.endpoints, "jobs", name)
 
-    async with executor("e1") as instance, executor("e2") as two:
+    async with executor("e1") as e1, executor("e2") as e2:
         await cluster.operator.declare_shards("jobs", KEYS)
-        await until(lambda: len(instance.running()) + len(two.running()) == len(KEYS), within_s=10)
-        before = {"e1": instance.running(), "e2": two.running()}
+        await until(lambda: len(e1.running()) + len(e2.running()) == len(KEYS), within_s=10)
+        before = {"e1": e1.running(), "e2": e2.running()}
         assert all(before.values())
-        lines = len(recorder.lines)
+        callbacks_before = len(recorder.lines)
         await cluster.node.stop()
-        await asyncio.sleep(gone_s)
+        await asyncio.sleep(outage_s)
         await cluster.start()
 
-        def back():
-            after = {"e1": instance.running(), "e2": two.running()}
+        def has_recovered():
+            """Whether each executor runs the same shards as before, at higher epochs."""
+            after = {"e1": e1.running(), "e2": e2.running()}
             return all(
-                after[name].keys() == held.keys()
-                and all(after[name][key] > epoch for key, epoch in held.items())
-                for name, held in before.items()
+                after[name].keys() == epochs.keys()
+                and all(after[name][key] > epoch for key, epoch in epochs.items())
+                for name, epochs in before.items()
             )
 
-        await until(back, within_s=10)
+        await until(has_recovered, within_s=10)
         owners = await cluster.owners()
         assert {key: name for key, (name, _) in owners.items()} == {
-            key: name for name, held in before.items() for key in held
+            key: name for name, epochs in before.items() for key in epochs
         }
-        stops = [line for line in recorder.lines[lines:] if line[1] == "stop"]
-        assert len(stops) == (len(KEYS) if gone_s else 0)
+        stops = [key for _, call, key in recorder.lines[callbacks_before:] if call == "stop"]
+        # Shards stop only if the outage outlasts the lease.
+        assert len(stops) == (len(KEYS) if outage_s else 0)
 
 
 @pytest.mark.slow
@@ -120,18 +128,18 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
     cluster = RestartableCluster(namespaces={"jobs": seeded})
     await cluster.start()
     await close_window([cluster.node], "jobs")
-    async with recorder.executor(cluster.endpoints, "jobs", "e1") as instance:
+    async with recorder.executor(cluster.endpoints, "jobs", "e1") as e1:
         await cluster.operator.declare_shards("jobs", KEYS)
-        await until(lambda: len(instance.running()) == len(KEYS), within_s=10)
-        before = instance.running()
+        await until(lambda: len(e1.running()) == len(KEYS), within_s=10)
+        before = e1.running()
         await cluster.node.stop()
-        await until(lambda: instance.lease_state is LeaseState.CONTINUED)
+        await until(lambda: e1.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
         shards = [shard for (name, _), shard in recorder.shards.items() if name == "e1"]
         assert all(shard.may_act() for shard in shards)
         await cluster.start()
-        await until(lambda: all(instance.running()[key] > before[key] for key in KEYS), within_s=10)
+        await until(lambda: all(e1.running()[key] > before[key] for key in KEYS), within_s=10)
         assert all(shard.may_act() for shard in shards)
-        assert instance.lease_state is LeaseState.CONNECTED
-        assert [line for line in recorder.lines if line[1] == "stop"] == []
+        assert e1.lease_state is LeaseState.CONNECTED
+        assert [key for _, call, key in recorder.lines if call == "stop"] == []
     await cluster.close()

@@ -1,5 +1,8 @@
-"""A client of a sharded service: calls a shard's owner and retries at the next owner if
-rejected."""
+"""A client of the executors in http_executor.py: calls a shard's owner, and follows handoffs.
+
+Each call names the lowest epoch at which it may be served. After a rejection, the caller looks for
+an owner with a higher epoch, or goes to the target of the handoff in progress.
+"""
 
 import asyncio
 import contextlib
@@ -15,9 +18,9 @@ from shard_coordinator._support.clock import lease_now_s
 from tests.system.http_executor import MISDIRECTED
 
 TRIES_MAX: Final = 20
-WAIT_S: Final = 0.05
+RETRY_S: Final = 0.05
 """The retry delay for a shard that has no owner."""
-CALL_S: Final = 5.0
+CALL_TIMEOUT_S: Final = 5.0
 OK: Final = 200
 
 
@@ -47,34 +50,34 @@ class Caller:
         began_at = lease_now_s()
         sent = 0
         error = "no owner"
-        destination, needed = self._destination(self._router.owner(key), 0)
+        destination, min_epoch = self._destination(self._router.owner(key), 0)
         for _ in range(TRIES_MAX):
             if destination is None:
-                await asyncio.sleep(WAIT_S)
-                destination, needed = self._destination(
-                    await self._router.misdirected(key, needed), 0
+                await asyncio.sleep(RETRY_S)
+                destination, min_epoch = self._destination(
+                    await self._router.misdirected(key, min_epoch), 0
                 )
                 continue
             executor, address = destination
             sent += 1
             try:
-                epoch = await self.request(address, key, needed)
+                epoch = await self.request(address, key, min_epoch)
             except (aiohttp.ClientError, TimeoutError) as failure:
                 epoch, error = None, f"{executor}: {type(failure).__name__}: {failure}"
             else:
                 error = "" if epoch is not None else f"{executor} refused"
             if epoch is not None:
                 return Call(key, began_at, lease_now_s(), executor, epoch, sent)
-            destination, needed = self._destination(
-                await self._router.misdirected(key, needed), needed
+            destination, min_epoch = self._destination(
+                await self._router.misdirected(key, min_epoch), min_epoch
             )
-        return Call(key, began_at, lease_now_s(), "", needed, sent, error)
+        return Call(key, began_at, lease_now_s(), "", min_epoch, sent, error)
 
-    async def request(self, address: str, key: str, needed: int) -> int | None:
+    async def request(self, address: str, key: str, min_epoch: int) -> int | None:
         """Return the epoch under which the executor served the call, or None if rejected."""
-        url = f"http://{address}/{key}/{needed}"
+        url = f"http://{address}/{key}/{min_epoch}"
         async with (
-            asyncio.timeout(CALL_S),
+            asyncio.timeout(CALL_TIMEOUT_S),
             self._session.get(url) as response,
         ):
             if response.status == MISDIRECTED:
@@ -82,15 +85,17 @@ class Caller:
             response.raise_for_status()
             return int(await response.text())
 
-    def _destination(self, owner: Owner | None, refused: int) -> tuple[tuple[str, str] | None, int]:
-        """Return the destination and required epoch for a call, given the last rejection."""
+    def _destination(
+        self, owner: Owner | None, rejected_epoch: int
+    ) -> tuple[tuple[str, str] | None, int]:
+        """Return the next executor's name and address, if known, and the epoch to ask it for."""
         if owner is None:
-            return None, refused
-        if owner.epoch > refused:
+            return None, rejected_epoch
+        if owner.epoch > rejected_epoch:
             return (owner.executor, owner.address), owner.epoch
         if owner.moving_to is not None:
             return (owner.moving_to, owner.moving_to_address), owner.epoch + 1
-        return None, refused
+        return None, rejected_epoch
 
 
 @dataclass(slots=True)

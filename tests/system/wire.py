@@ -26,7 +26,7 @@ WAITING_MAX = 20_000
 """The maximum number of queued frames. Further frames are dropped."""
 
 
-def port(name: str) -> socket.socket:
+def open_port(name: str) -> socket.socket:
     """Open a raw socket that receives and sends an interface's frames."""
     opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
     opened.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
@@ -41,14 +41,15 @@ class Wire:
     """The switch's ports, address table and frame queue."""
 
     def __init__(self, names: list[str]) -> None:
-        self.ports = [port(name) for name in names]
+        self.ports = [open_port(name) for name in names]
         self._outside = self.ports[0]
-        self._behind: dict[bytes, socket.socket] = {}
-        self._under_way: list[tuple[float, int, socket.socket, bytes]] = []
+        self._port_by_mac: dict[bytes, socket.socket] = {}
+        self._delayed: list[tuple[float, int, socket.socket, bytes]] = []
+        """A heap of the due time, a sequence number, the outgoing port and the frame."""
         self._count = 0
         self.delay_s = self.jitter_s = self.loss = 0.0
 
-    def turn(self, ready: list[socket.socket]) -> float | None:
+    def forward(self, ready: list[socket.socket]) -> float | None:
         """Receive new frames and send due ones. Return the seconds until the next is due."""
         for source in ready:
             for _ in range(64):  # bounded, so that other ports are not starved
@@ -58,25 +59,26 @@ class Wire:
                     break
                 self._route(source, data)
         now = time.monotonic()
-        while self._under_way and self._under_way[0][0] <= now:
-            _, _, target, data = heapq.heappop(self._under_way)
+        while self._delayed and self._delayed[0][0] <= now:
+            _, _, target, data = heapq.heappop(self._delayed)
             _send(target, data)
-        return max(0.0, self._under_way[0][0] - now) if self._under_way else None
+        return max(0.0, self._delayed[0][0] - now) if self._delayed else None
 
     def _route(self, source: socket.socket, data: bytes) -> None:
+        # An Ethernet frame starts with the destination and source MAC addresses, 6 bytes each.
         target = data[HEADER_BYTES : HEADER_BYTES + 6]
-        self._behind[data[HEADER_BYTES + 6 : HEADER_BYTES + 12]] = source
-        known = self._behind.get(target)
+        self._port_by_mac[data[HEADER_BYTES + 6 : HEADER_BYTES + 12]] = source
+        known = self._port_by_mac.get(target)
         for port in self.ports if known is None else [known]:
             if port is source:
                 continue
             if self._outside in (port, source) or not self.delay_s + self.loss:
                 _send(port, data)
-            elif random.random() >= self.loss and len(self._under_way) < WAITING_MAX:
+            elif random.random() >= self.loss and len(self._delayed) < WAITING_MAX:
                 takes_s = self.delay_s + random.uniform(-self.jitter_s, self.jitter_s)
                 self._count += 1
                 due = time.monotonic() + max(0.0, takes_s)
-                heapq.heappush(self._under_way, (due, self._count, port, data))
+                heapq.heappush(self._delayed, (due, self._count, port, data))
 
 
 def _send(target: socket.socket, data: bytes) -> None:
@@ -99,7 +101,7 @@ def main(names: list[str]) -> None:
             *lines, buffer = (buffer + more).split(b"\n")
             for line in lines:
                 vars(wire).update(json.loads(line))
-        wait_s = wire.turn(ready)
+        wait_s = wire.forward(ready)
 
 
 if __name__ == "__main__":

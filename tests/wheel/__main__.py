@@ -104,6 +104,10 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
 
 
 def check_clients(full: Path, base: Path, url: str) -> None:
+    """Run shardctl and a user's program against the node at `url`.
+
+    `full` is the `bin` folder of the install with extras, and `base` that of the one without.
+    """
     shardctl = (full / "shardctl", "--endpoints", url, "--request-timeout", "60", "-n", "jobs")
     run(*shardctl, "namespace", "create", "other")  # retries until the node is the leader
     for scripts in (full, base):
@@ -116,6 +120,7 @@ def check_clients(full: Path, base: Path, url: str) -> None:
 
 
 def check_missing_extras_are_named(base: Path) -> None:
+    """Without extras, each program that needs one must fail and name it."""
     for argv, status, extra in (
         ([base / "shardctl", "--help"], 2, "[cli]"),
         ([base / "shard-coordinator", "--help"], 2, "[server]"),
@@ -131,6 +136,7 @@ def check_missing_extras_are_named(base: Path) -> None:
 
 
 async def check_node(full: Path, base: Path) -> None:
+    """Run the installed node with its clients. It must log no error and stop cleanly."""
     raft, api = free_ports(2)
     config, log = Path("node.toml"), Path("node.log")
     await asyncio.to_thread(config.write_text, NODE_CONFIG.format(raft=raft, api=api))
@@ -142,6 +148,7 @@ async def check_node(full: Path, base: Path) -> None:
             assert await processes.terminate("node") == 0, "the node did not stop cleanly"
             for line in map(json.loads, (await asyncio.to_thread(log.read_text)).splitlines()):
                 assert line["level"] not in {"error", "critical"}, line
+                # This warning is expected only for an aiohttp release that is not listed.
                 if line["event"] == "aiohttp_unsupported":
                     assert line["installed"] not in line["supported"].split(","), line
         except Exception as error:
@@ -150,6 +157,7 @@ async def check_node(full: Path, base: Path) -> None:
 
 
 def install_url(url: str, python: str) -> Path:
+    """Install from `url` as the README says, and return the environment's `bin` folder."""
     venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
     run(*UV, "pip", "install", "--python", venv, "pytest", "httpx", *readme.requirements(url))
@@ -157,6 +165,7 @@ def install_url(url: str, python: str) -> Path:
 
 
 async def check_dev(scripts: Path) -> None:
+    """Run a user's program against `shard-coordinator dev`, which needs two adjacent ports."""
     ports = free_ports(4)
     port = next(port for port in ports if port + 1 in ports)
     service = shutil.copy(Path(__file__).with_name("service.py"), ".")
@@ -175,6 +184,11 @@ def check_demo(scripts: Path) -> None:
 
 
 def check_import_names(scripts: Path) -> None:
+    """Check the kit's second import name, `client`.
+
+    It must have the same types and pytest plugin, and yield to a user's own module or package of
+    that name.
+    """
     here = Path(__file__).parent
     typed = shutil.copy(here / "both_names.py", ".")
     run(sys.executable, "-m", "mypy", "--strict", "--python-executable", scripts / "python", typed)
@@ -186,10 +200,10 @@ def check_import_names(scripts: Path) -> None:
         "client.testing.plugin",
         "user_tests.py",
     )
-    for own in (Path("module/client.py"), Path("package/client/__init__.py")):
-        own.parent.mkdir(parents=True)
-        own.write_text("IS_OWN = True\n")
-        with contextlib.chdir(own.parts[0]):
+    for own_client in (Path("module/client.py"), Path("package/client/__init__.py")):
+        own_client.parent.mkdir(parents=True)
+        own_client.write_text("IS_OWN = True\n")
+        with contextlib.chdir(own_client.parts[0]):
             shutil.copy(here / "own_client.py", "test_own_client.py")
             run(scripts / "pytest")
             run(scripts / "python", "-m", "pytest")

@@ -1,4 +1,7 @@
-"""Input for mypy: the documented modules have the same types under both import names."""
+"""Input for mypy: the documented modules have the same types under both import names.
+
+The kit can be imported as `shard_coordinator` or as `client`. This file is never executed.
+"""
 
 from typing import assert_type
 

@@ -1,4 +1,8 @@
-"""A user's test in a project that has its own top-level `client`."""
+"""A user's test in a project that has its own top-level `client`, which is also a name of the kit.
+
+`python -m tests.wheel` copies it next to a `client` module that sets `IS_OWN`. That module must win
+the import, while `shard_coordinator` and its pytest fixture `shard_cluster` still work.
+"""
 
 import client
 from shard_coordinator import blocking, fencing

@@ -1,4 +1,8 @@
-"""Runs the README's example, and the manual's test of it, with the programs in one `bin` folder."""
+"""Runs the README's example, and the manual's test of it, with the programs in one `bin` folder.
+
+The example is a counter behind the ASGI middleware. Its four code blocks install the package,
+define the application, run the server and try it with two requests.
+"""
 
 import contextlib
 import json
@@ -22,28 +26,29 @@ INSTALL, SOURCE, RUN, TRY = re.findall(r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL)
 
 def requirements(url: str) -> list[str]:
     """Return the arguments of the install command, with `url` in place of the clone."""
-    pip, install, own, *others = shlex.split(INSTALL)
-    assert (pip, install, own[0]) == ("pip", "install", ".")
-    return [f"shard-coordinator{own[1:]} @ {url}", *others]
+    pip, install, project, *others = shlex.split(INSTALL)
+    assert (pip, install, project[0]) == ("pip", "install", ".")
+    return [f"shard-coordinator{project[1:]} @ {url}", *others]
 
 
 def check_example(scripts: Path) -> None:
+    """Check that both requests reach one worker, and that Ctrl-C saves the count."""
     port = free_port()
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
         Path(folder, "app.py").write_text(SOURCE)
-        own = {name: text for name, text in os.environ.items() if not name.startswith("SHARD")}
-        own |= {"TMPDIR": folder, "XDG_STATE_HOME": folder, "UVICORN_PORT": str(port)}
-        own |= {"PATH": f"{scripts}:{os.environ['PATH']}", "PYTHONPATH": ""}
+        environ = {name: text for name, text in os.environ.items() if not name.startswith("SHARD")}
+        environ |= {"TMPDIR": folder, "XDG_STATE_HOME": folder, "UVICORN_PORT": str(port)}
+        environ |= {"PATH": f"{scripts}:{os.environ['PATH']}", "PYTHONPATH": ""}
 
         def shell(script: str) -> subprocess.CompletedProcess[str]:
             argv = ["/bin/bash", "-euc", script.replace(":8000", f":{port}")]
             options = {"capture_output": True, "text": True, "timeout": WAIT_S}
-            return subprocess.run(argv, cwd=folder, env=own, check=False, **options)
+            return subprocess.run(argv, cwd=folder, env=environ, check=False, **options)
 
         server = subprocess.Popen(
             ["/usr/bin/env", *shlex.split(RUN)],
             cwd=folder,
-            env=own,
+            env=environ,
             stdout=log,
             stderr=log,
             start_new_session=True,
@@ -58,6 +63,7 @@ def check_example(scripts: Path) -> None:
             assert result.returncode == 0, result.stderr
             first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
             assert (first["count"], second) == (1, first | {"count": 2})
+            # shardctl's output follows the two JSON responses, and lists the key.
             assert "acme" in result.stdout.rpartition("}")[2]
             os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
             assert server.wait(WAIT_S) == 0
