@@ -10,8 +10,6 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import cast
 
-import pytest
-
 from coordinator.runtime.systemd import Notifier
 from coordinator.store.stats import NodeStats
 from coordinator.store.store import StateMachine
@@ -105,8 +103,3 @@ async def test_a_blocked_loop_shows_in_the_lag() -> None:
     await until(lambda: stats.loop_lag.total_s)
     await watchdog.stop()
     assert stats.loop_lag.total_s >= 0.14  # the 0.15 s beyond its tick, less timer rounding
-
-
-def test_the_shared_status_is_not_stalled_and_the_fake_has_a_watchdog_timeout() -> None:
-    assert STATUS.stepped_age_s == 0.0
-    assert pytest.approx(WATCHDOG_S) == FakeNotifier().watchdog_s

@@ -188,16 +188,11 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
 
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
-        serving(
-            snapshot(revision=5, epoch=5),
-            snapshot(revision=4, epoch=4),
-            snapshot(revision=6, epoch=6),
-            hang,
-        ) as node,
+        serving(snapshot(revision=5, epoch=5), snapshot(revision=4, epoch=4), hang) as node,
         Router([node.url], namespace="jobs") as routes,
     ):
-        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
-        assert len(node.requests) >= 3
+        await until(lambda: len(node.requests) >= 3)  # the older table has arrived
+        assert routes.owner("a").epoch == 5
 
 
 async def test_the_table_of_a_new_cluster_replaces_the_old_one():

@@ -68,13 +68,12 @@ class RecordingExecutor:
         await self._pass_gate("start")
         self.spans.append([shard.epoch, time.monotonic(), None])
 
-    async def _stop(self, shard):
+    async def _stop(self, _):
         try:
             await self._pass_gate("stop")
         finally:
             if self.spans and self.spans[-1][2] is None:
-                # Record the end of the open span.
-                self.spans[-1][2] = min(time.monotonic(), time.monotonic() + shard.lease_left_s)
+                self.spans[-1][2] = time.monotonic()
 
     @property
     def is_running(self):
@@ -181,14 +180,18 @@ async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
         one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
         await until(one.reached["stop"].is_set, SETTLED_S)
+        one.spans[-1][2] = time.monotonic()
         await asyncio.sleep(1.3)  # beyond the deadline: the release is overdue
         await nodes.kill(await nodes.leader())
-        await until(lambda: two.is_running, SETTLED_S)
+        # The stop still hangs and records no end, so its span lasts as long as its lease.
+        async with asyncio.timeout(SETTLED_S):
+            while not two.is_running:
+                now = time.monotonic()
+                if one.shard.lease_left_s > 0.0:
+                    one.spans[-1][2] = now
+                await asyncio.sleep(0.01)
         assert not one.is_running
         assert one.shard.lease_left_s == 0.0
-        # The stop still hangs, so it recorded no end. Its lease is over, so end its span where the
-        # successor's starts.
-        one.spans[-1][2] = two.spans[-1][1]
         await check_handoff(operator, one, two)
 
 

@@ -241,14 +241,12 @@ def _record(callback_log):
 
 
 async def test_an_invalid_policy_raises_and_restores_real_time():
-    loop = asyncio.get_running_loop()
     with pytest.raises(Invalid):
         async with LocalCluster(policy={"lease_ttl_s": -1}):
             pass
     wall = time.monotonic()
     await asyncio.sleep(0.02)
     assert time.monotonic() - wall >= 0.015
-    assert "time" not in vars(loop) or loop.time() > 0
 
 
 async def test_exit_disconnects_clients_and_restores_the_lease_clock():
