@@ -1,4 +1,7 @@
-"""Three nodes with one namespace, and the driver processes that run its executors."""
+"""Three nodes with one namespace, and the driver processes that run its executors.
+
+A driver is a child process that runs many executors and reports their `Counts` on request.
+"""
 
 import asyncio
 import contextlib
@@ -21,8 +24,11 @@ NAMESPACE: Final = "fleet"
 PATH: Final = f"/v1/namespaces/{NAMESPACE}"
 TIMEOUT_S: Final = 180.0
 POLL_S: Final = 0.5
-HOLD_S: Final = 600.0
-"""Delays the first assignment until `place`. Simulated executors cannot hand off shards."""
+INITIAL_HOLD_S: Final = 600.0
+"""The policy setting that delays the first assignment, here until `Cluster.assign_shards`.
+
+All executors must join before that, because simulated executors cannot hand off shards.
+"""
 
 
 @dataclass(slots=True)
@@ -44,7 +50,9 @@ class Cluster:
         name = f"driver-{len(self.drivers)}"
         self.drivers.append(await Driver.start(self.folder, self.processes, name, module, settings))
 
-    async def simulate(self, executors: int, join_s: float, *, via_followers: bool = False) -> None:
+    async def start_simulated(
+        self, executors: int, join_s: float, *, via_followers: bool = False
+    ) -> None:
         """Start simulated executors, which join within `join_s`."""
         nodes, number = self.nodes, len(self.drivers)
         leader_url = nodes.api[await nodes.leader()]
@@ -60,7 +68,7 @@ class Cluster:
         await self.start_driver("tests.rig.simulated_executors", group)
 
     async def count(self) -> Counts:
-        """Return the state of all drivers' executors."""
+        """Add up the counts of all drivers. `renewed_at` is the oldest renewal of a valid lease."""
         groups = await asyncio.gather(*(driver.query(Counts) for driver in self.drivers))
         return Counts(
             joined=sum(group.joined for group in groups),
@@ -81,17 +89,17 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def until_recovered(self) -> None:
-        """Wait until the new namespace's claim window has closed."""
+        """Wait out recovery, in which a new namespace lets executors claim the shards they run."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 if not msgspec.json.decode(await self.nodes.request_ok("GET", PATH))["recovering"]:
                     return
                 await asyncio.sleep(POLL_S)
 
-    async def place(self, elsewhere: Callable[[], int] = lambda: 0) -> None:
-        """Assign all shards. `elsewhere` counts those of executors outside the drivers."""
+    async def assign_shards(self, shards_outside_drivers: Callable[[], int] = lambda: 0) -> None:
+        """End the delay of the first assignment, and wait until executors have every shard."""
         await self.set_policy({"initial_hold_s": 0.0})
-        await self.until(lambda counts: counts.shards + elsewhere() >= self.shards)
+        await self.until(lambda counts: counts.shards + shards_outside_drivers() >= self.shards)
 
     async def cpu_percent(self, seconds: float) -> tuple[float, float]:
         """Measure the present leader and the busier follower, in percent of a core."""
@@ -113,14 +121,14 @@ async def running_cluster(
     limits: Mapping[str, int] | None = None,
     module: str = "coordinator",
 ) -> AsyncIterator[Cluster]:
-    """Run three nodes of `module`, with a namespace whose shards wait for `Cluster.place`."""
+    """Run three nodes of `module`, with a namespace whose shards wait for `assign_shards`."""
     folder = Path(tempfile.mkdtemp(dir=parent))
     settings = "".join(f"{name} = {value}\n" for name, value in (limits or {}).items())
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes, extra=f"[limits]\n{settings}", program=("-m", module))
         try:
             await nodes.start_all()
-            policy = {**policy, "initial_hold_s": HOLD_S}
+            policy = {**policy, "initial_hold_s": INITIAL_HOLD_S}
             namespace = {"kind": "fixed", "shard_count": shards, "policy": policy}
             await nodes.request_ok("PUT", PATH, namespace)
             yield Cluster(folder, processes, nodes, shards)

@@ -19,13 +19,14 @@ from shard_coordinator import Executor, Shard
 from tests.rig.simulated_executors import Counts
 
 UTILIZATION: Final = 0.5
+"""The mean load that each executor reports, as a fraction of its capacity."""
 NOISE: Final = 0.5
 """Each shard's load varies by up to this fraction between samples."""
 JOIN_TIMEOUT_S: Final = 120.0
 
 
-class Part(msgspec.Struct, frozen=True):
-    """The executors of one process."""
+class KitGroup(msgspec.Struct, frozen=True):
+    """The settings of the executors that one process runs."""
 
     urls: list[str]
     namespace: str
@@ -35,9 +36,9 @@ class Part(msgspec.Struct, frozen=True):
     """Joins are spread over this time, and with them the heartbeats."""
 
 
-def _executor(part: Part, name: str, counts: Counts) -> Executor:
+def _executor(group: KitGroup, name: str, counts: Counts) -> Executor:
     rng, keys = random.Random(name), set[str]()
-    mean = UTILIZATION / part.shards_each
+    mean = UTILIZATION / group.shards_each
 
     async def start(shard: Shard) -> None:
         keys.add(shard.key)
@@ -46,14 +47,14 @@ def _executor(part: Part, name: str, counts: Counts) -> Executor:
     async def stop(shard: Shard) -> None:
         keys.discard(shard.key)
         counts.shards -= 1
-        counts.lost += 1  # at rest, no shard stops for any other reason
+        counts.lost += 1  # at rest, a shard stops only if its executor loses the lease
 
     async def loads() -> dict[str, float]:
         return {key: mean * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
 
     return Executor(
-        part.urls,
-        namespace=part.namespace,
+        group.urls,
+        namespace=group.namespace,
         name=name,
         host=f"host-{name}",
         address=f"{name}:7933",
@@ -65,22 +66,22 @@ def _executor(part: Part, name: str, counts: Counts) -> Executor:
     )
 
 
-async def run(part: Part) -> None:
+async def run(group: KitGroup) -> None:
     """Join, then print the counts for each line on stdin until it closes."""
-    gc.disable()  # a real executor does not scan the objects of hundreds of others
+    gc.disable()  # collections over hundreds of executors would pause each one unrealistically
     counts = Counts()
     async with AsyncExitStack() as stack:
 
         async def join(number: int, name: str) -> None:
-            await asyncio.sleep(part.join_s * number / len(part.names))
-            await stack.enter_async_context(_executor(part, name, counts))
+            await asyncio.sleep(group.join_s * number / len(group.names))
+            await stack.enter_async_context(_executor(group, name, counts))
             counts.joined += 1
 
-        await asyncio.gather(*map(join, range(len(part.names)), part.names))
+        await asyncio.gather(*map(join, range(len(group.names)), group.names))
         while await asyncio.to_thread(sys.stdin.readline):
             print(msgspec.json.encode(counts).decode(), flush=True)
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
-    uvloop.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Part)))
+    uvloop.run(run(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=KitGroup)))

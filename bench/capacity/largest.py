@@ -1,4 +1,9 @@
-"""Grows a fleet until the cluster refuses joins, and then kills leaders and executors."""
+"""Grows a fleet until the cluster refuses joins, and then kills leaders and executors.
+
+The same number of simulated executors tries to join with the default settings, and with those of
+configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use, and the time
+to recover from a killed leader. With the large settings it also times the failover of an executor.
+"""
 
 import asyncio
 import contextlib
@@ -15,8 +20,8 @@ from tests.rig.results import Table, progress
 from tests.rig.simulated_executors import Group, SimulatedExecutor, simulate
 
 SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.toml"
-DEFAULT: Final = "Default settings"
-LARGE: Final = "`large-fleet.toml`"
+DEFAULT_COLUMN: Final = "Default settings"
+LARGE_COLUMN: Final = "`large-fleet.toml`"
 SHARDS_EACH: Final = 10
 """Shards per executor, if all are admitted."""
 
@@ -31,44 +36,65 @@ async def measure(folder: Path, sizes: Sizes) -> Table:
 
 
 async def _default_round(folder: Path, sizes: Sizes, samples: Samples) -> None:
-    shards = sizes.groups * sizes.group * SHARDS_EACH
+    """Run one round on a new cluster with default settings, which may refuse some executors."""
+    shards = sizes.group_count * sizes.group_size * SHARDS_EACH
     async with running_cluster(folder, shards, sizes.policy) as cluster:
-        await _grow(cluster, sizes, sizes.groups * sizes.group, patience_s=sizes.window_s)
-        await cluster.place()
-        await _record_size(cluster, samples, DEFAULT, sizes.window_s)
-        await _kill_leader(cluster, samples, DEFAULT)
+        await _grow(
+            cluster, sizes, sizes.group_count * sizes.group_size, patience_s=sizes.cpu_window_s
+        )
+        await cluster.assign_shards()
+        await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
+        await _kill_leader(cluster, samples, DEFAULT_COLUMN)
 
 
 async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
-    """Run all rounds on one fleet. The executors that will crash run in this process."""
+    """Run all rounds on one fleet with the large settings, and then crash one executor per round.
+
+    Those executors, the victims, run in this process. The drivers' counts do not include them.
+    """
     settings = tomllib.loads(SETTINGS.read_text(encoding="utf-8"))
     policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy}
-    interval_s, executors = policy["heartbeat_interval_s"], sizes.groups * sizes.group
+    interval_s, executors = policy["heartbeat_interval_s"], sizes.group_count * sizes.group_size
     async with (
         running_cluster(
             folder, executors * SHARDS_EACH, policy, limits=settings["limits"]
         ) as cluster,
-        simulate(Group(cluster.nodes.urls, NAMESPACE, sizes.rounds, join_s=0.0)) as victims,
+        simulate(
+            Group(cluster.nodes.urls, NAMESPACE, executors=sizes.rounds, join_s=0.0)
+        ) as victims,
     ):
         await _grow(cluster, sizes, executors - len(victims), patience_s=TIMEOUT_S / 3)
-        await cluster.place(lambda: sum(len(victim.epochs) for victim in victims))
+        await cluster.assign_shards(lambda: sum(len(victim.epochs) for victim in victims))
         for _ in range(sizes.rounds):
-            await _record_size(cluster, samples, LARGE, interval_s * 2 / 3, others=len(victims))
-            await _kill_leader(cluster, samples, LARGE)
-        # The victims joined together, so these delays fall on different parts of the interval.
+            await _record_size_and_cpu(
+                cluster,
+                samples,
+                LARGE_COLUMN,
+                window_s=interval_s * 2 / 3,
+                executors_outside_drivers=len(victims),
+            )
+            await _kill_leader(cluster, samples, LARGE_COLUMN)
+        # Failover time depends on how recent the last heartbeat was. The victims joined together,
+        # so these delays spread their crashes evenly over one heartbeat interval.
         crashes = [
             _crash(cluster, victim, delay_s=interval_s * (1 + number / len(victims)))
             for number, victim in enumerate(victims)
         ]
         for seconds in await asyncio.gather(*crashes):
-            samples.add("Executor's crash until its shards have new owners", LARGE, seconds, "s")
+            samples.add(
+                "Executor's crash until its shards have new owners", LARGE_COLUMN, seconds, "s"
+            )
 
 
 async def _grow(cluster: Cluster, sizes: Sizes, executors: int, patience_s: float) -> None:
-    """Add groups, until one has not joined `patience_s` after its last executor started."""
+    """Start `executors` simulated executors in groups, or as many as the cluster admits.
+
+    Stops early if a group has not fully joined `patience_s` after its last executor started.
+    """
     with contextlib.suppress(TimeoutError):
-        for total in reversed(range(executors, 0, -sizes.group)):
-            await cluster.simulate(min(total, sizes.group), sizes.join_s)
+        # `total` is the fleet size after each group. Only the first group can be a partial one.
+        for total in reversed(range(executors, 0, -sizes.group_size)):
+            await cluster.start_simulated(min(total, sizes.group_size), sizes.join_s)
             await _until_joined(cluster, total, sizes.join_s + patience_s)
 
 
@@ -77,13 +103,19 @@ async def _until_joined(cluster: Cluster, total: int, timeout_s: float) -> None:
     progress(f"{total:,} executors have joined")
 
 
-async def _record_size(
-    cluster: Cluster, samples: Samples, column: str, window_s: float, others: int = 0
+async def _record_size_and_cpu(
+    cluster: Cluster,
+    samples: Samples,
+    column: str,
+    window_s: float,
+    executors_outside_drivers: int = 0,
 ) -> None:
     leader, _ = await cluster.cpu_percent(window_s)
     counts = await cluster.count()
     progress(f"{column}: {counts}, leader {leader:.1f} %")
-    samples.add("Executors with a lease", column, counts.joined - counts.lost + others)
+    samples.add(
+        "Executors with a lease", column, counts.joined - counts.lost + executors_outside_drivers
+    )
     samples.add("Leader's CPU", column, leader, "%")
 
 
